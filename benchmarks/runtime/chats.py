@@ -6,6 +6,7 @@ All have one thread each: two wait for each other whenever something else needs 
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections import defaultdict
 from pathlib import Path
@@ -21,7 +22,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TOKENS, PROMPT, CHATS = 100, 500, 8
 NODES = 3
 ONE, THREE = "1 node", f"{NODES} nodes"
-MANY, RIVAL = f"{CHATS} chats", "transformers"
+MANY, RIVAL, LLAMA = f"{CHATS} chats", "transformers", "llama.cpp"
 
 
 class Sharing(Swarm):
@@ -64,16 +65,43 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             _line("SmolLM2-135M, one chat", speeds, ONE, RIVAL, 1.2),
             _line(f"  over {NODES} nodes", speeds, THREE, ONE, 0.8),
             _line(f"  {CHATS} chats at once", speeds, MANY, ONE, 4.0),
-            Line(
-                f"  first token after {PROMPT}",
-                "ms",
-                {who: over(found) for who, found in first.items()},
-                rival=RIVAL,
-                goal=Goal(ratio_max=1.0),
-            ),
+            _first(first, RIVAL),
         ],
         samples={"tokens_per_s": dict(rates), "first_token_ms": dict(first)},
     )
+
+
+def measure_gguf(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+    """The same with 4-bit weights, beside llama.cpp with the same file."""
+    if not shutil.which("llama-server"):
+        raise Failed("llama.cpp's `llama-server` is not in PATH")
+    rates: Rates = defaultdict(list)
+    first: Rates = defaultdict(list)
+    path = str(directory / "model.gguf")
+    with Processes(directory) as processes:
+        rival = processes.start(
+            [sys.executable, "-m", "benchmarks.peers.llama_cpp", MODEL, path], ROOT
+        )
+        rival.line(240.0)
+        client = Swarm(processes, directory, 1).client
+        client.ask("import_model", 300.0, path=path, name="chat")
+        for _ in range(rounds):
+            done = client.ask("write", 240.0, name="chat", texts=1, tokens=TOKENS)
+            rates[P2PNET].append(done["a_second"])
+            rates[LLAMA].append(TOKENS / _took_s(rival, 20, TOKENS))
+            done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
+            first[P2PNET].append(1000 / done["a_second"])
+            first[LLAMA].append(1000 * _took_s(rival, PROMPT, 1))
+    speeds = {who: over(found) for who, found in rates.items()}
+    return Found(
+        [_line("SmolLM2-135M in Q4_0, one chat", speeds, P2PNET, LLAMA, 1.2), _first(first, LLAMA)],
+        samples={"tokens_per_s": dict(rates), "first_token_ms": dict(first)},
+    )
+
+
+def _first(times: Rates, rival: str) -> Line:
+    figures = {who: over(found) for who, found in times.items()}
+    return Line(f"  first token after {PROMPT}", "ms", figures, rival, Goal(ratio_max=1.0))
 
 
 def _line(name: str, figures: dict[str, Figure], ours: str, rival: str, least: float) -> Line:

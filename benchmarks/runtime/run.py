@@ -50,6 +50,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "serving": ("Inference with two nodes", serving.measure),
     "stored": ("Data from elsewhere, and states", stored.measure),
     "chats": ("A language model", chats.measure),
+    "gguf": ("A language model with 4-bit weights", chats.measure_gguf),
     "homes-training": ("Training between homes", homes.measure_training),
     "homes-rounds": ("Training apart, between homes", rounds_at_home.measure),
     "homes-chats": ("A chat between homes", homes.measure_chats),

@@ -1,0 +1,115 @@
+"""llama.cpp's server with one thread, as a process that is driven over a pipe.
+
+python -m benchmarks.peers.llama_cpp MODEL FILE.gguf
+
+It first writes the file, of a model like SmolLM2, as `llama-quantize` makes Q4_0: the embedding
+has 8 bits.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import subprocess
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Type
+
+from benchmarks.peers import talk
+from p2pnet.language.checkpoint import open_checkpoint
+
+SERVER = "llama-server"
+_START_S = 60.0
+
+
+def write_file(model: str, path: Path) -> None:
+    """Converts and quantises."""
+    checkpoint = open_checkpoint(Path(model))
+    config, words = checkpoint.config, json.loads(checkpoint.files["tokenizer.json"])
+    heads = {"q": config["num_attention_heads"], "k": config["num_key_value_heads"]}
+    writer = gguf.GGUFWriter(path, "llama")
+    writer.add_context_length(config["max_position_embeddings"])
+    writer.add_embedding_length(config["hidden_size"])
+    writer.add_block_count(config["num_hidden_layers"])
+    writer.add_feed_forward_length(config["intermediate_size"])
+    writer.add_head_count(heads["q"])
+    writer.add_head_count_kv(heads["k"])
+    writer.add_layer_norm_rms_eps(config["rms_norm_eps"])
+    writer.add_rope_freq_base(config["rope_theta"])
+    vocabulary = sorted(words["model"]["vocab"], key=words["model"]["vocab"].get)
+    special = {it["content"] for it in words["added_tokens"]}
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("smollm")
+    writer.add_token_list(vocabulary)
+    kinds = gguf.TokenType
+    writer.add_token_types([kinds.CONTROL if it in special else kinds.NORMAL for it in vocabulary])
+    writer.add_token_merges(words["model"]["merges"])
+    writer.add_eos_token_id(config["eos_token_id"])
+    writer.add_add_bos_token(False)
+    writer.add_chat_template(json.loads(checkpoint.files["tokenizer_config.json"])["chat_template"])
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
+    known = {
+        it: name for name, (_, it) in names.mapping.items() if checkpoint.shape(f"{name}.weight")
+    }
+    for theirs, name in known.items():
+        array = np.asarray(checkpoint.read(f"{name}.weight"), np.float32)
+        if theirs.endswith(("attn_q", "attn_k")):  # it has the values of a pair side by side
+            halves = array.reshape(heads[theirs[-1]], 2, -1, array.shape[1])
+            array = halves.swapaxes(1, 2).reshape(array.shape)
+        kind = Type.F32 if array.ndim == 1 else Type.Q8_0 if theirs == "token_embd" else Type.Q4_0
+        writer.add_tensor(f"{theirs}.weight", gguf.quantize(array, kind), raw_dtype=kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+
+
+def _ask(port: int, prompt: list[int], tokens: int) -> int:
+    """Has it continue a text with the likeliest tokens; the status of its answer."""
+    asked = {"prompt": prompt, "n_predict": tokens, "temperature": 0}
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=240)) as connection:
+        body = json.dumps({**asked, "ignore_eos": True, "cache_prompt": False})
+        connection.request("POST", "/completion", body)
+        answer = connection.getresponse()
+        answer.read()
+        return answer.status
+
+
+def main(model: str, path: str) -> None:
+    """Does what it is told to until its driver is gone."""
+    write_file(model, Path(path))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    options = ["--threads", "1", "--ctx-size", "2048", "--parallel", "1", "--port", str(port)]
+    server = subprocess.Popen([SERVER, "--model", path, "--host", "127.0.0.1", *options])
+
+    def write(prompt: list[int], tokens: int) -> dict[str, Any]:
+        began = time.perf_counter()
+        if (status := _ask(port, prompt, tokens)) != http.HTTPStatus.OK:
+            raise ConnectionError(f"{SERVER} answers with {status}")
+        return {"took_s": time.perf_counter() - began}
+
+    try:
+        until = time.monotonic() + _START_S
+        while time.monotonic() < until:
+            with suppress(ConnectionError):
+                write([1], 1)
+                break
+            time.sleep(0.2)
+        talk.say(ready=True)
+        while command := talk.listen():
+            command.pop("do")
+            talk.say(**write(**command))
+    finally:
+        server.kill()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
