@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Awaitable, Callable
 
 import numpy as np
@@ -33,8 +32,7 @@ from p2pnet.vnode.serving import LEASE_S_MAX
 LOADING_S = 0.5  # until the node is asked again whether it has the model
 FAILED_S = 30.0  # until it is asked again after a failure
 GUESS_S = 2.0  # longer than any guess is worth
-WORDS = Choice(likeliest=64)  # among which it chooses
-UNLIKELY = math.log(0.1)  # what comes after such a token is seldom right
+WORDS = Choice(best=256)  # among which it chooses
 BEHIND_MAX = 2 * GUESS_MAX  # tokens that it reads together with a guess
 
 Load = Callable[[], Awaitable[Passes | None]]
@@ -102,7 +100,7 @@ class SmallModel:
         self._load_at = 0.0
         self._problem = ""
         self._is_wanted = False
-        self._text, self._sampler, self._is_sure = np.empty(0, np.int64), Sampler(Sampling()), True
+        self._text, self._sampler = np.empty(0, np.int64), Sampler(Sampling())
         self._preparing: asyncio.Task[None] | None = None
         self._tasks = TaskSet("guesses of a small model")
 
@@ -124,33 +122,31 @@ class SmallModel:
         self._is_wanted, self._text = False, self._text[:0]
 
     async def guess(self, sampler: Sampler, text: Array, count: int) -> Array:
-        """The next tokens, as `sampler` would choose them; fewer after one that is unlikely.
+        """The next tokens, as `sampler` would choose them; fewer if it fails.
 
         While these are checked it writes on, as if they were right.
         """
         begin, end = len(text), len(text) + count
         if not np.array_equal(self._text[:begin], text):
             self._text, self._sampler = text, sampler.copy()
-        self._is_sure = self._is_sure or len(self._text) == begin
         await self._write(end)
         self._tasks.spawn(self._write(end + count + 1))
         return self._text[begin:end]
 
     async def _write(self, end: int) -> None:
-        """Goes on until the text has so many tokens, or the last one is unlikely."""
-        while len(text := self._text) < end and self._is_sure and self._is_wanted:
-            shares = await self._read(text, GUESS_S)
-            if shares is None:
+        """Goes on until the text has so many tokens."""
+        while len(text := self._text) < end and self._is_wanted:
+            logits = await self._read(text, GUESS_S)
+            if logits is None:
                 return
             if text is self._text:  # and not another one by now
-                token = self._sampler.choose(shares)
-                self._text, self._is_sure = np.append(text, token), bool(shares[token] > UNLIKELY)
+                self._text = np.append(text, self._sampler.choose(logits))
 
     async def _catch_up(self, text: Array) -> None:
         await self._read(text, TOKEN_GIVE_UP_S)
 
     async def _read(self, text: Array, limit_s: float) -> Array | None:
-        """The logarithms of probabilities of the next token; None: it failed."""
+        """The logits of the next token; None: it failed."""
         async with self._turn:
             if self._reader is None:
                 return None

@@ -134,10 +134,17 @@ def pick(
         return int(logits.argmax())
     order = _likeliest(logits, temperature, top_k, top_p)
     scaled = logits[order].astype(np.float64) / temperature
-    shares = np.cumsum(np.exp(scaled - scaled.max()))
-    if top_p < 1.0:
-        shares = shares[: int(np.searchsorted(shares, top_p * shares[-1])) + 1]
-    return int(order[np.searchsorted(shares, rng.random() * shares[-1], side="right")])
+    shares = np.exp(scaled - scaled.max())
+    sums = np.cumsum(shares)
+    count = int(np.searchsorted(sums, top_p * sums[-1])) + 1 if top_p < 1.0 else len(order)
+    if len(logits) <= SORTED_MAX:
+        return int(order[np.searchsorted(sums, rng.random() * sums[count - 1], side="right")])
+    # A race in which each token has luck of its own (the Gumbel-max trick): so a small model that
+    # guesses for a large one with the same seed is right far more often (Daliri et al., "Coupling
+    # without Communication and Drafter-Invariant Speculative Decoding", 2024).
+    order, shares = order[:count], shares[:count]
+    times = np.random.default_rng(rng.integers(1 << 63)).standard_exponential(order.max() + 1)
+    return int(order[(shares / times[order]).argmax()])
 
 
 def _likeliest(logits: Array, temperature: float, top_k: int, top_p: float) -> Array:

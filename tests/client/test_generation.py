@@ -259,3 +259,12 @@ def test_large_vocabularies_are_sampled_as_small_ones(top_k: int, top_p: float) 
     np.testing.assert_allclose(found, expected, atol=0.04)
     flat = np.zeros(10_000, np.float32)
     assert len({pick(flat, rng, 1.0, 0, 0.9) for _ in range(100)}) > 90, "a flat tail counts"
+
+
+def test_models_that_are_alike_choose_alike_with_one_seed() -> None:
+    """Also where one has some tokens more, as the sizes of Qwen have."""
+    rng = np.random.default_rng(0)
+    large = rng.standard_normal(2000).astype(np.float32)
+    small = (large + 0.2 * rng.standard_normal(2000).astype(np.float32))[:1990]
+    one, other = np.random.default_rng(1), np.random.default_rng(1)
+    assert sum(pick(large, one, 1.0, 0) == pick(small, other, 1.0, 0) for _ in range(200)) > 150
