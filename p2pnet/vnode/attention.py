@@ -13,10 +13,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.hops.tensors import Array
 from p2pnet.vnode.adapters import Joinable, Pair, adapted, pairs
 
 _ROOM = 64  # tokens for which a cache has room at first
@@ -24,6 +26,9 @@ _PADDED = 256  # tokens that a sequence may lack beside others: more cost more t
 _SOON = 16  # tokens within which caches are not copied again
 _FAR = 128  # tokens, from which all distances are alike
 _SCORES = 1 << 24  # that are there at a time, where we compute them ourselves
+
+Rope = tuple[int, str, float, tuple[float, ...]]  # the arguments of `frequencies`
+Filler = tuple[object, Callable[[Array, Sequence[int]], Array]]
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -36,6 +41,7 @@ class Cache:
             first part.
         earliest: the first position at which another part may come.
         beside: the caches with which it shares the tensors, of which `keys` and `values` are rows.
+        filler: what `Caches.filled_by` keeps for the next token, and for which tensors.
     """
 
     tokens: int = 0
@@ -43,6 +49,7 @@ class Cache:
     values: Tensor | None = None
     earliest: int = 0
     beside: _Rows | None = None
+    filler: Filler | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -55,12 +62,21 @@ class Cache:
 
     def add(self, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
         """Adds a part's keys and values; returns those of the whole sequence."""
-        before, self.tokens = self.tokens, self.tokens + key.shape[-2]
+        before = self.tokens
+        keys, values = self.grow(key.shape, value.shape, key.device)
+        keys[..., before : self.tokens, :], values[..., before : self.tokens, :] = key, value
+        return keys[..., : self.tokens, :], values[..., : self.tokens, :]
+
+    def grow(
+        self, key: Sequence[int], value: Sequence[int], device: torch.device | None = None
+    ) -> tuple[Tensor, Tensor]:
+        """Counts a part whose keys and values have these shapes; returns where they belong."""
+        before, self.tokens = self.tokens, self.tokens + key[-2]
         if self.beside is not None and not self.beside.lasts(self.tokens):
             self.beside.part()
-        self.keys = _with(self.keys, key, before)
-        self.values = _with(self.values, value, before)
-        return self.keys[..., : self.tokens, :], self.values[..., : self.tokens, :]
+        self.keys = _with_room(self.keys, key, before, device)
+        self.values = _with_room(self.values, value, before, device)
+        return self.keys, self.values
 
     def last(self) -> tuple[Tensor, Tensor] | None:
         """What was added for the last token; None before the first."""
@@ -69,17 +85,18 @@ class Cache:
         return self.keys[..., self.tokens - 1, :], self.values[..., self.tokens - 1, :]
 
 
-def _with(kept: Tensor | None, part: Tensor, before: int) -> Tensor:
-    end = before + part.shape[-2]
-    if kept is None or end > kept.shape[-2]:
-        # Twice the room each time: a sequence is copied only a few times as it grows.
-        room = max(_ROOM, end if kept is None else 2 * end)
-        grown = part.new_empty(*part.shape[:-2], room, part.shape[-1])
-        if kept is not None:
-            grown[..., :before, :] = kept[..., :before, :]
-        kept = grown
-    kept[..., before:end, :] = part
-    return kept
+def _with_room(
+    kept: Tensor | None, part: Sequence[int], before: int, device: torch.device | None
+) -> Tensor:
+    end = before + part[-2]
+    if kept is not None and end <= kept.shape[-2]:
+        return kept
+    # Twice the room each time: a sequence is copied only a few times as it grows.
+    room = max(_ROOM, end if kept is None else 2 * end)
+    grown = torch.empty(*part[:-2], room, part[-1], device=device)
+    if kept is not None:
+        grown[..., :before, :] = kept[..., :before, :]
+    return grown
 
 
 class _Rows:
@@ -90,6 +107,7 @@ class _Rows:
 
     def __init__(self, caches: Sequence[Cache], room: int) -> None:
         self.room = room
+        self.filler: Filler | None = None  # see `Cache`
         self.keys = _stacked([(it.keys, it.tokens) for it in caches if it.keys is not None], room)
         self.values = _stacked(
             [(it.values, it.tokens) for it in caches if it.values is not None], room
@@ -118,6 +136,9 @@ class _Rows:
                 cache.values = self.values[row : row + 1].clone()
                 cache.beside = None
         self._caches = []
+
+
+Kept = Cache | _Rows
 
 
 def _stacked(each: Sequence[tuple[Tensor, int]], room: int) -> Tensor:
@@ -197,12 +218,34 @@ class Caches:
             self.advance(1)
             end = max(begin) + 1
             keys, values = rows.keys[:, :, :end], rows.values[:, :, :end]
-            return _product(query, keys, values, mask, scale=scale)
+            return _of_one_token(query, keys, values, mask, scale)
 
         def attend(cache: Cache, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             return _attend(cache, query, key, value, window, scale, sinks)
 
         return self.each(attend, query, key, value)
+
+    def are_single(self, samples: int) -> bool:
+        """Whether each sample has a cache of its own."""
+        return len(self._each) == samples and all(
+            it.keys is None or it.keys.shape[0] == 1 for it in self._each
+        )
+
+    def filled_by(
+        self, fill: Callable[[Kept, Array, Sequence[int]], Array], x: Array, heads: int, size: int
+    ) -> Array:
+        """What `fill` makes of the next parts `x`, whose keys and values it writes itself.
+
+        It gets tensors with room, their samples of `x`, and how many tokens each then has.
+        """
+        if len(self._each) > 1 and x.shape[1] == 1 and (rows := _rows_of(self._each)) is not None:
+            self.advance(1)
+            return fill(rows, x, self.begin)
+        part, found = (1, heads, x.shape[1], size), []
+        for row, cache in enumerate(self._each):
+            cache.grow(part, part)
+            found.append(fill(cache, x[row : row + 1], (cache.tokens,)))
+        return found[0] if len(found) == 1 else np.concatenate(found)
 
     def each(self, read: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
         """What `read` makes of each cache and the samples that belong to it."""
@@ -226,6 +269,8 @@ def _attend(
     if part == 1:
         if window:
             keys, values = keys[..., -window:, :], values[..., -window:, :]
+        if sinks is None:
+            return _of_one_token(query, keys, values, None, scale)
         return _product(query, keys, values, scale=scale, sinks=sinks)
     if not before:
         return causal(query, key, value, window, scale=scale, sinks=sinks)
@@ -275,6 +320,14 @@ def _product(
         query, key, value, mask, 0.0, is_causal, scale=scale or None,
         enable_gqa=query.shape[-3] != key.shape[-3],
     )  # fmt: skip
+
+
+def _of_one_token(
+    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scale: float
+) -> Tensor:
+    """The same with the heads that share a key as its tokens, so that it is read once."""
+    together = query.reshape(*key.shape[:-2], -1, query.shape[-1]) if query.ndim > 3 else query
+    return _product(together, key, value, mask, scale=scale).reshape(*query.shape[:-1], -1)
 
 
 def _sunk(
@@ -347,12 +400,14 @@ class MultiheadAttention(nn.MultiheadAttention):
         )  # fmt: skip
         return output.transpose(1, 0)
 
+    def projected(self, x: Tensor) -> Tensor:
+        """Queries, keys and values, side by side."""
+        return F.linear(x, self.in_proj_weight, self.in_proj_bias)
+
     def _next(self, x: Tensor, into: Pair | None, out: Pair | None, caches: Caches) -> Tensor:
         samples, tokens, width = x.shape
         heads = (samples, tokens, self.num_heads, width // self.num_heads)
-        projected = adapted(
-            lambda x: F.linear(x, self.in_proj_weight, self.in_proj_bias), x, into
-        ).chunk(3, dim=-1)
+        projected = adapted(self.projected, x, into).chunk(3, dim=-1)
         query, key, value = (part.view(heads).transpose(1, 2) for part in projected)
         output = caches.attend(query, key, value).transpose(1, 2).reshape(x.shape)
         return adapted(self.out_proj, output, out)
@@ -449,12 +504,12 @@ class RotaryAttention(Joinable):
         self.k_norm = nn.RMSNorm(head_dim, eps) if qk_norm else None
         self.sinks = nn.Parameter(torch.zeros(num_heads)) if sinks else None
         self.distance = nn.Embedding(distances, num_heads) if distances else None
-        self.distances = distances
+        self.distances, self.heads = distances, (num_heads, num_kv_heads)
         self.head_dim, self.window, self.gated, self.ahead = head_dim, window, gated, ahead
         into = (asked * (1 + gated), kept, kept)
         self._sizes = [*((embed_dim, size) for size in into), (asked, embed_dim)]
         rotary = (turned or head_dim, rope, theta, tuple(rope_scaling))
-        self._rope = None if rope == "none" else rotary
+        self.rope: Rope | None = None if rope == "none" else rotary
 
     def forward(
         self, x: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
@@ -470,9 +525,9 @@ class RotaryAttention(Joinable):
         if self.q_norm is not None and self.k_norm is not None:
             query, key = self.q_norm(query), self.k_norm(key)
         query, key = query.transpose(1, 2), key.transpose(1, 2)
-        if self._rope is not None:
+        if self.rope is not None:
             begin = (0,) if caches is None else caches.begin
-            cos, sin = (it.to(x.device) for it in _angles(self._rope, begin, tokens))
+            cos, sin = (it.to(x.device) for it in _angles(self.rope, begin, tokens))
             both = _turned(torch.cat([query, key], dim=1), cos, sin)
             query, key = both[:, : query.shape[1]], both[:, query.shape[1] :]
         if caches is not None:
@@ -511,9 +566,7 @@ def _places(begin: Sequence[int], tokens: int) -> Tensor:
 
 
 @lru_cache(maxsize=8)  # all layers of a model turn alike
-def _angles(
-    rope: tuple[int, str, float, tuple[float, ...]], begin: tuple[int, ...], tokens: int
-) -> tuple[Tensor, Tensor]:
+def _angles(rope: Rope, begin: tuple[int, ...], tokens: int) -> tuple[Tensor, Tensor]:
     """Cosine and sine of how far each position is turned, [sequences, 1, tokens, values]."""
     turns, scale = frequencies(*rope)
     angles = _places(begin, tokens)[..., None].float() * turns

@@ -381,10 +381,8 @@ class Choice:
         count = self.likeliest or self.best
         if not 0 < count < values.shape[-1]:
             return values
-        if count == 1:  # as most answers want; the other way takes 30 times as long
-            places = values.argmax(-1, keepdims=True)
-        else:
-            places = np.argpartition(values, -count)[..., -count:]
+        rows = values.reshape(-1, values.shape[-1])
+        places = np.stack([largest(row, count) for row in rows]).reshape(*values.shape[:-1], -1)
         if self.next and len(self.next) == values.shape[-2]:
             following = np.clip(np.array(self.next), 0, values.shape[-1] - 1)
             following = np.broadcast_to(following[:, None], (*values.shape[:-1], 1))
@@ -395,6 +393,21 @@ class Choice:
 
 
 ALL = Choice()
+
+
+def largest(values: Array, count: int) -> Array:
+    """The places of so many largest values, in no order.
+
+    To look at all of a vocabulary takes several times as long as at those above a bound: that so
+    many groups of values reach.
+    """
+    if count == 1:
+        return np.array([values.argmax()])
+    groups = min(len(values), 4 * count)
+    bests = values[: len(values) // groups * groups].reshape(-1, groups).max(axis=0)
+    places = np.flatnonzero(~(values < np.partition(bests, -count)[-count]))  # or NaN
+    found: Array = places[np.argpartition(values[places], -count)[-count:]]
+    return found
 
 
 def log_shares(values: Array) -> Array:

@@ -31,10 +31,11 @@ from p2pnet.log.job_statements import NO_TERMS, TrainingTerms
 from p2pnet.vnode.attention import Cache, Caches
 from p2pnet.vnode.buffers import Buffers
 from p2pnet.vnode.frozen_weights import filled, unfilled
+from p2pnet.vnode.lean_layers import Lean, lean_form
 from p2pnet.vnode.modules import MODULES, Embedding, Inputs, LocalHead, form_of
 from p2pnet.vnode.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.packed_layers import PackedEmbedding, is_faster
-from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state
+from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.step_events import Metrics
 
 # Components whose forward takes caches: causal attention, positions, and what has a state.
@@ -149,6 +150,8 @@ class Component:
         self._params = dict(self._module.named_parameters())
         self._optimizer = Optimizer(optimizer, optimizer_config or {})
         self._passes: dict[Hashable, _Pass] = {}
+        self._lean: Lean | None = None
+        self._fit: object = None  # the forms of the last inputs of that
 
     @property
     def params(self) -> Mapping[str, Tensor]:
@@ -189,6 +192,23 @@ class Component:
             return _sent(self._compute(here, entry, caches))
         except _TORCH_ERRORS as error:
             raise self._explained(error, inputs) from error
+
+    def make_lean(self) -> None:
+        """Lets `answer` take less time for few tokens, with other last bits; it is frozen."""
+        self._lean = lean_form(self._module) if self._device == _CPU else None
+
+    def answer(self, inputs: Sequence[Array], entry: int, caches: Caches | None) -> Array:
+        """`infer` on arrays."""
+        if self._lean is not None:
+            if (forms := [(it.shape, it.dtype) for it in inputs]) != self._fit:
+                self._given.check([*map(to_tensor, inputs)], entry=entry)
+                self._fit = forms
+            try:
+                if (found := self._lean(inputs, caches)) is not None:
+                    return found
+            except _TORCH_ERRORS as error:
+                raise self._explained(error, [*map(to_tensor, inputs)]) from error
+        return to_array(self.infer([*map(to_tensor, inputs)], entry=entry, caches=caches))
 
     def flow(self, inputs: Sequence[Tensor], *, entry: int = 0) -> Tensor:
         """The output in torch's eval mode, as part of the caller's autograd graph.

@@ -92,7 +92,7 @@ def _join(
         if len({tuple(parts) for parts in each}) > 1 or not each[0] or not stays(_kind(each[0])):
             continue
         biases = [whole.pop(f"{layer}.bias") for layer in layers if f"{layer}.bias" in whole]
-        bias = torch.from_numpy(np.concatenate(biases)) if biases else None
+        bias = np.concatenate(biases) if biases else None
         parts = {suffix: np.concatenate([it[suffix] for it in each]) for suffix in each[0]}
         module.joined = PackedLinear(parts, bias)
         for layer, name in zip(layers, module.beside, strict=True):
@@ -107,7 +107,7 @@ def _packed(
     if isinstance(layer, Embedding):
         return PackedEmbedding(parts)
     bias = whole.pop(f"{PARAM}{path}{'.' * bool(path)}bias", None)
-    taken = None if bias is None else torch.from_numpy(np.array(bias))
+    taken = None if bias is None else np.array(bias)
     return PackedLinear(parts, taken, scores=not path)  # a part of a layer gives none
 
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import BY_TOKEN, CompiledGraph
@@ -63,31 +65,35 @@ class InferenceRunner:
         import torch
 
         values = {
-            self._op_of[node].sources[slot]: to_tensor(array)
+            self._op_of[node].sources[slot]: np.require(array, requirements="W")
             for (node, slot), array in inputs.items()
         }
         done = {} if self.graph.trainable else self._last_uses(tuple(nodes), tuple(outputs))
-        end = self.graph.output if last or hidden else ""
-        with torch.no_grad():  # for all at once: this runs for each token
+        end, caches = self.graph.output if last or hidden else "", caches or {}
+        with (
+            torch.no_grad(),
+            np.errstate(all="ignore"),
+        ):  # for all at once: this runs for each token
             for node in nodes:
                 op = self._op_of[node]
-                tensors = [values[source] for source in op.sources]
+                taken = [values[source] for source in op.sources]
                 if last and node == end and self.graph.node(node).type in BY_TOKEN:
-                    tensors = [tensor[:, -1:] for tensor in tensors]
-                cached = None if caches is None else caches.get(node)
+                    taken = [array[:, -1:] for array in taken]
                 if hidden and node == end:
-                    found = tensors[0]
+                    found = taken[0]
                 else:
-                    found = self._components[op.vnode].infer(tensors, entry=op.entry, caches=cached)
+                    found = self._components[op.vnode].answer(taken, op.entry, caches.get(node))
                 if last and node == end:
-                    found = found[:, -1:].contiguous()
-                values[node] = as_received(found, op.codec, node)
+                    found = np.ascontiguousarray(found[:, -1:])
+                if op.codec:
+                    found = to_array(as_received(to_tensor(found), op.codec, node))
+                values[node] = found
                 for source in done.get(node, ()):
                     del values[source]
-        if not all(finite(values[node]) for node in outputs):
-            culprit = next(node for node in nodes if node in values and not finite(values[node]))
+        if not all(np.isfinite(values[node]).all() for node in outputs):
+            culprit = next(it for it in nodes if it in values and not np.isfinite(values[it]).all())
             raise MalformedError(f"the output of {culprit} has NaN or infinity")
-        return [to_array(values[node]) for node in outputs]
+        return [values[node] for node in outputs]
 
     def _last_uses(self, nodes: tuple[str, ...], outputs: tuple[str, ...]) -> _Sources:
         """By node, the values that nobody needs after it: a large model has many."""

@@ -1,78 +1,244 @@
-"""Products with int4 and int8 weights by ONNX Runtime, which the extra `fast` installs.
+"""Operations of language models by ONNX Runtime, which the extra `fast` installs.
 
-Its kernels read weights as they are, and round what they multiply them with to 8 bits, in groups
-of 32 values, as llama.cpp does. Without AVX512 torch's take several times as long.
+Its products read int4 and int8 weights as they are, and round what they multiply them with to 8
+bits, in groups of 32 values, as llama.cpp does. Everything else is computed in float32, each in one
+call where torch needs many. All raise ImportError, or another exception where the version lacks
+an operation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import cache
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from typing import Any
+
+import numpy as np
 
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.packing import GROUP
 
 _OPSET, _FORMAT = 17, 9  # of ONNX, which all versions know that have the kernel for 8 bits
 _WHOLE = 4  # the accuracy level at which sums are of integers
+_ITS_OWN = ("MatMulNBits", "GroupQueryAttention", "QuickGelu", "FastGelu", "Gelu")
+_COUNTS = ("last", "longest")  # the inputs that are int32
+_KINDS_MAX = 64  # of operations without weights
+
+Call = Callable[[Array], Array]
+
+_shared = False  # see `share_threads`
 
 
-def product_of(values: Array, scales: Array, threads: int) -> Callable[[Array], Array]:
-    """Multiplies float32 [rows, columns] with a matrix.
+class _Graph:
+    """Operations, each of which gets the names of its inputs and gives those of its outputs."""
+
+    def __init__(self) -> None:
+        self._nodes: list[Any] = []
+        self._constants: list[Any] = []
+
+    def do(self, kind: str, *inputs: str | Array, outputs: int = 1, **settings: Any) -> list[str]:
+        from onnx import helper
+
+        names = [f"{len(self._nodes)}.{number}" for number in range(outputs)]
+        taken = [it if isinstance(it, str) else self._constant(it) for it in inputs]
+        domain = "com.microsoft" if kind in _ITS_OWN else ""
+        self._nodes.append(helper.make_node(kind, taken, names, domain=domain, **settings))
+        return names
+
+    def one(self, kind: str, *inputs: str | Array, **settings: Any) -> str:
+        return self.do(kind, *inputs, **settings)[0]
+
+    def _constant(self, array: Array) -> str:
+        from onnx import numpy_helper
+
+        name = f"constant {len(self._constants)}"
+        self._constants.append(numpy_helper.from_array(array, name))
+        return name
+
+    def session(self, inputs: Sequence[str], outputs: Sequence[str]) -> Any:
+        """What computes it: without the class around that, which is as slow as a small product."""
+        import onnxruntime
+        from onnx import TensorProto, helper
+
+        def told(name: str) -> Any:
+            kind = TensorProto.INT32 if name in _COUNTS else TensorProto.FLOAT
+            return helper.make_tensor_value_info(name, kind, None)
+
+        ends = [*map(told, inputs)], [*map(told, outputs)]
+        graph = helper.make_graph(self._nodes, "call", *ends, self._constants)
+        versions = [helper.make_opsetid("", _OPSET), helper.make_opsetid("com.microsoft", 1)]
+        model = helper.make_model(graph, opset_imports=versions, ir_version=_FORMAT)
+        here = ["CPUExecutionProvider"]
+        return onnxruntime.InferenceSession(model.SerializeToString(), options(), here)._sess
+
+    def call(self, output: str) -> Call:
+        """What computes an output of the input "x"."""
+        run, wanted = self.session(["x"], [output]).run, [output]
+        return lambda x: run(wanted, {"x": x}, None)[0]
+
+
+def share_threads(count: int) -> None:
+    """Makes threads for all calls of this process, which then can have no others."""
+    import onnxruntime
+
+    global _shared
+    if count > 1 and not _shared:
+        onnxruntime.set_global_thread_pool_sizes(count, 1)
+        _shared = True
+
+
+def options() -> Any:
+    """Those of a session in this process."""
+    import onnxruntime
+
+    chosen = onnxruntime.SessionOptions()
+    chosen.log_severity_level = 4  # errors are raised
+    chosen.enable_cpu_mem_arena = False  # it would keep the largest output of each call
+    chosen.enable_mem_pattern = False  # it would keep a plan for each length of a text
+    if _shared:
+        chosen.use_per_session_threads = False
+    else:
+        chosen.intra_op_num_threads = 1
+    return chosen
+
+
+def product_of(values: Array, scales: Array, rest: Array | None, lacks: int) -> Call:
+    """Multiplies float32 [..., columns] with a matrix.
 
     Args:
         values: uint8 [outputs, groups, bytes of a group], of 4 or 8 bits each, whose middle is 0.
-        scales: float32 [outputs, groups].
-        threads: of all products together.
-
-    Raises ImportError, or another exception where the version has no such kernel.
+        scales, rest: float32 [outputs, groups], by which a group is multiplied, and what is added.
+        lacks: how many of the last group's columns are none.
     """
-    import onnxruntime
+    graph, x = _Graph(), "x"
+    outputs, groups, size = values.shape
+    found = graph.one(
+        "MatMulNBits", x, values, scales, N=outputs, K=groups * GROUP - lacks,
+        bits=8 * size // GROUP, block_size=GROUP, accuracy_level=_WHOLE,
+    )  # fmt: skip
+    if rest is not None:
+        shape = graph.one("Concat", graph.one("Shape", x, end=-1), _whole(-1, GROUP), axis=0)
+        sums = graph.one("ReduceSum", graph.one("Reshape", x, shape), _whole(-1), keepdims=0)
+        found = graph.one("Add", found, graph.one("MatMul", sums, np.ascontiguousarray(rest.T)))
+    return graph.call(found)
 
-    options = onnxruntime.SessionOptions()
-    options.log_severity_level = 3  # errors
-    options.enable_cpu_mem_arena = False  # it would keep the largest output of each product
-    if threads == 1:
-        options.intra_op_num_threads = 1
-    else:
-        _share(threads)
-        options.use_per_session_threads = False
-    session = onnxruntime.InferenceSession(
-        _model(values, scales), options, providers=["CPUExecutionProvider"]
-    )
-    run = session._sess.run  # the class around it takes as long as a small product
 
-    def product(x: Array) -> Array:
-        found: Array = run(["output"], {"x": x}, None)[0]
-        return found
+def norm_of(weight: Array, eps: float) -> Call:
+    """RMSNorm over the last dimension."""
+    run, wanted = _norm(eps)
+    return lambda x: run(wanted, {"x": x, "weight": weight}, None)[0]
 
-    return product
+
+@lru_cache(_KINDS_MAX)
+def _norm(eps: float) -> tuple[Callable[..., list[Array]], list[str]]:
+    graph = _Graph()
+    found = graph.do("SimplifiedLayerNormalization", "x", "weight", axis=-1, epsilon=eps)
+    return graph.session(["x", "weight"], found).run, found
+
+
+GATES: Mapping[str, tuple[str, dict[str, float]]] = {
+    "silu": ("QuickGelu", {"alpha": 1.0}),
+    "gelu_tanh": ("FastGelu", {}),
+    "gelu": ("Gelu", {}),
+}
 
 
 @cache
-def _share(threads: int) -> None:
-    """Makes the threads that all products share."""
-    import onnxruntime
+def gate_of(activation: str) -> Call:
+    """One of GATES of the first half of the last dimension, times the second."""
+    graph, (kind, settings) = _Graph(), GATES[activation]
+    gate, up = graph.do("Split", "x", outputs=2, axis=-1)
+    return graph.call(graph.one("Mul", graph.one(kind, gate, **settings), up))
 
-    onnxruntime.set_global_thread_pool_sizes(threads, 1)
+
+@dataclass(frozen=True, slots=True)
+class Heads:
+    """The form of a causal attention.
+
+    Attributes:
+        queries, keys: how many heads there are of each, of `size` values.
+        window: how many tokens each one sees at most; 0: all.
+        eps: of the norms of queries and keys; None: there are none.
+    """
+
+    queries: int
+    keys: int
+    size: int
+    window: int = 0
+    eps: float | None = None
+    turns: bool = False
+    sinks: bool = False
 
 
-def _model(values: Array, scales: Array) -> bytes:
-    """An ONNX model that is one product."""
-    from onnx import TensorProto, helper, numpy_helper
+class Attention:
+    """Attends to one cache, into which it writes the keys and values of the next tokens.
 
-    outputs, groups, size = values.shape
-    columns = groups * GROUP
-    node = helper.make_node(
-        "MatMulNBits", ["x", "values", "scales"], ["output"], domain="com.microsoft",
-        N=outputs, K=columns, bits=8 * size // GROUP, block_size=GROUP, accuracy_level=_WHOLE,
+    Args:
+        given: as `heads` needs them: "q_norm", "k_norm", "sinks"; "cos" and "sin" of each position
+            for which there is room.
+        kept: the addresses of keys and of values. Their owner keeps them while this is called.
+        form: theirs, [sequences, heads, room, size] of float32.
+        tokens: that each sequence gets with a call.
+    """
+
+    def __init__(
+        self,
+        heads: Heads,
+        given: Mapping[str, Array],
+        kept: Sequence[int],
+        form: Sequence[int],
+        tokens: int,
+    ) -> None:
+        import onnxruntime
+
+        library = onnxruntime.capi._pybind_state  # without the classes around it
+
+        session, (found, *written) = _attention(heads)
+        part = (form[0], tokens)
+        self._x = np.empty((*part, (heads.queries + 2 * heads.keys) * heads.size), np.float32)
+        self._found = np.empty((*part, heads.queries * heads.size), np.float32)
+        self._last, self._longest = np.empty(form[0], np.int32), np.empty(1, np.int32)
+        self._inputs = {"x": self._x, "last": self._last, "longest": self._longest, **given}
+        self._run, self._bound = session.run_with_iobinding, library.SessionIOBinding(session)
+        cpu = library.OrtDevice(library.OrtDevice.cpu(), library.OrtDevice.default_memory(), 0)
+        for name, it in self._inputs.items():
+            self._bound.bind_input(name, cpu, it.dtype.type, it.shape, it.ctypes.data)
+        self._bound.bind_output(found, cpu, np.float32, self._found.shape, self._found.ctypes.data)
+        for name, same, address in zip(("keys", "values"), written, kept, strict=True):
+            self._bound.bind_input(name, cpu, np.float32, form, address)
+            self._bound.bind_output(same, cpu, np.float32, form, address)
+
+    def __call__(self, x: Array, ends: Sequence[int]) -> Array:
+        """The output, until the next call, for queries, keys and values side by side.
+
+        `ends`: how many tokens each sequence has with these.
+        """
+        self._x[...] = x
+        self._last[:], self._longest[0] = [end - 1 for end in ends], max(ends)
+        self._run(self._bound, None)
+        return self._found
+
+
+@lru_cache(_KINDS_MAX)
+def _attention(heads: Heads) -> tuple[Any, list[str]]:
+    graph, parts, norms = _Graph(), ["x", "", ""], []
+    if heads.eps is not None:
+        sizes = _whole(heads.queries, heads.keys, heads.keys) * heads.size
+        parts, norms = graph.do("Split", "x", sizes, outputs=3, axis=-1), ["q_norm", "k_norm"]
+        for place, weight in enumerate(norms):
+            apart = graph.one("Reshape", parts[place], _whole(0, 0, -1, heads.size))
+            apart = graph.one(
+                "SimplifiedLayerNormalization", apart, weight, axis=-1, epsilon=heads.eps
+            )
+            parts[place] = graph.one("Reshape", apart, _whole(0, 0, -1))
+    rest = ["keys", "values", *_COUNTS, *(("cos", "sin") if heads.turns else ("", ""))]
+    rest += ["", "", "sinks"] if heads.sinks else []
+    found = graph.do(
+        "GroupQueryAttention", *parts, *rest, outputs=3, num_heads=heads.queries,
+        kv_num_heads=heads.keys, do_rotary=int(heads.turns), local_window_size=heads.window or -1,
     )  # fmt: skip
-    graph = helper.make_graph(
-        [node],
-        "product",
-        [helper.make_tensor_value_info("x", TensorProto.FLOAT, ["rows", columns])],
-        [helper.make_tensor_value_info("output", TensorProto.FLOAT, ["rows", outputs])],
-        [numpy_helper.from_array(values, "values"), numpy_helper.from_array(scales, "scales")],
-    )
-    versions = [helper.make_opsetid("", _OPSET), helper.make_opsetid("com.microsoft", 1)]
-    model = helper.make_model(graph, opset_imports=versions, ir_version=_FORMAT)
-    return bytes(model.SerializeToString())
+    return graph.session(["x", *norms, *filter(None, rest)], found), found
+
+
+def _whole(*numbers: int) -> Array:
+    return np.array(numbers, np.int64)

@@ -18,7 +18,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import onnx_products
+from p2pnet.vnode import onnx_calls
+from p2pnet.vnode.batching import largest
+from p2pnet.vnode.onnx_calls import Call
 from p2pnet.vnode.packing import BFLOAT16, GROUP, INT4, INT8, ROWS, SCALES, pack, split, unpack
 
 logger = logging.getLogger(__name__)
@@ -37,14 +39,14 @@ class PackedLinear(nn.Module):
     """A Linear with a packed weight. `scores`: see `product_of`."""
 
     def __init__(
-        self, parts: Mapping[str, Array], bias: Tensor | None, *, scores: bool = False
+        self, parts: Mapping[str, Array], bias: Array | None, *, scores: bool = False
     ) -> None:
         super().__init__()
-        self._product, self._bias = product_of(parts, scores=scores), bias
+        product = product_of(parts, scores=scores)
+        self.on_arrays: Call = product if bias is None else lambda x: product(x) + bias
 
     def forward(self, x: Tensor) -> Tensor:
-        output = self._product(x)
-        return output if self._bias is None else output + self._bias
+        return torch.from_numpy(self.on_arrays(x.numpy()))
 
 
 class PackedEmbedding(nn.Module):
@@ -53,7 +55,7 @@ class PackedEmbedding(nn.Module):
     def __init__(self, parts: Mapping[str, Array]) -> None:
         super().__init__()
         self._parts = dict(parts)
-        self._product: Product | None = None  # until it is asked for: not all models share it
+        self._product: Call | None = None  # until it is asked for: not all models share it
 
     def forward(self, tokens: Tensor) -> Tensor:
         rows = tokens.flatten().numpy()
@@ -63,10 +65,10 @@ class PackedEmbedding(nn.Module):
     def scores(self, x: Tensor) -> Tensor:
         """See `p2pnet.vnode.modules.Embedding`."""
         self._product = self._product or product_of(self._parts, scores=True)
-        return self._product(x)
+        return torch.from_numpy(self._product(x.numpy()))
 
 
-def product_of(parts: Mapping[str, Array], *, scores: bool = False) -> Product:
+def product_of(parts: Mapping[str, Array], *, scores: bool = False) -> Call:
     """Multiplies inputs [..., columns] with a packed matrix.
 
     `scores`: if there are as many outputs as words, the largest are computed in float32.
@@ -74,20 +76,25 @@ def product_of(parts: Mapping[str, Array], *, scores: bool = False) -> Product:
     if BFLOAT16 in parts:
         matrix = torch.from_numpy(parts[BFLOAT16].view(np.int16)).view(torch.bfloat16)
         if _has_halves() and bool(matrix.isfinite().all()):
-            return _halved(matrix)
-        multiply = _rounding(matrix)
+            return on_arrays(_halved(matrix))
+        multiply = on_arrays(_rounding(matrix))
     else:
-        multiply = _quantised(parts)
+        multiply = _by_onnx(parts) if has_onnx() else on_arrays(_by_torch(parts))
     if not scores or len(next(iter(parts.values()))) < _VOCABULARY:
         return multiply
 
-    def refined(x: Tensor) -> Tensor:
+    def refined(x: Array) -> Array:
         found = multiply(x)
-        if x.shape[:-1].numel() <= _REFINED_ROWS:
+        if math.prod(x.shape[:-1]) <= _REFINED_ROWS:
             _refine(found, x, parts)
         return found
 
     return refined
+
+
+def on_arrays(product: Product) -> Call:
+    """The same for arrays."""
+    return lambda x: product(torch.from_numpy(x)).numpy()
 
 
 @cache
@@ -123,16 +130,15 @@ def _halved(matrix: Tensor) -> Product:
     return product
 
 
-def _refine(found: Tensor, x: Tensor, parts: Mapping[str, Array]) -> None:
+def _refine(found: Array, x: Array, parts: Mapping[str, Array]) -> None:
     """Computes the largest values anew, in float32.
 
     Scores of words are large numbers that differ little, which bfloat16 has no digits for.
     """
-    for scores, row in zip(found.flatten(0, -2), x.flatten(0, -2), strict=True):
-        likeliest = scores.topk(_REFINED).indices
-        chosen = likeliest.numpy()
-        words = unpack({suffix: array[chosen] for suffix, array in parts.items()})
-        scores[likeliest] = torch.from_numpy(words) @ row
+    for place in np.ndindex(x.shape[:-1]):
+        likeliest = largest(found[place], _REFINED)
+        words = unpack({suffix: array[likeliest] for suffix, array in parts.items()})
+        found[place][likeliest] = np.einsum("ij,j", words, x[place])  # `@` would start threads
 
 
 def _rounding(matrix: Tensor) -> Product:
@@ -156,29 +162,25 @@ def _widened(x: Tensor, matrix: Tensor) -> Tensor:
     return found
 
 
-def _quantised(parts: Mapping[str, Array]) -> Product:
-    return _by_onnx(parts) if _has_onnx() else _by_torch(parts)
-
-
 @cache
-def _has_onnx() -> bool:
+def has_onnx() -> bool:
     """Whether ONNX Runtime is installed, with kernels for both forms."""
     some = np.ones((ROWS, GROUP), np.float32)
     try:
+        onnx_calls.share_threads(torch.get_num_threads())
         for kind in (INT8, INT4):
-            _by_onnx(pack(some, kind))(torch.ones(1, GROUP))
+            _by_onnx(pack(some, kind))(some)
     except Exception as error:  # its own have no class in common
-        if torch.backends.cpu.get_cpu_capability() == "AVX2":  # others were not compared
-            logger.warning(
-                "this node computes faster with 4- and 8-bit weights after "
-                "`pip install onnx 'onnxruntime>=1.23'` (%s)",
-                error,
-            )
+        logger.warning(
+            "this node computes language models faster after "
+            "`pip install onnx 'onnxruntime>=1.23'` (%s)",
+            error,
+        )
         return False
     return True
 
 
-def _by_onnx(parts: Mapping[str, Array]) -> Product:
+def _by_onnx(parts: Mapping[str, Array]) -> Call:
     if INT8 in parts:
         values, scale = parts[INT8].view(np.uint8) ^ 0x80, parts[SCALES][:, None]
         lacks = -values.shape[1] % GROUP
@@ -188,19 +190,9 @@ def _by_onnx(parts: Mapping[str, Array]) -> Product:
         values, lacks = parts[INT4], 0
         scale, low = np.ascontiguousarray(parts[SCALES].astype(np.float32).transpose(2, 0, 1))
         # The library has 0 for the value of 8. The rest of a group is the same for all its columns.
-        rest = torch.from_numpy(low + 8 * scale) if (low != -8 * scale).any() else None
-    multiply = onnx_products.product_of(
-        values.reshape(*scale.shape, -1), scale, torch.get_num_threads()
-    )
-
-    def product(x: Tensor) -> Tensor:
-        rows = F.pad(x, (0, lacks)).flatten(0, -2) if lacks else x.reshape(-1, x.shape[-1])
-        found = torch.from_numpy(multiply(rows.numpy()))
-        if rest is not None:
-            found += F.linear(rows.view(len(rows), -1, GROUP).sum(-1), rest)
-        return found.view(*x.shape[:-1], -1)
-
-    return product
+        rest = low + 8 * scale if (low != -8 * scale).any() else None
+    values = values.reshape(*scale.shape, -1)
+    return onnx_calls.product_of(values, scale, rest, lacks)
 
 
 def _by_torch(parts: Mapping[str, Array]) -> Product:
@@ -236,15 +228,15 @@ def is_faster(kind: str) -> bool:
     The matrix is larger than a processor's cache, as those of a whole model are.
     """
     matrix = np.random.default_rng(0).standard_normal((4096, 2048), np.float32)
-    x, whole = torch.ones(1, 2048), torch.from_numpy(matrix)
+    x, whole = np.ones((1, 2048), np.float32), torch.from_numpy(matrix)
     try:
         packed = product_of(pack(matrix, kind))
-        return _took_s(packed, x) < _SLOWER * _took_s(lambda x: F.linear(x, whole), x)
+        return _took_s(packed, x) < _SLOWER * _took_s(on_arrays(lambda x: F.linear(x, whole)), x)
     except (RuntimeError, AttributeError):  # no such kernel here
         return False
 
 
-def _took_s(product: Product, x: Tensor) -> float:
+def _took_s(product: Call, x: Array) -> float:
     times = []
     for _ in range(8):
         began = time.perf_counter()

@@ -108,6 +108,8 @@ class StageRunner(InferenceRunner):
             if self.graph.trainable and frozen:  # packed, a backward pass would not be torch's
                 tensors = plain(tensors)
             component.load(tensors, step, may_rest=self.graph.experts == TRAIN)
+        if self.graph.context and not self.graph.trainable:
+            component.make_lean()
         self._components[vnode] = component
         if not frozen:
             self.step = self._base_step = step

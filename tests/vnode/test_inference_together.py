@@ -13,7 +13,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode import attention
-from p2pnet.vnode.batching import ALL, Choice, Part, Session
+from p2pnet.vnode.batching import ALL, Choice, Part, Session, largest
 from p2pnet.vnode.inference import No, do_continue, do_run
 from p2pnet.vnode.stage_runner import StageRunner
 
@@ -154,3 +154,13 @@ def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
         if tensor is not None
     }
     assert sum(kept.values()) == sum(cache.size_bytes for cache in caches) > 0
+
+
+@pytest.mark.parametrize("size", [5, 64, 1001])
+@pytest.mark.parametrize("count", [1, 2, 5])
+def test_the_largest_values_are_found_wherever_they_are(size: int, count: int) -> None:
+    rising = np.arange(size, dtype=np.float32)
+    for values in (rising, -rising, np.random.default_rng(size).permutation(rising), rising % 4):
+        places = largest(values, count)
+        assert len(set(places)) == count
+        assert sorted(values[places]) == sorted(values)[-count:]

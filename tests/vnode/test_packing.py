@@ -26,14 +26,17 @@ NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the l
 def test_a_matrix_is_nearly_itself(
     kind: str, tokens: int, onnx: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert packed_layers._has_onnx()
-    monkeypatch.setattr(packed_layers, "_has_onnx", lambda: onnx)
+    assert packed_layers.has_onnx()
+    monkeypatch.setattr(packed_layers, "has_onnx", lambda: onnx)
     packed = pack(MATRIX, kind)
     found = unpack(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
     x = torch.randn(2, tokens, 96)
     wanted = x @ torch.from_numpy(found).T
-    assert float((product_of(packed)(x) - wanted).norm() / wanted.norm()) < 0.01
+    assert (
+        float((torch.from_numpy(product_of(packed)(x.numpy())) - wanted).norm() / wanted.norm())
+        < 0.01
+    )
     state = {f"param.weight:{suffix}": array for suffix, array in packed.items()}
     assert np.array_equal(plain(state)["param.weight"], found)
 
@@ -46,12 +49,12 @@ def test_values_that_both_have_are_multiplied_exactly(columns: int) -> None:
     x[:, ::32] = 127
     whole = rng.integers(-127, 128, (16, columns)).astype(np.int8)
     parts = {"int8": whole, "scales": np.full(16, 0.5, np.float32)}
-    found = packed_layers._by_onnx(parts)(torch.from_numpy(x))
+    found = packed_layers._by_onnx(parts)(x)
     np.testing.assert_allclose(found, x @ unpack(parts).T, rtol=1e-5, atol=1e-2)
     if columns % 32 == 0:
         scales = np.tile(np.float16([0.5, -4.0]), (16, columns // 32, 1))
         parts = {"int4": joined(np.uint8(whole) & 15), "scales": scales}
-        found = packed_layers._by_onnx(parts)(torch.from_numpy(x))
+        found = packed_layers._by_onnx(parts)(x)
         np.testing.assert_allclose(found, x @ unpack(parts).T, rtol=1e-5, atol=1e-2)
 
 
@@ -153,7 +156,7 @@ def test_a_matrix_is_multiplied_in_parts(
         packed = pack(MATRIX * size, "bfloat16")
         x = torch.randn(rows, 96)
         wanted = x @ torch.from_numpy(unpack(packed)).T
-        found = product_of(packed)(x)
+        found = torch.from_numpy(product_of(packed)(x.numpy()))
         limit = 1e-6 if exact or rows > 1 else 0.01
         assert float((found - wanted).norm() / wanted.norm()) < limit
 
@@ -183,6 +186,5 @@ def test_who_lacks_the_faster_kernels_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
-    monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: "AVX2")
-    assert not packed_layers._has_onnx.__wrapped__()
+    assert not packed_layers.has_onnx.__wrapped__()
     assert "pip install onnx 'onnxruntime>=1.23'" in caplog.text
