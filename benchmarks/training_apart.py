@@ -20,14 +20,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from p2pnet.graph.draft import Settings
+from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
-from p2pnet.vnode.updates import GRAIN, momentum_of
+from p2pnet.vnode.updates import GRAIN, beta_of, momentum_of, share_of
 
 ALONE, IN_STEP, APART = "alone", "in-step", "apart"
 TORCHFT, HIVEMIND = "torchft", "hivemind"  # whose peers keep their optimizers from round to round
-PEERS, BATCH, CONTEXT, ROUND = 4, 8, 96, 30
-RATE = 2e-3
+PEERS, BATCH, CONTEXT = 4, 8, 96
+RATE, BETA = 2e-3, 0.9
 SIZES = {"tiny": (48, 2), "small": (96, 3), "large": (256, 4)}  # 0.1, 0.4, 3.4 million parameters
 _USUAL = Settings()
 
@@ -81,16 +81,18 @@ class Trained:
         self._steps = steps
         self.forget()
 
-    def forget(self) -> None:
+    def forget(self, beta: float = BETA) -> None:
         """The optimizer begins anew."""
         self._optimizer = torch.optim.AdamW(
-            self.model.parameters(), lr=RATE, betas=(0.9, 0.95), weight_decay=0.1
+            self.model.parameters(), lr=RATE, betas=(beta, 0.95), weight_decay=0.1
         )
 
-    def step(self, step: int, text: Tensor, gens: Sequence[torch.Generator]) -> None:
-        """One step on a batch of each generator."""
+    def step(
+        self, step: int, text: Tensor, gens: Sequence[torch.Generator], share: float = 1.0
+    ) -> None:
+        """One step on a batch of each generator, with a share of the rate."""
         falls = 0.1 + 0.45 * (1 + math.cos(math.pi * step / self._steps))
-        self._optimizer.param_groups[0]["lr"] = RATE * min(1, (step + 1) / 50) * falls
+        self._optimizer.param_groups[0]["lr"] = RATE * min(1, (step + 1) / 50) * falls * share
         self._optimizer.zero_grad()
         for gen in gens:
             torch.autograd.backward(loss_of(self.model, text, gen) / len(gens))
@@ -113,29 +115,31 @@ def train_apart(
     steps: int,
     seed: int,
     how: str,
+    rounds: Settings,
 ) -> None:
     """Rounds of peers that each have a part of the text; the first one has the result."""
     parts, random = text.chunk(len(gens)), np.random.default_rng(seed)
     weights = peers[0].weights()
     speed = torch.zeros_like(weights)
-    for begin in range(0, steps, ROUND):
+    length, warmup = rounds.rounds, rounds.round_warmup if how == APART else 0
+    for begin in range(0, steps, length):
         total = torch.zeros_like(weights)
         for it, part, gen in zip(peers, parts, gens, strict=True):
             it.put(weights)
             if how == APART:
-                it.forget()
-            for step in range(begin, min(begin + ROUND, steps)):
-                it.step(step, part, [gen])
+                it.forget(beta_of(BETA, warmup))
+            for step in range(begin, min(begin + length, steps)):
+                it.step(step, part, [gen], share_of(warmup, step - begin))
             change = weights - it.weights()
             if how == APART:
                 noise = random.random(len(weights), np.float32) - np.float32(0.5)
                 change = torch.from_numpy(through(change.numpy(), "int8", noise, GRAIN))
             total += change / len(gens)
-        momentum = 0.0 if how == HIVEMIND else _USUAL.round_momentum  # the mean of all weights
+        momentum = 0.0 if how == HIVEMIND else rounds.round_momentum  # the mean of all weights
         if how == APART:
-            momentum = momentum_of(momentum, ROUND, begin + ROUND)
+            momentum = momentum_of(momentum, length, begin + length)
         speed = speed * momentum + total
-        weights = weights - _USUAL.round_rate * (total + speed * momentum)
+        weights = weights - rounds.round_rate * (total + speed * momentum)
     peers[0].put(weights)
 
 
@@ -146,7 +150,16 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, default=1200)
     parser.add_argument("--size", choices=SIZES, default="small")
+    parser.add_argument("--round", type=int, default=ROUND_STEPS, help="its steps")
+    parser.add_argument("--rate", type=float, default=_USUAL.round_rate)
+    parser.add_argument("--momentum", type=float, default=_USUAL.round_momentum)
+    parser.add_argument("--warmup", type=int)
+    parser.add_argument("--beta", type=float, default=BETA, help="Adam's first, without rounds")
     how = parser.parse_args()
+    warmup = usual_warmup(how.round, "AdamW") if how.warmup is None else how.warmup
+    rounds = Settings(
+        rounds=how.round, round_rate=how.rate, round_momentum=how.momentum, round_warmup=warmup
+    )
     torch.set_num_threads(1)
     library = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     read = bytearray(b"".join(it.read_bytes() for it in library))
@@ -156,8 +169,9 @@ def main() -> None:
     it, began = Trained(how.size, how.seed, how.steps), time.perf_counter()
     if how.how not in (ALONE, IN_STEP):
         others = [Trained(how.size, how.seed, how.steps) for _ in gens[1:]]
-        train_apart([it, *others], text[:known], gens, how.steps, how.seed, how.how)
+        train_apart([it, *others], text[:known], gens, how.steps, how.seed, how.how, rounds)
     else:
+        it.forget(how.beta)
         for step in range(how.steps):
             it.step(step, text[:known], gens if how.how == IN_STEP else gens[:1])
     gen = torch.Generator().manual_seed(7)

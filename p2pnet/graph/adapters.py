@@ -12,7 +12,7 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer
 from p2pnet.graph.compiler import changed, draft_of
-from p2pnet.graph.draft import FORWARD, TRAIN, Draft, Settings
+from p2pnet.graph.draft import FORWARD, TRAIN, Draft, Settings, usual_warmup
 from p2pnet.graph.shapes import matrices
 
 RANK_MAX = 1024
@@ -98,4 +98,5 @@ def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
         settings |= {"rounds": how.rounds, "cut_every": how.rounds}
         settings["round_check"] = graph.round_check if graph.rounds else graph.checked
     name, optimizer = how.name or f"{graph.name}-adapter", Optimizer("AdamW", {"lr": how.lr})
+    settings["round_warmup"] = usual_warmup(settings["rounds"], optimizer.type)
     return changed(graph, Settings(**settings), name=name, nodes=drafts, optimizer=optimizer)

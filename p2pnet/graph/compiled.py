@@ -461,7 +461,7 @@ LATER_SETTINGS = (
     "batch_max", "clip_norm", "staleness", "replicas", "codec", "experts", "lanes", "exchange",
     "checked", "trusted", "may_train", "may_infer", "trainable", "context", "weights", "tokenizer",
     "may_export", "keep", "rounds", "round_rate", "round_momentum",
-    "round_check",
+    "round_warmup", "round_check",
 )  # fmt: skip
 _LATER_KEYS = ("group", "tied", "codec", "buffers", "frozen")
 _LATER_CONFIG = {

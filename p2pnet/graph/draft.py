@@ -113,6 +113,8 @@ class Settings:
         rounds: how many steps each peer trains alone before all share what has changed; 0: they
             share each step.
         round_rate, round_momentum: of the optimizer that applies what a round has changed.
+        round_warmup: steps in which each peer's optimizer gets going in a round: its rate rises,
+            and Adam's momentum is of about half as many; 0: it is at once as the spec says.
         round_check: whose work of a round others repeat, instead of `checked`.
     """
 
@@ -141,6 +143,7 @@ class Settings:
     rounds: int = 0
     round_rate: float = 1.0
     round_momentum: float = 0.8
+    round_warmup: int = 0
     round_check: str = OFF
 
     @property
@@ -278,6 +281,11 @@ class Settings:
             raise SpecError(
                 f"rounds: momentum must be at least 0 and below 1, not {self.round_momentum!r}"
             )
+        if type(self.round_warmup) is not int or not 0 <= self.round_warmup <= self.rounds:
+            raise SpecError(
+                f"rounds: warmup must be 0 to the {self.rounds} steps of a round, not "
+                f"{self.round_warmup!r}"
+            )
         if not self.rounds:
             return
         for said, is_so, why in (
@@ -289,6 +297,11 @@ class Settings:
         ):
             if is_so:
                 raise SpecError(f"a network that trains in rounds has no {said}, as {why}")
+
+
+def usual_warmup(steps: int, optimizer: str) -> int:
+    """`Settings.round_warmup` unless a spec says otherwise. Only Adam was seen to gain by it."""
+    return min(steps // 5, 20) if optimizer in ("Adam", "AdamW") else 0
 
 
 _RANGES = (

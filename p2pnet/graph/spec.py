@@ -52,6 +52,7 @@ from p2pnet.graph.draft import (
     Draft,
     Settings,
     TensorSpec,
+    usual_warmup,
 )
 from p2pnet.graph.shapes import HEAD_POOL
 
@@ -219,6 +220,7 @@ class _Rounds(_Model):
     steps: StrictInt = ROUND_STEPS
     rate: StrictFloat = _USUAL.round_rate
     momentum: StrictFloat = _USUAL.round_momentum
+    warmup: StrictInt | None = None
 
 
 class _Spec(_Model):
@@ -397,6 +399,8 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, int]) -> CompiledG
         if spec.cut_every not in (_USUAL.cut_every, rounds.steps):
             raise SpecError("every round is committed: leave out cut_every, or rounds")
         spec.cut_every = rounds.steps
+    if rounds.warmup is None:
+        rounds.warmup = usual_warmup(rounds.steps, spec.optimizer.type)
     access = Access().changed(spec.access)
     settings = {
         key.name: getattr(spec, key.name)
@@ -415,6 +419,7 @@ def _compile(content: Mapping[str, Any], chosen: Mapping[str, int]) -> CompiledG
             rounds=rounds.steps,
             round_rate=rounds.rate,
             round_momentum=rounds.momentum,
+            round_warmup=rounds.warmup,
             checked=OFF if rounds.steps else spec.check,
             round_check=spec.check if rounds.steps else OFF,
             trusted=" ".join(sorted(dict.fromkeys(spec.trust))),

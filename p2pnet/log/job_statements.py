@@ -133,9 +133,12 @@ class TrainingTerms:
 
     They go to hosts, and to whoever repeats steps, as they are. What computes a step reads its
     settings here, so a new one concerns only `_settings` and the method that gives it.
+
+    `share`: of the learning rate, for who trains alone in a round.
     """
 
     signed: tuple[common_pb2.Signed, ...] = ()
+    share: float = 1.0
 
     def after(self, statement: common_pb2.Signed) -> TrainingTerms:
         """A copy with the log's next statement, and without those that no longer matter."""
@@ -159,7 +162,7 @@ class TrainingTerms:
         lr = config["lr"] if lr is None else lr
         if job is not None and 1 <= (number := step - int(job.after_step)) <= job.steps:
             lr *= schedule_of(job).rate(number, job.steps)
-        return {**config, "lr": lr}
+        return {**config, "lr": lr * self.share}
 
 
 NO_TERMS = TrainingTerms()  # as the network's spec says

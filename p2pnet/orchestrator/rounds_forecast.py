@@ -9,6 +9,8 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.orchestrator.costs import UNMEASURED_BYTES_PER_S, HostView, compute_ns, work_of
 from p2pnet.vnode import rounds
 
+VALUE_BYTES = 0.5  # of an update on the wire
+
 
 def forecast(
     graph: CompiledGraph, hosts: Sequence[HostView], *, batch_size: int, step_s: float, me: str
@@ -27,14 +29,12 @@ def forecast(
     }
     if not (graph.rounds and took_s):
         return None
-    from p2pnet.hops.tensors import INT8, packed_bytes  # numpy: idle nodes do without
-
     here_s = took_s.get(me, min(took_s.values()))
     off = step_s / here_s if step_s else 1.0  # the same everywhere, as far as anybody knows
     speeds = {peer: batch_size / (seconds * off) for peer, seconds in took_s.items()}
     shares = rounds.divided(batch_size, speeds, graph.micro_batches)
     train_s = graph.rounds * max(share / speeds[peer] for peer, share in shares.items())
-    update = sum(packed_bytes(4 * graph.gradient_values(it), INT8) for it in graph.vnodes())
+    update = VALUE_BYTES * sum(map(graph.gradient_values, graph.vnodes()))
     lines = [
         min(host.up_bytes_per_s or UNMEASURED_BYTES_PER_S,
             host.down_bytes_per_s or UNMEASURED_BYTES_PER_S)

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -107,7 +107,8 @@ class TrainsAlone:
         for row in chosen:
             inputs, targets = (np.array_split(all_[row], graph.micro_batches) for all_ in (x, y))
             batch = [{name: a, TARGET: b} for a, b in zip(inputs, targets, strict=True)]
-            await run(replay.step, batch, start.terms)
+            share = updates.share_of(start.graph.round_warmup, len(done))
+            await run(replay.step, batch, replace(start.terms, share=share))
             done.append(replay.metrics)
             told(len(done))
         after = await run(replay.states, updates.trained(graph))

@@ -51,7 +51,31 @@ def trained(graph: CompiledGraph) -> tuple[str, ...]:
 def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     """The network as a peer trains it alone after a step: with random numbers of its own."""
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
-    return replace(graph, rounds=0, round_check=OFF, seed=int.from_bytes(digest[:8], "big") >> 1)
+    config = dict(graph.optimizer.config)
+    if isinstance(betas := config.get("betas"), tuple):
+        config["betas"] = (beta_of(betas[0], graph.round_warmup), betas[1])
+    return replace(
+        graph,
+        optimizer=replace(graph.optimizer, config=config),
+        rounds=0,
+        round_warmup=0,
+        round_check=OFF,
+        seed=int.from_bytes(digest[:8], "big") >> 1,
+    )
+
+
+def beta_of(given: float, warmup: int) -> float:
+    """The first of Adam's betas in a round.
+
+    With the usual 0.9, an optimizer that begins anew counts the first of 30 gradients nearly three
+    times and the last ones hardly at all; and the rounds have a momentum of their own.
+    """
+    return min(given, max(0.5, 1 - 2 / warmup)) if warmup else given
+
+
+def share_of(warmup: int, done: int) -> float:
+    """Of the learning rate, after so many steps of a round."""
+    return min(1.0, (done + 1) / max(1, warmup))
 
 
 def encode_update(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:

@@ -91,6 +91,16 @@ def test_rounds_have_good_defaults() -> None:
     assert graph.kept_optimizer.type == "SGD"
 
 
+def test_only_adam_warms_up_in_each_round_unless_the_spec_says_otherwise() -> None:
+    def warmup(optimizer: str, **rounds: int) -> int:
+        return load_spec(digits(optimizer={"type": optimizer}, rounds=rounds)).round_warmup
+
+    assert [warmup("AdamW", steps=it) for it in (4, 30, 500)] == [0, 6, 20]
+    assert (warmup("SGD"), warmup("SGD", warmup=3), warmup("Adam", warmup=0)) == (0, 3, 0)
+    with pytest.raises(SpecError, match="warmup must be 0 to the 30 steps of a round, not 31"):
+        warmup("Adam", warmup=31)
+
+
 def test_the_documented_specs_fit_together() -> None:
     text = (Path(__file__).parents[2] / "docs" / "models.md").read_text()
     resnet, transformer, *_ = (part.partition("```")[0] for part in text.split("```yaml\n")[1:])

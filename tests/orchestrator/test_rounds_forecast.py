@@ -31,7 +31,7 @@ def test_more_homes_are_faster_as_far_as_their_lines_go() -> None:
     homes = [home(number) for number in range(8)]
     assert times(homes[:1]) == 1.0
     assert 3.8 < times(homes[:4]) < 4
-    slow = [home(number, up_bytes_per_s=2_000) for number in range(8)]
+    slow = [home(number, up_bytes_per_s=1_000) for number in range(8)]
     assert times(slow) < 1
     assert times(slow, replace(GRAPH, rounds=3000)) > 6
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 import numpy as np
@@ -12,6 +13,8 @@ from small_network import batch, small_graph
 from p2pnet.errors import MalformedError
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode import apart
+from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.replay import Replay
 from p2pnet.vnode.state import PARAM, decode_state, encode_state
 from p2pnet.vnode.updates import alone, encode_update, fold, trained, weights_of
@@ -128,3 +131,32 @@ def test_a_unit_follows_from_weights_samples_and_the_peers_name() -> None:
 
     assert unit("a") == unit("a")
     assert unit("a") != unit("b")  # rounded by other random numbers
+
+
+@pytest.mark.parametrize(("warmup", "beta"), [(0, 0.9), (2, 0.5), (6, 2 / 3), (30, 0.9)])
+def test_a_peer_warms_adam_up_in_each_round(
+    warmup: int, beta: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    graph = small_graph(
+        rounds={"warmup": warmup}, cut_every=30, optimizer={"type": "AdamW", "lr": 0.01},
+        nodes=[{"id": "fc", "type": "Linear", "config": {"in_features": 6, "out_features": 3}}],
+    )  # fmt: skip
+    here, (x, y) = Replay(alone(graph, "", 0), {}, 0).states(), batch(1)
+    made: list[Mapping[str, bytes]] = []
+    monkeypatch.setattr(apart.updates, "encode_update", lambda *given: made.append(given[2]))
+    compute = ComputeThread()
+    try:
+        trains = apart.TrainsAlone(compute)
+        asyncio.run(trains.train(apart.Start(graph, 0, here), "a", (x, y), 9, len(x)))
+    finally:
+        compute.close()
+
+    layer = torch.nn.Linear(6, 3)
+    layer.load_state_dict({name[3:]: torch.tensor(it) for name, it in weights(here).items()})
+    adam = torch.optim.AdamW(layer.parameters(), betas=(beta, 0.999))
+    for step in range(1, 10):
+        adam.param_groups[0]["lr"] = 0.01 * min(1, step / (warmup or 1))
+        adam.zero_grad()
+        torch.nn.functional.cross_entropy(layer(torch.tensor(x)), torch.tensor(y)).backward()
+        adam.step()
+    np.testing.assert_allclose(weights(made[0])["fc.weight"], layer.weight.detach(), atol=1e-5)
