@@ -12,6 +12,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -26,10 +27,10 @@ from benchmarks.systems import ROOT
 
 APART, ALONE, TORCHFT = "2 homes", "2 alone", "torchft's DiLoCo"
 VALUES = 10_893_568  # of the transformer
-ROUND, ROUNDS = 30, 2  # steps; the first round is a warm-up
+ROUND, ROUNDS = 30, 3  # steps; the first round is a warm-up
 _FAST = Speed(up_mbit=200, down_mbit=200)  # until all have the weights
-_STEPS, _WARM = 3, 1  # of seconds each
-_TRAIN_S = 300.0
+_STEPS, _WARM = 8, 1  # of seconds each
+_TRAIN_S = 450.0
 _LOOK_S = 1.0
 _TORCHFT_PYTHON = os.environ.get("TORCHFT_PYTHON", "")
 _SCRIPTS = {HIVEMIND: "hivemind_rounds", TORCHFT: "torchft_rounds"}
@@ -59,14 +60,15 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             kind(processes, directory / kind.__name__, internet, [Speed()])
             for kind in (_OnCore, _OnOtherCore)
         ]
-        with ThreadPoolExecutor(len(alone)) as both:
-            rates = {ALONE: sum(both.map(_alone, alone))}
-        for swarm in alone:
-            swarm.end()
+        before = _side_by_side(alone, "before")
         apart = AtHome(processes, directory / "apart", internet, [_FAST] * 2)
         sent = dict[str, float]()  # by each home, of a parameter and step
-        rates[APART], sent[APART] = _apart(apart, internet)
+        rate, sent[APART] = _apart(apart, internet)
         apart.end()
+        # A machine's speed drifts by more than what is to be measured.
+        rates = {ALONE: (before + _side_by_side(alone, "after")) / 2, APART: rate}
+        for swarm in alone:
+            swarm.end()
         pythons = {HIVEMIND: sys.executable if hivemind else "", TORCHFT: _TORCHFT_PYTHON}
         remarks = []
         for rival, python in pythons.items() if rounds > 1 else ():
@@ -90,11 +92,17 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     return Found([*lines, sent_line], remarks, {"rates": rates, "bytes": sent})
 
 
-def _alone(swarm: AtHome) -> float:
-    swarm.client.ask("submit_language", 120.0, name="alone", settings=_SETTINGS)
-    rate = TEXTS / mean_s(swarm.client, "alone", TEXTS, _STEPS, _WARM)
-    swarm.client.ask("cancel", name="alone")
-    return rate
+def _side_by_side(swarms: Sequence[AtHome], name: str) -> float:
+    """The samples a second of all together."""
+
+    def alone(swarm: AtHome) -> float:
+        swarm.client.ask("submit_language", 120.0, name=name, settings=_SETTINGS)
+        rate = TEXTS / mean_s(swarm.client, name, TEXTS, _STEPS, _WARM)
+        swarm.client.ask("cancel", name=name)
+        return rate
+
+    with ThreadPoolExecutor(len(swarms)) as both:
+        return sum(both.map(alone, swarms))
 
 
 def _apart(swarm: AtHome, internet: HomeLines) -> tuple[float, float]:
