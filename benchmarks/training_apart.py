@@ -3,7 +3,7 @@
 Plain torch on one thread, no network: a transformer learns the text of Python's library. One peer
 trains it alone; four share each step; four train apart, each on its own quarter of the text, and
 share what has changed as `p2pnet.vnode.updates` does, as torchft's `DiLoCo` with the same settings,
-or as hivemind's `Optimizer(use_local_updates=True)`. See docs/rounds.md.
+or as hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
 """
 
 from __future__ import annotations
