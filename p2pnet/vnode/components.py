@@ -28,8 +28,8 @@ from p2pnet.graph.learning import IGNORED
 from p2pnet.graph.shapes import as_int
 from p2pnet.hops.tensors import Array
 from p2pnet.log.job_statements import NO_TERMS, TrainingTerms
-from p2pnet.vnode.attention import Cache, Caches
 from p2pnet.vnode.buffers import Buffers
+from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.frozen_weights import filled, unfilled
 from p2pnet.vnode.lean_layers import Lean, lean_form
 from p2pnet.vnode.modules import MODULES, Embedding, Inputs, LocalHead, form_of

@@ -122,7 +122,7 @@ def do_continue(
 
     `choices`: which values of the network's output each of them wants.
     """
-    from p2pnet.vnode.attention import Caches
+    from p2pnet.vnode.caches import Caches
 
     each: list[Mapping[str, Any]] = []
     for session, position in zip(sessions, positions, strict=True):

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pnet.graph.compiled import GraphPart
-    from p2pnet.vnode.attention import Cache, Caches
+    from p2pnet.vnode.caches import Cache, Caches
     from p2pnet.vnode.components import Component
 
 _Sources = Mapping[str, Sequence[str]]
@@ -70,10 +70,7 @@ class InferenceRunner:
         }
         done = {} if self.graph.trainable else self._last_uses(tuple(nodes), tuple(outputs))
         end, caches = self.graph.output if last or hidden else "", caches or {}
-        with (
-            torch.no_grad(),
-            np.errstate(all="ignore"),
-        ):  # for all at once: this runs for each token
+        with torch.no_grad(), np.errstate(all="ignore"):  # once: this runs for each token
             for node in nodes:
                 op = self._op_of[node]
                 taken = [values[source] for source in op.sources]

@@ -18,15 +18,8 @@ from torch import nn
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode import onnx_calls
 from p2pnet.vnode.adapters import Joinable
-from p2pnet.vnode.attention import (
-    Cache,
-    Caches,
-    Kept,
-    MultiheadAttention,
-    Rope,
-    RotaryAttention,
-    frequencies,
-)
+from p2pnet.vnode.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
+from p2pnet.vnode.caches import Cache, Caches, Kept
 from p2pnet.vnode.feedforward import GatedMLP
 from p2pnet.vnode.modules import Add
 from p2pnet.vnode.onnx_calls import Call, Heads

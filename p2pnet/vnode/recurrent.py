@@ -1,7 +1,7 @@
 """Layers that read a sequence token by token: torch's LSTM and GRU, and gated delta networks.
 
 Batch first, they give their output for each token, and their states stay inside. A session (see
-`p2pnet.vnode.attention`) keeps those of an LSTM or a GRU after every token, as it can go back to
+`p2pnet.vnode.caches`) keeps those of an LSTM or a GRU after every token, as it can go back to
 any; a GatedDeltaNet's are too large for that.
 """
 
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from p2pnet.graph.sequences import DELTA_TOKENS
 from p2pnet.vnode.adapters import adapted, pairs
-from p2pnet.vnode.attention import Cache, Caches
+from p2pnet.vnode.caches import Cache, Caches
 
 _LEAST = 1e-6  # the square of a key's length
 

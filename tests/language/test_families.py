@@ -15,7 +15,7 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.reading import looks_around
 from p2pnet.language.checkpoint import open_checkpoint
 from p2pnet.language.families import design
-from p2pnet.vnode.attention import Caches
+from p2pnet.vnode.caches import Caches
 from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.state import decode_state, weights_of
 

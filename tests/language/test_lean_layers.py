@@ -10,8 +10,8 @@ import torch
 from test_families import MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import MalformedError
-from p2pnet.vnode import attention, components, lean_layers, onnx_calls, packed_layers
-from p2pnet.vnode.attention import Cache, Caches
+from p2pnet.vnode import components, lean_layers, onnx_calls, packed_layers
+from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.onnx_calls import Heads
 from p2pnet.vnode.stage_runner import StageRunner
 
@@ -74,8 +74,8 @@ def test_texts_join_grow_go_back_and_part(
     name: str, tmp_path: Path, calls: Counter[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Their caches move meanwhile, and torch takes over where a part is long."""
-    monkeypatch.setattr(attention, "_ROOM", 4)
-    monkeypatch.setattr(attention, "_SOON", 1)
+    monkeypatch.setattr("p2pnet.vnode.caches._ROOM", 4)
+    monkeypatch.setattr("p2pnet.vnode.caches._SOON", 1)
     monkeypatch.setattr(lean_layers, "_WORK", 128 * 3 * 40)
     model = saved(tmp_path, *wide(name))
     texts = torch.randint(96, (3, 40), generator=torch.Generator().manual_seed(1))

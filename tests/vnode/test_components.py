@@ -16,7 +16,7 @@ from p2pnet.errors import MalformedError, ResourceError, SpecError
 from p2pnet.graph.catalogue import COMPONENTS, LOSSES, Shape
 from p2pnet.graph.config import fill
 from p2pnet.graph.functions import pack_constant
-from p2pnet.vnode.attention import Caches
+from p2pnet.vnode.caches import Caches
 from p2pnet.vnode.components import Component, draw_seed, init_seed
 from p2pnet.vnode.modules import MODULES
 from p2pnet.vnode.optimizers import Optimizer, clip_scale, gradient_squares

@@ -12,7 +12,6 @@ from tiny_language import CONTEXT, language_graph, plain_logits
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import attention
 from p2pnet.vnode.batching import ALL, Choice, Part, Session, largest
 from p2pnet.vnode.inference import No, do_continue, do_run
 from p2pnet.vnode.stage_runner import StageRunner
@@ -121,8 +120,8 @@ def test_a_text_is_scored_where_its_scores_are() -> None:
 @pytest.mark.parametrize("room", [64, 4])
 def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each gets what it would get alone, and none keeps the memory of others that are gone."""
-    monkeypatch.setattr(attention, "_ROOM", room)
-    monkeypatch.setattr(attention, "_SOON", 1)
+    monkeypatch.setattr("p2pnet.vnode.caches._ROOM", room)
+    monkeypatch.setattr("p2pnet.vnode.caches._SOON", 1)
     hosted, stage = hosted_all(language_graph())
     texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
     sessions, at = [Session() for _ in texts], [0] * len(texts)
