@@ -179,7 +179,8 @@ def test_batteries_as_linux_shows_them(
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there guests are counted twice")
 def test_virtual_machines_are_programs_like_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    idle = psutil.cpu_times()._replace(guest=0.0, guest_nice=0.0)
+    real = psutil.cpu_times()
+    idle = real._make([0.0] * len(real))  # sums with this machine's would be rounded
     busy = idle._replace(user=idle.user + 40.0, guest=40.0)  # 4 CPUs, for 10 s
     times = iter([idle, busy, busy._replace(idle=busy.idle + 40.0)])
     monkeypatch.setattr(psutil, "cpu_times", lambda: next(times))
