@@ -31,7 +31,8 @@ class Terminal:
         self.raw = b""
         self.resize(*size)
         env = {**environment(home), "TERM": "xterm", **variables}
-        env.pop("CI", None)
+        for name in ("CI", "COLUMNS", "LINES"):  # readline gives pytest's workers the last two
+            env.pop(name, None)
         self.process = subprocess.Popen(
             [*IN_TERMINAL, os.ttyname(self._slave), *COMMAND, *args],
             env=env, stdin=subprocess.DEVNULL, start_new_session=True,
