@@ -40,6 +40,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
         batches = digits_batches(2 * STEPS)
         for x, y in batches[:STEPS]:
             network.train_step(x, y)
+        until(lambda: network.status().committed_step, 30, "the cut is committed")
         victim.kill()
         for x, y in batches[STEPS:]:
             network.train_step(x, y)
