@@ -222,11 +222,12 @@ class Caches:
 
         return self.each(attend, query, key, value)
 
-    def are_single(self, samples: int) -> bool:
-        """Whether each sample has a cache of its own."""
-        return len(self._each) == samples and all(
+    def form(self, samples: int) -> tuple[bool, int]:
+        """Whether each sample has a cache of its own, and `tokens` rounded up to a power of 2."""
+        single = len(self._each) == samples and all(
             it.keys is None or it.keys.shape[0] == 1 for it in self._each
         )
+        return single, 1 << self.tokens.bit_length()
 
     def filled_by(
         self, fill: Callable[[Kept, Array, Sequence[int]], Array], x: Array, heads: int, size: int

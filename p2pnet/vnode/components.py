@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,7 @@ from p2pnet.vnode.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.packed_layers import PackedEmbedding, is_faster
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.step_events import Metrics
+from p2pnet.vnode.tapes import Do
 
 # Components whose forward takes caches: causal attention, positions, and what has a state.
 CACHED = (
@@ -151,7 +153,6 @@ class Component:
         self._optimizer = Optimizer(optimizer, optimizer_config or {})
         self._passes: dict[Hashable, _Pass] = {}
         self._lean: Lean | None = None
-        self._fit: object = None  # the forms of the last inputs of that
 
     @property
     def params(self) -> Mapping[str, Tensor]:
@@ -197,17 +198,17 @@ class Component:
         """Lets `answer` take less time for few tokens, with other last bits; it is frozen."""
         self._lean = lean_form(self._module) if self._device == _CPU else None
 
-    def answer(self, inputs: Sequence[Array], entry: int, caches: Caches | None) -> Array:
+    def answer(self, do: Do, inputs: Sequence[Array], entry: int, caches: Caches | None) -> Array:
         """`infer` on arrays."""
         if self._lean is not None:
-            if (forms := [(it.shape, it.dtype) for it in inputs]) != self._fit:
-                self._given.check([*map(to_tensor, inputs)], entry=entry)
-                self._fit = forms
-            try:
-                if (found := self._lean(inputs, caches)) is not None:
+            tensors = [*map(to_tensor, inputs)]
+            self._given.check(tensors, entry=entry)
+            with self._inputs_fit(tensors):
+                if (found := self._lean(do, inputs, caches)) is not None:
                     return found
-            except _TORCH_ERRORS as error:
-                raise self._explained(error, [*map(to_tensor, inputs)]) from error
+        return do(partial(self._infer_arrays, entry), *inputs, caches=caches)
+
+    def _infer_arrays(self, entry: int, *inputs: Array, caches: Caches | None = None) -> Array:
         return to_array(self.infer([*map(to_tensor, inputs)], entry=entry, caches=caches))
 
     def flow(self, inputs: Sequence[Tensor], *, entry: int = 0) -> Tensor:

@@ -6,6 +6,8 @@ The `do_...` methods run in the compute thread, the only one that imports torch.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,8 +17,9 @@ from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import BY_TOKEN, CompiledGraph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, through
-from p2pnet.vnode.graph_runs import Runs
+from p2pnet.vnode.graph_runs import Operation, Runs
 from p2pnet.vnode.state import to_array, to_tensor
+from p2pnet.vnode.tapes import Do, Recorder, Tape, just_do
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -27,6 +30,17 @@ if TYPE_CHECKING:
 
 _Sources = Mapping[str, Sequence[str]]
 _STAGES_KEPT = 64
+
+
+@dataclass(frozen=True, slots=True)
+class _Asked:
+    """The arguments of `do_infer`, without arrays and caches."""
+
+    nodes: tuple[str, ...]
+    inputs: tuple[tuple[str, int], ...]
+    outputs: tuple[str, ...]
+    last: bool
+    hidden: bool
 
 
 class InferenceRunner:
@@ -42,6 +56,8 @@ class InferenceRunner:
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
+        # By a stage's first node: what it was last asked, what its tape is for, and that.
+        self._tapes: dict[str, tuple[object, object, Tape | None]] = {}
 
     def do_infer(
         self,
@@ -64,33 +80,56 @@ class InferenceRunner:
         """
         import torch
 
-        values = {
-            self._op_of[node].sources[slot]: np.require(array, requirements="W")
-            for (node, slot), array in inputs.items()
-        }
-        done = {} if self.graph.trainable else self._last_uses(tuple(nodes), tuple(outputs))
-        end, caches = self.graph.output if last or hidden else "", caches or {}
-        with torch.no_grad(), np.errstate(all="ignore"):  # once: this runs for each token
-            for node in nodes:
-                op = self._op_of[node]
-                taken = [values[source] for source in op.sources]
-                if last and node == end and self.graph.node(node).type in BY_TOKEN:
-                    taken = [array[:, -1:] for array in taken]
-                if hidden and node == end:
-                    found = taken[0]
-                else:
-                    found = self._components[op.vnode].answer(taken, op.entry, caches.get(node))
-                if last and node == end:
-                    found = np.ascontiguousarray(found[:, -1:])
-                if op.codec:
-                    found = to_array(as_received(to_tensor(found), op.codec, node))
-                values[node] = found
-                for source in done.get(node, ()):
-                    del values[source]
-        if not all(np.isfinite(values[node]).all() for node in outputs):
-            culprit = next(it for it in nodes if it in values and not np.isfinite(values[it]).all())
-            raise MalformedError(f"the output of {culprit} has NaN or infinity")
-        return [values[node] for node in outputs]
+        asked = _Asked(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
+        arrays = [np.require(array, requirements="W") for array in inputs.values()]
+        with torch.no_grad(), np.errstate(all="ignore"):
+            if caches is not None and not self.graph.trainable and arrays[0].shape[1:2] == (1,):
+                return self._next_token(asked, arrays, caches)
+            return self._compute(just_do, asked, arrays, caches or {})
+
+    def _next_token(
+        self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
+    ) -> list[Array]:
+        """Records a tape once a stage is asked the same twice in a row, and then plays that."""
+        some = next(iter(caches.values()), None)  # a session's are all alike
+        forms = [(it.shape, it.dtype) for it in inputs]
+        form = asked, forms, some and some.form(len(inputs[0]))
+        before, taped, tape = self._tapes.get(asked.nodes[0], (None, None, None))
+        if tape is not None and form == taped:
+            found = _numbers(
+                dict(zip(asked.outputs, tape.play(inputs, caches), strict=True)), asked
+            )
+        elif form == before:
+            inputs = [it.view() for it in inputs]  # which may be one array now, and not later
+            recorder = Recorder(inputs, caches)
+            found = self._compute(recorder, asked, inputs, caches)
+            taped, tape = form, recorder.tape(found)
+        else:
+            found = self._compute(just_do, asked, inputs, caches)
+        self._tapes[asked.nodes[0]] = form, taped, tape
+        return found
+
+    def _compute(
+        self, do: Do, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
+    ) -> list[Array]:
+        sources = (self._op_of[node].sources[slot] for node, slot in asked.inputs)
+        values = dict(zip(sources, inputs, strict=True))
+        done = {} if self.graph.trainable else self._last_uses(asked.nodes, asked.outputs)
+        for node in asked.nodes:
+            op, is_end = self._op_of[node], node == self.graph.output
+            taken = [values[source] for source in op.sources]
+            if is_end and asked.last and self.graph.node(node).type in BY_TOKEN:
+                taken = [do(_of_last_token, array) for array in taken]
+            if is_end and asked.hidden:
+                found = taken[0]
+            else:
+                found = self._components[op.vnode].answer(do, taken, op.entry, caches.get(node))
+            if is_end and asked.last and found.shape[1] > 1:
+                found = do(_of_last_token, found)
+            values[node] = do(partial(_received, op), found) if op.codec else found
+            for source in done.get(node, ()):
+                del values[source]
+        return _numbers(values, asked)
 
     def _last_uses(self, nodes: tuple[str, ...], outputs: tuple[str, ...]) -> _Sources:
         """By node, the values that nobody needs after it: a large model has many."""
@@ -154,6 +193,23 @@ class InferenceRunner:
             if not finite(gradient):
                 raise MalformedError(f"the gradient of {ref} has NaN or infinity")
         return [to_array(gradient.cpu().contiguous()) for gradient in found]
+
+
+def _numbers(values: Mapping[str, Array], asked: _Asked) -> list[Array]:
+    """The outputs among the values; raises MalformedError if one has NaN or infinity."""
+    if not all(np.isfinite(values[node]).all() for node in asked.outputs):
+        known = (node for node in asked.nodes if node in values)
+        culprit = next(node for node in known if not np.isfinite(values[node]).all())
+        raise MalformedError(f"the output of {culprit} has NaN or infinity")
+    return [values[node] for node in asked.outputs]
+
+
+def _of_last_token(array: Array) -> Array:
+    return np.ascontiguousarray(array[:, -1:])
+
+
+def _received(op: Operation, array: Array) -> Array:
+    return to_array(as_received(to_tensor(array), op.codec, op.node))
 
 
 def as_received(tensor: Tensor, codec: str, node: str, step: int = 0) -> Tensor:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial, reduce
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode import onnx_calls
@@ -22,14 +22,16 @@ from p2pnet.vnode.attention import MultiheadAttention, Rope, RotaryAttention, fr
 from p2pnet.vnode.caches import Cache, Caches, Kept
 from p2pnet.vnode.feedforward import GatedMLP
 from p2pnet.vnode.modules import Add
-from p2pnet.vnode.onnx_calls import Call, Heads
+from p2pnet.vnode.onnx_calls import Heads
 from p2pnet.vnode.packed_layers import PackedLinear, Product, has_onnx, on_arrays
+from p2pnet.vnode.tapes import Call, Do
 
-_WORK = 1 << 21  # queries' values times keys, from which torch is as fast
+_WORK = 1 << 22  # queries' values times keys, from which torch is as fast
 _TRIED = 1e-4  # by which the library's attention may differ from torch's
 
-# Computes a component of its inputs and caches; None: these are for its module.
-Lean = Callable[[Sequence[Array], Caches | None], Array | None]
+# Computes a component of its inputs and caches; None: these are for its module. What it calls
+# depends on nothing but their shapes, and `Caches.form`.
+Lean = Callable[[Do, Sequence[Array], Caches | None], Array | None]
 
 
 def lean_form(module: nn.Module) -> Lean | None:
@@ -37,27 +39,34 @@ def lean_form(module: nn.Module) -> Lean | None:
     if not has_onnx():
         return None
     if isinstance(module, Add):
-        return lambda inputs, caches: sum(inputs[1:], inputs[0])
+        return lambda do, inputs, caches: reduce(partial(do, np.add), inputs)
     if isinstance(module, RotaryAttention | MultiheadAttention):
         return _attention(module)
-    call = _call(module)
-    if call is None:
-        return None
-    return lambda inputs, caches: call(inputs[0]) if len(inputs) == 1 else None  # or an adapter
+    calls = _calls(module)
 
-
-def _call(module: nn.Module) -> Call | None:
-    if isinstance(module, PackedLinear):
-        return module.on_arrays
-    if isinstance(module, nn.RMSNorm) and len(module.normalized_shape) == 1:
-        if module.weight is None or module.eps is None:
+    def in_a_row(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+        if len(inputs) > 1:  # an adapter
             return None
-        return onnx_calls.norm_of(module.weight.numpy(), module.eps)
-    if isinstance(module, GatedMLP) and module.activation in onnx_calls.GATES:
-        up, down = _side_by_side(module), _linear(module.down_proj)
-        gate = onnx_calls.gate_of(module.activation)
-        return lambda x: down(gate(up(x)))
-    return None
+        return reduce(lambda x, call: do(call, x), calls, inputs[0])
+
+    return in_a_row if calls else None
+
+
+def _calls(module: nn.Module) -> list[Call]:
+    """What computes a module, one after another; nothing if it has no lean form."""
+    match module:
+        case PackedLinear():
+            return [module.on_arrays]
+        case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
+            return [onnx_calls.norm_of(weight.numpy(), None, eps)]
+        case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
+            return [onnx_calls.norm_of(weight.numpy(), bias.numpy(), module.eps)]
+        case nn.GELU(approximate=approximate):
+            return [onnx_calls.activation_of("gelu_tanh" if approximate == "tanh" else "gelu")]
+        case GatedMLP(activation=activation) if activation in onnx_calls.GATES:
+            gate = onnx_calls.gate_of(activation)
+            return [_side_by_side(module), gate, _linear(module.down_proj)]
+    return []
 
 
 def _linear(layer: Product) -> Call:
@@ -95,13 +104,14 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> Lean | None:
         return None
     attend, width = _Attends(heads, rope, given), heads.queries * heads.size
 
-    def attention(inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
         x = inputs[0]
-        if caches is None or len(inputs) > 1 or not caches.are_single(len(x)):
+        if caches is None or len(inputs) > 1:
             return None
-        if len(x) * x.shape[1] * width * (caches.tokens + x.shape[1]) > _WORK:
+        single, span = caches.form(len(x))
+        if not single or len(x) * x.shape[1] * width * (span + x.shape[1]) > _WORK:
             return None
-        return out(attend(into(x), caches))
+        return do(out, do(attend, do(into, x), caches=caches))
 
     return attention
 

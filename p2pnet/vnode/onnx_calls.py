@@ -8,23 +8,22 @@ an operation.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any
 
 import numpy as np
 
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.packing import GROUP
+from p2pnet.vnode.tapes import Step
 
 _OPSET, _FORMAT = 17, 9  # of ONNX, which all versions know that have the kernel for 8 bits
 _WHOLE = 4  # the accuracy level at which sums are of integers
 _ITS_OWN = ("MatMulNBits", "GroupQueryAttention", "QuickGelu", "FastGelu", "Gelu")
 _COUNTS = ("last", "longest")  # the inputs that are int32
 _KINDS_MAX = 64  # of operations without weights
-
-Call = Callable[[Array], Array]
 
 _shared = False  # see `share_threads`
 
@@ -71,10 +70,43 @@ class _Graph:
         here = ["CPUExecutionProvider"]
         return onnxruntime.InferenceSession(model.SerializeToString(), options(), here)._sess
 
-    def call(self, output: str) -> Call:
-        """What computes an output of the input "x"."""
-        run, wanted = self.session(["x"], [output]).run, [output]
-        return lambda x: run(wanted, {"x": x}, None)[0]
+
+class Operation:
+    """Computes the one output of a session of the input "x", and of others that are `given`."""
+
+    def __init__(self, session: Any, **given: Array) -> None:
+        self._session, self._given = session, given
+        self._wanted = [session.outputs_meta[0].name]
+
+    def __call__(self, x: Array) -> Array:
+        found: Array = self._session.run(self._wanted, {"x": x, **self._given}, None)[0]
+        return found
+
+    def bound(self, found: Array, x: Array) -> Step:
+        """See `Tape`."""
+        inputs = {name: _address(it) for name, it in {"x": x, **self._given}.items()}
+        return _bound(self._session, inputs, [_address(found)])
+
+
+_Address = tuple[Any, Sequence[int], int]  # of an array: its dtype, its shape, and where it begins
+
+
+def _address(array: Array) -> _Address:
+    return array.dtype.type, array.shape, array.ctypes.data
+
+
+def _bound(session: Any, inputs: Mapping[str, _Address], outputs: Sequence[_Address]) -> Step:
+    """Computes in memory that the caller keeps."""
+    import onnxruntime
+
+    library = onnxruntime.capi._pybind_state  # without the classes around it
+    cpu = library.OrtDevice(library.OrtDevice.cpu(), library.OrtDevice.default_memory(), 0)
+    binding = library.SessionIOBinding(session)
+    for name, it in inputs.items():
+        binding.bind_input(name, cpu, *it)
+    for told, it in zip(session.outputs_meta, outputs, strict=True):
+        binding.bind_output(told.name, cpu, *it)
+    return partial(session.run_with_iobinding, binding, None)
 
 
 def share_threads(count: int) -> None:
@@ -102,8 +134,10 @@ def options() -> Any:
     return chosen
 
 
-def product_of(values: Array, scales: Array, rest: Array | None, lacks: int) -> Call:
-    """Multiplies float32 [..., columns] with a matrix.
+def product_of(
+    values: Array, scales: Array, rest: Array | None, lacks: int, bias: Array | None
+) -> Operation:
+    """Multiplies float32 [..., columns] with a matrix, and adds a bias.
 
     Args:
         values: uint8 [outputs, groups, bytes of a group], of 4 or 8 bits each, whose middle is 0.
@@ -120,23 +154,25 @@ def product_of(values: Array, scales: Array, rest: Array | None, lacks: int) -> 
         shape = graph.one("Concat", graph.one("Shape", x, end=-1), _whole(-1, GROUP), axis=0)
         sums = graph.one("ReduceSum", graph.one("Reshape", x, shape), _whole(-1), keepdims=0)
         found = graph.one("Add", found, graph.one("MatMul", sums, np.ascontiguousarray(rest.T)))
-    return graph.call(found)
+    if bias is not None:
+        found = graph.one("Add", found, bias)
+    return Operation(graph.session([x], [found]))
 
 
-def norm_of(weight: Array, eps: float) -> Call:
-    """RMSNorm over the last dimension."""
-    run, wanted = _norm(eps)
-    return lambda x: run(wanted, {"x": x, "weight": weight}, None)[0]
+def norm_of(weight: Array, bias: Array | None, eps: float) -> Operation:
+    """LayerNorm over the last dimension; without a bias RMSNorm."""
+    given = {"weight": weight} | ({} if bias is None else {"bias": bias})
+    return Operation(_norm(tuple(given), eps), **given)
 
 
 @lru_cache(_KINDS_MAX)
-def _norm(eps: float) -> tuple[Callable[..., list[Array]], list[str]]:
+def _norm(given: tuple[str, ...], eps: float) -> Any:
     graph = _Graph()
-    found = graph.do("SimplifiedLayerNormalization", "x", "weight", axis=-1, epsilon=eps)
-    return graph.session(["x", "weight"], found).run, found
+    kind = "LayerNormalization" if "bias" in given else "SimplifiedLayerNormalization"
+    return graph.session(["x", *given], graph.do(kind, "x", *given, axis=-1, epsilon=eps))
 
 
-GATES: Mapping[str, tuple[str, dict[str, float]]] = {
+GATES: Mapping[str, tuple[str, dict[str, Any]]] = {
     "silu": ("QuickGelu", {"alpha": 1.0}),
     "gelu_tanh": ("FastGelu", {}),
     "gelu": ("Gelu", {}),
@@ -144,11 +180,18 @@ GATES: Mapping[str, tuple[str, dict[str, float]]] = {
 
 
 @cache
-def gate_of(activation: str) -> Call:
+def gate_of(activation: str) -> Operation:
     """One of GATES of the first half of the last dimension, times the second."""
     graph, (kind, settings) = _Graph(), GATES[activation]
     gate, up = graph.do("Split", "x", outputs=2, axis=-1)
-    return graph.call(graph.one("Mul", graph.one(kind, gate, **settings), up))
+    return Operation(graph.session(["x"], graph.do("Mul", graph.one(kind, gate, **settings), up)))
+
+
+@cache
+def activation_of(activation: str) -> Operation:
+    """One of GATES."""
+    graph, (kind, settings) = _Graph(), GATES[activation]
+    return Operation(graph.session(["x"], graph.do(kind, "x", **settings)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,24 +232,15 @@ class Attention:
         form: Sequence[int],
         tokens: int,
     ) -> None:
-        import onnxruntime
-
-        library = onnxruntime.capi._pybind_state  # without the classes around it
-
-        session, (found, *written) = _attention(heads)
         part = (form[0], tokens)
         self._x = np.empty((*part, (heads.queries + 2 * heads.keys) * heads.size), np.float32)
         self._found = np.empty((*part, heads.queries * heads.size), np.float32)
         self._last, self._longest = np.empty(form[0], np.int32), np.empty(1, np.int32)
         self._inputs = {"x": self._x, "last": self._last, "longest": self._longest, **given}
-        self._run, self._bound = session.run_with_iobinding, library.SessionIOBinding(session)
-        cpu = library.OrtDevice(library.OrtDevice.cpu(), library.OrtDevice.default_memory(), 0)
-        for name, it in self._inputs.items():
-            self._bound.bind_input(name, cpu, it.dtype.type, it.shape, it.ctypes.data)
-        self._bound.bind_output(found, cpu, np.float32, self._found.shape, self._found.ctypes.data)
-        for name, same, address in zip(("keys", "values"), written, kept, strict=True):
-            self._bound.bind_input(name, cpu, np.float32, form, address)
-            self._bound.bind_output(same, cpu, np.float32, form, address)
+        keys, values = ((np.float32, form, address) for address in kept)
+        inputs = {name: _address(it) for name, it in self._inputs.items()}
+        inputs |= {"keys": keys, "values": values}
+        self._run = _bound(_attention(heads), inputs, [_address(self._found), keys, values])
 
     def __call__(self, x: Array, ends: Sequence[int]) -> Array:
         """The output, until the next call, for queries, keys and values side by side.
@@ -214,13 +248,15 @@ class Attention:
         `ends`: how many tokens each sequence has with these.
         """
         self._x[...] = x
-        self._last[:], self._longest[0] = [end - 1 for end in ends], max(ends)
-        self._run(self._bound, None)
+        for row, end in enumerate(ends):
+            self._last[row] = end - 1
+        self._longest[0] = max(ends)
+        self._run()
         return self._found
 
 
 @lru_cache(_KINDS_MAX)
-def _attention(heads: Heads) -> tuple[Any, list[str]]:
+def _attention(heads: Heads) -> Any:
     graph, parts, norms = _Graph(), ["x", "", ""], []
     if heads.eps is not None:
         sizes = _whole(heads.queries, heads.keys, heads.keys) * heads.size
@@ -237,7 +273,7 @@ def _attention(heads: Heads) -> tuple[Any, list[str]]:
         "GroupQueryAttention", *parts, *rest, outputs=3, num_heads=heads.queries,
         kv_num_heads=heads.keys, do_rotary=int(heads.turns), local_window_size=heads.window or -1,
     )  # fmt: skip
-    return graph.session(["x", *norms, *filter(None, rest)], found), found
+    return graph.session(["x", *norms, *filter(None, rest)], found)
 
 
 def _whole(*numbers: int) -> Array:

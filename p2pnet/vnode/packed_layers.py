@@ -20,8 +20,8 @@ from torch import Tensor, nn
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode import onnx_calls
 from p2pnet.vnode.batching import largest
-from p2pnet.vnode.onnx_calls import Call
 from p2pnet.vnode.packing import BFLOAT16, GROUP, INT4, INT8, ROWS, SCALES, pack, split, unpack
+from p2pnet.vnode.tapes import Call
 
 logger = logging.getLogger(__name__)
 
@@ -42,8 +42,7 @@ class PackedLinear(nn.Module):
         self, parts: Mapping[str, Array], bias: Array | None, *, scores: bool = False
     ) -> None:
         super().__init__()
-        product = product_of(parts, scores=scores)
-        self.on_arrays: Call = product if bias is None else lambda x: product(x) + bias
+        self.on_arrays = product_of(parts, bias, scores=scores)
 
     def forward(self, x: Tensor) -> Tensor:
         return torch.from_numpy(self.on_arrays(x.numpy()))
@@ -68,21 +67,30 @@ class PackedEmbedding(nn.Module):
         return torch.from_numpy(self._product(x.numpy()))
 
 
-def product_of(parts: Mapping[str, Array], *, scores: bool = False) -> Call:
-    """Multiplies inputs [..., columns] with a packed matrix.
+def product_of(
+    parts: Mapping[str, Array], bias: Array | None = None, *, scores: bool = False
+) -> Call:
+    """Multiplies inputs [..., columns] with a packed matrix, and adds a bias.
 
     `scores`: if there are as many outputs as words, the largest are computed in float32.
     """
+    refines = scores and len(next(iter(parts.values()))) >= _VOCABULARY
     if BFLOAT16 in parts:
         matrix = torch.from_numpy(parts[BFLOAT16].view(np.int16)).view(torch.bfloat16)
-        if _has_halves() and bool(matrix.isfinite().all()):
-            return on_arrays(_halved(matrix))
-        multiply = on_arrays(_rounding(matrix))
+        exact = _has_halves() and bool(matrix.isfinite().all())
+        multiply = on_arrays(_halved(matrix) if exact else _rounding(matrix))
+        refines &= not exact
+    elif not has_onnx():
+        multiply = on_arrays(_by_torch(parts))
+    elif refines:
+        multiply = _by_onnx(parts)
     else:
-        multiply = _by_onnx(parts) if has_onnx() else on_arrays(_by_torch(parts))
-    if not scores or len(next(iter(parts.values()))) < _VOCABULARY:
-        return multiply
+        return _by_onnx(parts, bias)
+    product = _refining(multiply, parts) if refines else multiply
+    return product if bias is None else lambda x: product(x) + bias
 
+
+def _refining(multiply: Call, parts: Mapping[str, Array]) -> Call:
     def refined(x: Array) -> Array:
         found = multiply(x)
         if math.prod(x.shape[:-1]) <= _REFINED_ROWS:
@@ -180,7 +188,7 @@ def has_onnx() -> bool:
     return True
 
 
-def _by_onnx(parts: Mapping[str, Array]) -> Call:
+def _by_onnx(parts: Mapping[str, Array], bias: Array | None = None) -> Call:
     if INT8 in parts:
         values, scale = parts[INT8].view(np.uint8) ^ 0x80, parts[SCALES][:, None]
         lacks = -values.shape[1] % GROUP
@@ -192,7 +200,7 @@ def _by_onnx(parts: Mapping[str, Array]) -> Call:
         # The library has 0 for the value of 8. The rest of a group is the same for all its columns.
         rest = low + 8 * scale if (low != -8 * scale).any() else None
     values = values.reshape(*scale.shape, -1)
-    return onnx_calls.product_of(values, scale, rest, lacks)
+    return onnx_calls.product_of(values, scale, rest, lacks, bias)
 
 
 def _by_torch(parts: Mapping[str, Array]) -> Product:

@@ -115,10 +115,10 @@ def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module
     return model
 
 
-def runner(path: Path) -> StageRunner:
+def runner(path: Path, weights: str = "") -> StageRunner:
     """All VNodes of a checkpoint's network."""
     checkpoint = open_checkpoint(path)
-    graph, plan = network_of(checkpoint, "lm")
+    graph, plan = network_of(checkpoint, "lm", weights=weights)
     made = StageRunner(graph, graph.vnodes())
     states = States(graph, checkpoint, plan)
     for vnode in graph.vnodes():

@@ -1,6 +1,9 @@
 """Hosts compute tokens in few calls, and get what transformers gets."""
 
+import gc
+import weakref
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +17,7 @@ from p2pnet.vnode import components, lean_layers, onnx_calls, packed_layers
 from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.onnx_calls import Heads
 from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.tapes import Tape, just_do
 
 NODE = "layers.0.self_attn"
 
@@ -137,3 +141,45 @@ def test_without_the_library_logits_are_the_same(
     parts = [outputs(lm, part, caches) for part in TOKENS.split([11, 1, 1], dim=1)]
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=1e-4)
     assert not calls
+
+
+@pytest.mark.parametrize("weights", ["bfloat16", "int4"])
+@pytest.mark.parametrize("name", MODELS)
+def test_a_tape_repeats_a_token_to_the_bit(
+    name: str, weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two texts take turns on it, then go on together."""
+    monkeypatch.setattr(components, "is_faster", lambda kind: True)
+    saved(tmp_path, *wide(name))
+    lm, played, play = runner(tmp_path, weights), [], Tape.play
+    monkeypatch.setattr(Tape, "play", lambda *given: played.append(1) or play(*given))
+    texts = torch.randint(96, (2, 24), generator=torch.Generator().manual_seed(1))
+
+    def read() -> list[Any]:
+        sessions = [session(lm), session(lm)]
+        found = [
+            outputs(lm, texts[row, None, at, None], together(sessions[row]), last=True)
+            for at in range(12)
+            for row in (0, 1)
+        ]
+        return found + [outputs(lm, it, together(*sessions)) for it in texts[:, 12:].split(1, 1)]
+
+    taped = read()
+    assert len(played) > 18
+    monkeypatch.setattr(lm, "_next_token", partial(lm._compute, just_do))
+    for found, wanted in zip(taped, read(), strict=True):
+        np.testing.assert_array_equal(found, wanted)
+
+
+def test_a_tape_checks_its_tokens_and_keeps_no_session(tmp_path: Path) -> None:
+    saved(tmp_path, *wide("llama"))
+    lm = runner(tmp_path)
+    own = session(lm)
+    for token in TOKENS[:, :7].split(1, dim=1):
+        outputs(lm, token, together(own))
+    with pytest.raises(MalformedError, match="got tokens 9999 to 9999"):
+        outputs(lm, torch.tensor([[9999]]), together(own))
+    cache = weakref.ref(own[NODE])
+    del own
+    gc.collect()
+    assert cache() is None
