@@ -21,7 +21,7 @@ import p2pnet
 from benchmarks.peers import talk, timing
 from p2pnet.client import Network
 from p2pnet.client.generation import Writer
-from p2pnet.client.guessing import Guesser
+from p2pnet.client.guessing import Guess, Guesser
 from p2pnet.client.passes import STANDBY
 from p2pnet.client.serving import Serving
 from p2pnet.graph.groups import regrouped
@@ -36,8 +36,10 @@ _WAIT_S = 60.0  # a deadline that only a bug meets
 _guess = Guesser.guess
 
 
-def _no_guess(self: Guesser, text: Any, room: int, *, small: bool = False) -> tuple[Any, int]:
-    return text[:0], 0
+def _no_guess(
+    self: Guesser, text: Any, room: int, *, small: bool = False, host: bool = False
+) -> Guess:
+    return _guess(self, text, 0, host=host)
 
 
 class _Peer:
@@ -114,7 +116,7 @@ class _Peer:
     ) -> dict[str, Any]:
         """Has a model continue so many texts at once; tokens a second.
 
-        The texts are `prompt` random tokens, or `text`. Without `guess`, each token is a journey.
+        The texts are `prompt` random tokens, or `text`. Without `guess`, no token is guessed.
         """
         begin = self._rng.integers(100, 10_000, (texts, prompt)).tolist()
         Guesser.guess = _guess if guess else _no_guess  # type: ignore[method-assign]

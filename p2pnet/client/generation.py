@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.client.passes import Passes
-from p2pnet.client.text_sessions import TEXTS_MAX, SessionRoom, TextSession
+from p2pnet.client.text_sessions import TEXTS_MAX, SessionRoom, TextSession, Writing
 from p2pnet.client.training_data import reads_tokens
 from p2pnet.data import corpora
 from p2pnet.errors import SpecError, TooLongError, UsageError
@@ -180,7 +180,10 @@ class Writer:
             small, ahead = None, self._room.is_quiet
             if ahead and self._small is not None and self._small.follow(window):
                 small = partial(self._small.guess, sampler)
-            logits = await reader.read(window, choice, ahead=ahead, small=small)
+            writing = None
+            if not (sampling.bias or guide or chances is not None):  # these need all scores here
+                writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
+            logits = await reader.read(window, choice, ahead=ahead, small=small, writing=writing)
             token = sampler.choose(logits)
             number += 1
             if chances is not None:

@@ -4,11 +4,14 @@ Text repeats itself: code its names, an answer the words of the question. So a g
 followed the last words when they stood in the text before (Saxena, "Prompt Lookup Decoding", 2023).
 Or a small model writes it (Leviathan et al., "Speculative Decoding", ICML 2023; `small_model.py`).
 Whether it is right is decided by the large model alone, as without a guess.
+
+A host that has the whole model needs no guess to save journeys: it writes several tokens itself.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import math
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,7 +21,17 @@ GUESS_MAX = 16  # tokens
 _LIKE_MIN, _LIKE_MAX = 3, 32  # so many last tokens must have stood there before; are compared
 _PAUSE = 24  # journeys, where guesses cost time
 _TRIED = 2  # tokens, to see whether they still do
-_NOTHING = np.empty(0, np.int64)
+WRITTEN_MAX = 256  # tokens that a host writes for one journey
+_WRITING_S = 0.1  # for which it does at least: so often a reader sees more of the text
+_BUSY = 4  # times as long as the rest of the journey takes, if that is longer
+
+
+class Guess(NamedTuple):
+    """Tokens that may follow; or how many a small model shall guess, or the host write."""
+
+    tokens: Array = np.empty(0, np.int64)
+    small: int = 0
+    written: int = 0
 
 
 class Source:
@@ -29,13 +42,14 @@ class Source:
         self._token_s = 0.0  # to guess and check one more, lately; 0: not known yet
         self._pauses = 0
 
-    def size(self, alone_s: float) -> tuple[int, float]:
+    def size(self, alone_s: float, gain: float = 1.0) -> tuple[int, float]:
         """How many tokens to guess, and how many times faster that probably is than none.
 
-        With a chance p for each token, n guessed ones give 1 + p + ... + p^n.
+        With a chance p for each token, n guessed ones give 1 + p + ... + p^n. None are guessed
+        that promise no more than the `gain` that there is without them.
         """
         right, token_s = self._right / self._checked, self._token_s or alone_s / 10
-        best, gain, tokens = 0, 1.0, 1.0
+        best, tokens = 0, 1.0
         for count in range(1, GUESS_MAX + 1):
             tokens += right**count
             faster = tokens * alone_s / (alone_s + count * token_s)
@@ -53,32 +67,49 @@ class Source:
         self._token_s += (max(more_s, 0.0) / guessed - self._token_s) / (4 if self._token_s else 1)
 
 
+class Host(Source):
+    """One that has the whole model, and so is always right."""
+
+    def size(self, alone_s: float, gain: float = 1.0) -> tuple[int, float]:
+        """How many tokens it shall write after the first; now and then none, to time the line."""
+        token_s = min(self._token_s or alone_s, alone_s)
+        line_s = alone_s - token_s
+        count = min(WRITTEN_MAX - 1, math.ceil(max(_WRITING_S, _BUSY * line_s) / token_s))
+        gain = (1 + count) * alone_s / (alone_s + count * token_s)
+        self._pauses = (self._pauses + 1) % _PAUSE
+        return (count if self._pauses else 0), gain
+
+
 class Guesser:
     """Decides for one text after another who guesses, and how much."""
 
     def __init__(self) -> None:
         self._alone_s = 0.0  # for a token without a guess, lately; 0: not known yet
-        self._repeated, self._small = Source(), Source()
+        self._repeated, self._small, self._host = Source(), Source(), Host()
         self._last = self._repeated  # who guessed last
 
-    def guess(self, text: Array, room: int, *, small: bool = False) -> tuple[Array, int]:
-        """At most `room` tokens that may follow a text; or how many a `small` model shall guess."""
+    def guess(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Guess:
+        """Guesses `room` tokens at most, unless a `small` model or the `host` can do better."""
         if not self._alone_s:
-            return _NOTHING, 0
-        place = _place(text)
-        size, gain = self._repeated.size(self._alone_s) if place else (0, 1.0)
+            return Guess()
+        place, self._last = _place(text) if room else 0, self._host
+        written, least = self._host.size(self._alone_s) if host else (0, 1.0)
+        size, gain = self._repeated.size(self._alone_s, least) if place else (0, least)
         if small:
-            other, better = self._small.size(self._alone_s)
+            other, better = self._small.size(self._alone_s, least)
             if other and (not size or better > gain):
                 self._last = self._small
-                return _NOTHING, min(other, room)
+                return Guess(small=min(other, room))
+        if not size:
+            return Guess(written=written)
         self._last = self._repeated
         # What is shorter than a guess goes on as it began: the text turns in circles.
-        return np.resize(text[place:], min(size, room)), 0
+        return Guess(np.resize(text[place:], min(size, room)))
 
     def judge(self, guessed: int, right: int, took_s: float) -> None:
         """How many tokens of a guess were right, and how long they took, with their check."""
         if guessed:
+            self._alone_s = min(self._alone_s, took_s)  # that had to wait for something
             self._last.judge(guessed, right, took_s - self._alone_s)
         else:
             self._alone_s += (took_s - self._alone_s) / (4 if self._alone_s else 1)

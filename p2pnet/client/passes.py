@@ -123,7 +123,8 @@ class Part:
     The last byte of `session` decides which replicas it uses. `last`: only the output for the last
     token is wanted. `together`: hosts may compute it with others' parts, which can change the last
     bits. `choice`: which of the output's values are wanted. `hidden`: not the output is wanted, but
-    what it is a projection of.
+    what it is a projection of. `writing`: a host with the whole network may answer with the tokens
+    that follow, int64 [1, tokens], instead.
     """
 
     session: bytes
@@ -132,6 +133,7 @@ class Part:
     together: bool = False
     choice: Choice = ALL
     hidden: bool = False
+    writing: vnode_pb2.Writing | None = None
 
 
 _WHOLE = Part(b"", 0)  # whole samples, without a session
@@ -372,6 +374,7 @@ class Passes:
                 hidden=part.hidden,
                 likeliest=part.choice.likeliest,
                 next=part.choice.next,
+                writing=part.writing if answers else None,
             )
             timeout_s = output_s if answers else HOP_TIMEOUT_S
             return await self._reach(route, graph.home(node), request, payload, timeout_s)
@@ -407,6 +410,8 @@ class Passes:
         if array.shape[1:] != self.graph.tensor(name).shape:  # a part of a sequence
             shape = (array.shape[1], *shape[1:])
         said = (tuple(reply.tensor.shape), dtype_name(reply.tensor))
+        if part.writing is not None and said[1] == "int64":
+            return _checked_tokens(answer, part.writing.tokens, shape[-1])
         if part.last and said[0][1:2] == (1,):  # older hosts send all
             shape = (1, *shape[1:])
         if said != ((len(array), *shape), spec.dtype):
@@ -437,6 +442,14 @@ class Passes:
             timeout_s=timeout_s,
             moved=None if route.replica or route.served else moved,
         )
+
+
+def _checked_tokens(answer: Answer, count: int, words: int) -> Array:
+    """Up to `count` tokens that a host has chosen among so many; raises MalformedError."""
+    tokens = decode(answer[0].tensor, answer[1], bytes_max=8 * count)
+    if tokens.shape != (1, tokens.size or 1) or not 0 <= tokens.min() <= tokens.max() < words:
+        raise MalformedError("a host sent something other than tokens")
+    return tokens
 
 
 def _for_request(route: _Route, after_step: int) -> _Route:

@@ -19,7 +19,7 @@ from p2pnet.client.guessing import GUESS_MAX
 from p2pnet.client.passes import STANDBY, Passes
 from p2pnet.client.serving import ask_to_serve
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.text_sessions import TOKEN_GIVE_UP_S, TextSession
+from p2pnet.client.text_sessions import TOKEN_GIVE_UP_S, TextSession, Writing
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -135,27 +135,35 @@ class SmallModel:
 
     async def _write(self, end: int) -> None:
         """Goes on until the text has so many tokens."""
-        while len(text := self._text) < end and self._is_wanted:
-            logits = await self._read(text, GUESS_S)
-            if logits is None:
-                return
-            if text is self._text:  # and not another one by now
-                self._text = np.append(text, self._sampler.choose(logits))
+        while True:
+            async with self._turn:
+                text, sampler = self._text, self._sampler
+                if len(text) >= end or not self._is_wanted:
+                    return
+                found = await self._read(text, GUESS_S, Writing(sampler, end - len(text)))
+                if found is None:
+                    return
+                if text is self._text:  # and not another one by now
+                    self._text = np.append(text, sampler.choose(found))
 
     async def _catch_up(self, text: Array) -> None:
-        await self._read(text, TOKEN_GIVE_UP_S)
-
-    async def _read(self, text: Array, limit_s: float) -> Array | None:
-        """The logits of the next token; None: it failed."""
         async with self._turn:
-            if self._reader is None:
-                return None
-            try:
-                async with asyncio.timeout(limit_s):
-                    return await self._reader.read(self._end_of(text), WORDS, ahead=False)
-            except (P2PNetError, TimeoutError) as error:
-                self._failed(str(error) or f"it took longer than {limit_s:g} s")
-                return None
+            await self._read(text, TOKEN_GIVE_UP_S)
+
+    async def _read(
+        self, text: Array, limit_s: float, writing: Writing | None = None
+    ) -> Array | None:
+        """See `TextSession.read`; None: it failed."""
+        if self._reader is None:
+            return None
+        try:
+            async with asyncio.timeout(limit_s):
+                return await self._reader.read(
+                    self._end_of(text), WORDS, ahead=False, writing=writing
+                )
+        except (P2PNetError, TimeoutError) as error:
+            self._failed(str(error) or f"it took longer than {limit_s:g} s")
+            return None
 
     def _end_of(self, text: Array) -> Array:
         """What it can read of a text; this begins at the same place for many tokens."""

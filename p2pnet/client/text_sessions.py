@@ -8,22 +8,38 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from dataclasses import dataclass
 
 import numpy as np
 
 from p2pnet.base.driver import loop_time
 from p2pnet.client.connection import Patience
-from p2pnet.client.guessing import Guesser
+from p2pnet.client.guessing import Guess, Guesser
 from p2pnet.client.inference import NO_ACCESS
 from p2pnet.client.passes import REQUEST_ID_BYTES, NotReached, Part, Passes
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.hops.tensors import Array
+from p2pnet.language.sampling import Sampler
+from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.batching import Choice, log_shares
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # at a time: hosts keep a few sessions for each
-Guess = Callable[[Array, int], Awaitable[Array]]  # so many tokens, or fewer, after a text
+Small = Callable[[Array, int], Awaitable[Array]]  # guesses so many tokens, or fewer, after a text
+
+
+@dataclass(frozen=True, slots=True)
+class Writing:
+    """How an answer goes on: with so many tokens at most, and none after one of `ends`."""
+
+    sampler: Sampler
+    tokens: int
+    ends: Collection[int] = ()
+
+    def told(self, count: int) -> vnode_pb2.Writing:
+        """What a host needs to choose up to so many of them."""
+        return self.sampler.told(min(count, self.tokens), self.ends)
 
 
 class SessionRoom:
@@ -75,7 +91,8 @@ class TextSession:
         self._goes_back = not any(map(passes.graph.fixed_bytes, passes.graph.vnodes()))
         self._session = b""
         self._seen = np.empty(0, np.int64)  # what the session has
-        self._rows = np.empty((0, 0), np.float32)  # the logits after its last tokens
+        self._rows = np.empty((0, 0), np.float32)  # the logits after its last tokens, or tokens
+        self._writes = True  # its host may choose tokens: it has not sent logits instead
         self._guesser = Guesser()
         self._journey = (0, 0, 0.0)  # the last one: tokens before a guess, and in it, and seconds
         self._sessions = os.urandom(1)[0]  # counts sessions: each uses other replicas
@@ -131,40 +148,52 @@ class TextSession:
             raise UsageError(f"network {self._graph.name} refused the text: {error}") from None
 
     def _begin_session(self) -> None:
-        self._sessions = (self._sessions + 1) % 256
+        self._sessions, self._writes = (self._sessions + 1) % 256, True
         self._session = os.urandom(REQUEST_ID_BYTES - 1) + bytes([self._sessions])
 
     async def read(
-        self, window: Array, choice: Choice, *, ahead: bool, small: Guess | None = None
+        self,
+        window: Array,
+        choice: Choice,
+        *,
+        ahead: bool,
+        small: Small | None = None,
+        writing: Writing | None = None,
     ) -> Array:
-        """The logits [tokens] of the next token, as far as `choice` wants them.
+        """The logits [tokens] of the next token, as far as `choice` wants them; or that token [].
 
         To read `ahead`, hosts also compute what follows a guess, which a `small` model may make. If
-        that is right, the next tokens need no journey.
+        that is right, the next tokens need no journey. Nor do those that a host with the whole
+        model chooses itself, as `writing` says.
         """
         row = len(window) - 1 - len(self._seen)
         if -len(self._rows) <= row < 0 and np.array_equal(self._seen[: len(window)], window):
             return self._row(row)
         known, whole, patience = self.shared(window), window, self._patience()
-        before, guessed, took_s = self._journey
+        before, more, took_s = self._journey
         if took_s:
-            self._guesser.judge(guessed, known - before, took_s)
-        goes_on, began_s = known == len(window) - 1, loop_time()
-        if ahead and goes_on and self._goes_back:
+            self._guesser.judge(more, known - before, took_s)
+        goes_on, began_s, guess = known == len(window) - 1, loop_time(), Guess()
+        if goes_on:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
-            guess, count = self._guesser.guess(window, room, small=small is not None)
-            if small is not None and count:
-                guess = await small(window, count)
-                began_s = began_s if len(guess) else loop_time()
-            whole = np.append(window, guess)
+            room, host = room if ahead and self._goes_back else 0, bool(writing and self._writes)
+            guess = self._guesser.guess(window, room, small=bool(small and room), host=host)
+            if small is not None and guess.small:
+                guess = Guess(await small(window, guess.small))
+                began_s = began_s if len(guess.tokens) else loop_time()
+            whole = np.append(window, guess.tokens)
         while True:
             guessed = len(whole) - len(window)
-            logits = await self._advance(whole, choice, patience, last=not guessed, guessed=guessed)
-            if logits is None:
+            told = None if writing is None or guessed else writing.told(1 + guess.written)
+            found = await self._advance(
+                whole, choice, patience, last=not guessed, guessed=guessed, writing=told
+            )
+            if found is None:
                 goes_on, whole = False, window
-            elif self.tokens == len(whole):
-                self._rows = logits[-1 - guessed :]
-                self._journey = len(window), guessed, loop_time() - began_s if goes_on else 0.0
+            elif self.tokens >= len(whole):
+                more = self.tokens - len(window)
+                self._rows = found[-1 - more :]
+                self._journey = len(window), more, loop_time() - began_s if goes_on else 0.0
                 return self._row(0)
 
     def _row(self, place: int) -> Array:
@@ -197,11 +226,13 @@ class TextSession:
         *,
         last: bool = False,
         guessed: int = 0,
+        writing: vnode_pb2.Writing | None = None,
     ) -> Array | None:
         """Feeds the next part of a text; returns the logits after its tokens, or its last one.
 
         The last `guessed` tokens, and the one before, are fed even if the session has them already,
-        as after a longer text that begins alike: what follows each is wanted.
+        as after a longer text that begins alike: what follows each is wanted. With `writing` it
+        may return the tokens that follow the text.
 
         None: the session is lost, and a new one begins with the first token.
         """
@@ -215,6 +246,7 @@ class TextSession:
             last=last and (self._together or self._graph.context > 0),
             together=self._together,
             choice=choice,
+            writing=writing if self._writes and end == len(window) else None,
         )
         self._seen = self._seen[:0]  # until the answer is here
         try:
@@ -223,6 +255,8 @@ class TextSession:
             if not known:  # otherwise first retry with a new session, at once
                 await self._passes.wait_to_retry(patience, error)
             return None
-        self._seen = window[:end]
-        logits: Array = output[0]
-        return logits
+        found: Array = output[0]
+        self._seen = window[:end] if found.ndim > 1 else np.append(window, found[:-1])
+        if part.writing is not None:
+            self._writes = found.ndim == 1
+        return found

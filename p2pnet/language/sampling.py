@@ -5,7 +5,7 @@ The terms and their ranges are those of OpenAI's API.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pnet.data.corpora import pick
 from p2pnet.errors import UsageError
+from p2pnet.v1 import vnode_pb2
 
 if TYPE_CHECKING:
     from p2pnet.language.forms import Guide
@@ -22,6 +23,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
 SHOWN_MAX = 20  # likeliest tokens
 STOPS_MAX = 16
+_LUCK_BYTES = 16  # of each of the two numbers of PCG64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +64,7 @@ class Sampling:
             raise UsageError("the temperature must be 0 to 100, and top-k 0 (all) or more")
         if not 0.0 < self.top_p <= 1.0:
             raise UsageError(f"top_p must be above 0 and at most 1, not {self.top_p}")
-        if max(abs(self.presence), abs(self.frequency)) > 2.0:
+        if not (abs(self.presence) <= 2.0 and abs(self.frequency) <= 2.0):
             raise UsageError("presence and frequency penalties must be -2 to 2")
         if not 0.0 < self.repetition <= REPETITION_MAX:
             raise UsageError(
@@ -85,19 +87,52 @@ class Sampler:
         self, sampling: Sampling, prompt: Iterable[int] = (), guide: Guide | None = None
     ) -> None:
         self._sampling, self._guide = sampling, guide
-        self._rng = np.random.default_rng(sampling.seed)
+        self._luck = np.random.PCG64(sampling.seed)  # a token takes one of its numbers
+        self._rng = np.random.Generator(self._luck)
         self._times: dict[int, int] = {}  # of tokens in the answer
         self._seen = {int(token) for token in prompt} if sampling.repetition != 1.0 else set()
 
     def copy(self) -> Sampler:
         """One that goes on as this one would, but keeps to no form."""
         twin = Sampler(self._sampling)
-        twin._rng.bit_generator.state = self._rng.bit_generator.state
+        twin._luck.state = self._luck.state
         twin._times, twin._seen = dict(self._times), set(self._seen)
         return twin
 
+    def told(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
+        """What a host needs to choose so many tokens in its place, but for a bias and a form."""
+        chosen, luck = self._sampling, self._luck.state["state"]
+        return vnode_pb2.Writing(
+            tokens=tokens, ends=ends, temperature=chosen.temperature,
+            top_k=min(chosen.top_k, 2**31), top_p=chosen.top_p, presence=chosen.presence,
+            frequency=chosen.frequency, repetition=chosen.repetition,
+            luck=luck["state"].to_bytes(_LUCK_BYTES) + luck["inc"].to_bytes(_LUCK_BYTES),
+            seen=self._seen, times=self._times,
+        )  # fmt: skip
+
+    @staticmethod
+    def of(told: vnode_pb2.Writing, words: int) -> Sampler:
+        """The reverse of `told`, for a vocabulary of so many; raises UsageError."""
+        sampling = Sampling(
+            tokens=told.tokens, temperature=told.temperature, top_k=told.top_k, top_p=told.top_p,
+            presence=told.presence, frequency=told.frequency, repetition=told.repetition,
+        )  # fmt: skip
+        sampling.check()
+        if len(told.luck) != 2 * _LUCK_BYTES or not told.luck[-1] % 2:
+            raise UsageError("the random numbers for a text are not those of PCG64")
+        if max(map(len, (told.ends, told.seen))) > words or any(it >= words for it in told.times):
+            raise UsageError(f"a text has other tokens than the {words} of this model")
+        made = Sampler(sampling, told.seen)
+        state, inc = map(int.from_bytes, (told.luck[:_LUCK_BYTES], told.luck[_LUCK_BYTES:]))
+        made._luck.state = {**made._luck.state, "state": {"state": state, "inc": inc}}
+        made._times = dict(told.times)
+        return made
+
     def choose(self, logits: Array) -> int:
-        """The next token, for logits [tokens]."""
+        """The next token, for logits [tokens]; or the token [] that a host chose in its place."""
+        if not logits.ndim:
+            self._luck.advance(1)
+            return self._noted(int(logits))
         chosen = self._sampling
         if chosen.bias or self._times or self._seen:
             logits = logits.copy()
@@ -111,7 +146,10 @@ class Sampler:
                 logits[token] -= chosen.presence + times * chosen.frequency
         if self._guide:
             logits = self._guide.allowed(logits)
-        token = pick(logits, self._rng, chosen.temperature, chosen.top_k, chosen.top_p)
+        return self._noted(pick(logits, self._rng, chosen.temperature, chosen.top_k, chosen.top_p))
+
+    def _noted(self, token: int) -> int:
+        chosen = self._sampling
         if chosen.presence or chosen.frequency:
             self._times[token] = self._times.get(token, 0) + 1
         if chosen.repetition != 1.0:

@@ -158,6 +158,11 @@ class Gathering:
             effects.append(self._next(first, now))
         return effects
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a request waits for the compute thread; that thread may ask."""
+        return bool(self._complete)
+
     def deadline(self) -> float | None:
         """When the oldest request times out."""
         oldest = next(iter(self._waiting.values()), None)
@@ -466,6 +471,12 @@ def head_of(
 def answering(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
     """Whether one of these stages computes the network's output."""
     return any(graph.output in stage.nodes for stage in stages)
+
+
+def is_whole(graph: CompiledGraph, stage: Stage) -> bool:
+    """Whether a stage makes the network's output of its inputs, and needs no other for that."""
+    alone = all(edge.source in graph.inputs for edge in stage.inputs) and not stage.outputs
+    return alone and graph.output in stage.nodes
 
 
 def wanted(graph: CompiledGraph, stage: Stage) -> tuple[str, ...]:

@@ -81,7 +81,8 @@ class ComputeThread:
         self._now = now
         self._used = used
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="p2pnet-compute")
-        self._places = threading.BoundedSemaphore(queue_max)
+        self._queue_max = queue_max
+        self._queued: set[Future[Any]] = set()  # with the one that runs
         self._ready = False
         self._closed = threading.Event()
 
@@ -94,10 +95,11 @@ class ComputeThread:
         """
         if self._closed.is_set():
             raise CancelledByUs("the node is shutting down")
-        if not self._places.acquire(blocking=False):
+        if len(self._queued) >= self._queue_max:
             raise ResourceError("this node's compute queue is full: try again later")
         future: Future[T] = Future()
-        future.add_done_callback(lambda done: self._places.release())
+        self._queued.add(future)
+        future.add_done_callback(self._queued.discard)
         job = self._pool.submit(self._work, future, fn, args)
         job.add_done_callback(lambda job: job.cancelled() and future.cancel())
         try:
@@ -106,6 +108,11 @@ class ComputeThread:
             if self._closed.is_set() and future.cancelled():
                 raise CancelledByUs("the node is shutting down") from None
             raise
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the function that runs should end if it can: another waits, or the owner."""
+        return len(self._queued) > 1 or self.paused or self._closed.is_set()
 
     async def warm(self) -> None:
         """Imports torch ahead of its first use, which takes a second or more."""

@@ -7,23 +7,25 @@ output is told why, and tells the caller.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
-
-import numpy as np
+from typing import TYPE_CHECKING
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
-from p2pnet.errors import MalformedError, P2PNetError, ResourceError
+from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
 from p2pnet.hops.spans import Fields, Place, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
+from p2pnet.language.sampling import Sampler
 from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.batch_runs import Answer, No, Result, Turn, do_continue, do_run, evicted
 from p2pnet.vnode.batching import (
     NETWORKS_MAX,
     SESSIONS_MAX,
@@ -37,10 +39,10 @@ from p2pnet.vnode.batching import (
     InputArrived,
     Part,
     Run,
-    Session,
     Sessions,
     answering,
     head_of,
+    is_whole,
     wanted,
 )
 from p2pnet.vnode.courier import Courier, EpochOver, HopFailed
@@ -53,125 +55,11 @@ if TYPE_CHECKING:
     from p2pnet.vnode.stage_runner import StageRunner
 
 
-# Running a batch, in the compute thread
-#
-# Requests are concatenated along dimension 0, the samples, and the outputs are split again. That
-# can change the last bits (a matrix product of another height may add in another order), so it is
-# done only for inference, never for training.
-
-
-@dataclass(frozen=True, slots=True)
-class No:
-    """Why a request failed; `bad_input`: a retry would fail too."""
-
-    reason: str
-    bad_input: bool = False
-
-
-Result = dict[str, Array] | No  # outputs by node
-
-
-def do_run(
-    hosted: StageRunner,
-    stage: Stage,
-    wanted: Sequence[str],
-    parts: Sequence[Part],
-    caches: Mapping[str, Any] | None = None,
-    *,
-    last: bool = False,
-    hidden: bool = False,
-) -> list[Result]:
-    """Runs a stage on a batch; returns each request's outputs of `wanted`.
-
-    Raises ResourceError.
-    """
-    inputs = {
-        (edge.node, edge.slot): _joined([part.tensors[place] for part in parts])
-        for place, edge in enumerate(stage.inputs)
-    }
-    try:
-        found = hosted.do_infer(stage.nodes, inputs, wanted, caches, last=last, hidden=hidden)
-    except MalformedError as error:
-        if caches is not None and len(parts) > 1:
-            raise
-        if len(parts) == 1:
-            return [No(str(error), bad_input=True)]
-        # Run them one by one, so that only the request with the invalid input fails.
-        return [do_run(hosted, stage, wanted, (part,))[0] for part in parts]
-    results: list[Result] = []
-    start = 0
-    for part in parts:
-        end = start + part.samples
-        results.append({node: out[start:end] for node, out in zip(wanted, found, strict=True)})
-        start = end
-    return results
-
-
-def do_continue(
-    hosted: StageRunner,
-    stage: Stage,
-    wanted: Sequence[str],
-    parts: Sequence[Part],
-    sessions: Sequence[Session],
-    positions: Sequence[int],
-    last: bool,
-    choices: Sequence[Choice],
-    hidden: bool = False,
-) -> list[Result]:
-    """Like `do_run`, for the next parts of sessions, each from its position.
-
-    `choices`: which values of the network's output each of them wants.
-    """
-    from p2pnet.vnode.caches import Caches
-
-    each: list[Mapping[str, Any]] = []
-    for session, position in zip(sessions, positions, strict=True):
-        caches = session.caches or hosted.do_cache(stage.nodes)
-        for cache in caches.values():
-            cache.tokens = position
-        each.append(caches)
-    joined = {node: Caches([caches[node] for caches in each]) for node in each[0]}
-    try:
-        results = do_run(hosted, stage, wanted, parts, joined, last=last, hidden=hidden)
-    except MalformedError:  # one by one, so that only the part with the invalid input fails
-        alone = zip(parts, sessions, positions, choices, strict=True)
-        return [
-            do_continue(hosted, stage, wanted, (part,), (session,), (position,), last, (choice,))[0]
-            if _earliest(session.caches or {}) <= position
-            else _evicted(stage, position)
-            for part, session, position, choice in alone
-        ]
-    output = hosted.graph.output
-    for result, choice in zip(results, choices, strict=True):
-        if isinstance(result, dict) and output in result:
-            result[output] = choice.of(result[output])
-    for session, caches in zip(sessions, each, strict=True):
-        session.caches = caches
-        session.size_bytes = sum(cache.size_bytes for cache in caches.values())
-        session.earliest = _earliest(caches)
-    return results
-
-
-def _earliest(caches: Mapping[str, Any]) -> int:
-    """The first position from which a session can go on."""
-    return max((cache.earliest for cache in caches.values()), default=0)
-
-
-def _evicted(stage: Stage, position: int) -> No:
-    return No(
-        f"{stage.nodes[0]}: the session was evicted before token {position}: resend all tokens"
-    )
-
-
-def _joined(arrays: Sequence[Any]) -> Array:
-    joined: Array = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
-    return joined
-
-
 logger = logging.getLogger(__name__)
 
 LOADING_MAX = 16  # runs that wait for VNodes to be loaded
 ASKING_MAX = 16  # runs that wait for another system, while others compute here
+WRITING_S = 1.0  # after which tokens that this host has chosen are sent at the latest
 REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the output is late
 
 Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
@@ -187,10 +75,11 @@ class _Pass:
     asked: vnode_pb2.ForwardRequest  # what is asked of all stages: see `_ONE_HOP`
     tokens: int  # in this part of a session; 0: no session
     choice: Choice
+    answer: Answer | None
 
 
 # What a request says of one way between stages alone.
-_ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded")
+_ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
 
 
 class Inference:
@@ -206,7 +95,8 @@ class Inference:
         self._compute = compute
         self._courier = courier
         self._deliver = deliver
-        self._driver = Driver[Event, Effect, None](Gathering(), self._carry_out)
+        self._gathering = Gathering()
+        self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
         self._sessions = Sessions()
         self._sessions_alarm = Alarm(self._expire_sessions)
         self._outputs = Outputs()
@@ -297,6 +187,11 @@ class Inference:
             asked.ClearField(field)
         choice = Choice(request.best, request.likeliest, tuple(request.next))
         alone = len(tensor) > 1 or not request.together or request.hidden
+        whole = len(tensor) == 1 and is_whole(net.graph, head.places[0][0])
+        try:
+            written = _answer(net.graph, request, head.tokens) if whole else None
+        except UsageError as error:
+            return refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
         for stage, place in head.places:
             self._driver.feed(
                 InputArrived(
@@ -307,7 +202,7 @@ class Inference:
                     samples=len(tensor),
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
-                    where=_Pass(net, crew, stage, asked, head.tokens, choice),
+                    where=_Pass(net, crew, stage, asked, head.tokens, choice, written),
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
@@ -388,36 +283,35 @@ class Inference:
     async def _continue(self, run: Run, hosted: StageRunner, nodes: Sequence[str]) -> list[Result]:
         """Computes the next parts of sessions, each with its cache."""
         results: dict[bytes, Result] = {}
-        taken: list[tuple[Part, _Pass, Session]] = []
-        for part in run.parts:
+        taken: list[Turn] = []
+        # Caches are together in the same order each time.
+        for part in sorted(run.parts, key=lambda it: it.session):
             here = _pass_of(part)
-            place, position = (run.stage, here.asked.session), here.asked.position
-            session = self._sessions.take(place, position, loop_time())
-            if session is not None:
-                taken.append((part, here, session))
-                continue
-            results[part.request] = _evicted(here.stage, position)
+            position = here.asked.position
+            session = self._sessions.take((run.stage, part.session), position, loop_time())
+            if session is None:
+                results[part.request] = evicted(here.stage, position)
+            else:
+                taken.append(Turn(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
         self._sessions.reserve(first.net.network_id, first.crew.session_bytes)
         if taken:
-            taken.sort(key=lambda it: it[1].asked.session)  # caches are together in the same order
-            parts, passes, sessions = zip(*taken, strict=True)
+            last = all(_pass_of(it.part).asked.last for it in taken)
+            now = asyncio.get_running_loop().time  # the compute thread has no loop
+            until = now() + WRITING_S
+
+            def has_time() -> bool:
+                others = self._gathering.is_wanted or self._compute.is_wanted
+                return not others and now() < until
+
             found = await self._compute.run(
-                do_continue,
-                hosted,
-                passes[0].stage,
-                nodes,
-                parts,
-                sessions,
-                [here.asked.position for here in passes],
-                all(here.asked.last for here in passes),
-                [here.choice for here in passes],
-                passes[0].asked.hidden,
+                do_continue, hosted, first.stage, nodes, taken, last, first.asked.hidden, has_time
             )
-            for (part, here, session), result in zip(taken, found, strict=True):
-                results[part.request] = result
-                session.tokens = here.asked.position + here.tokens
-                self._sessions.put((run.stage, here.asked.session), session, loop_time())
+            for turn, result in zip(taken, found, strict=True):
+                results[turn.part.request] = result
+                written = turn.answer.tokens[:-1] if turn.answer else ()
+                turn.session.tokens = turn.position + _pass_of(turn.part).tokens + len(written)
+                self._sessions.put((run.stage, turn.part.session), turn.session, loop_time())
             self._sessions_alarm.by(self._expire_sessions())
         return [results[part.request] for part in run.parts]
 
@@ -493,6 +387,20 @@ class Inference:
             logger.info("an inference request of network %s failed: %s", net.graph.name, error)
             if not hop.failed:
                 self._fail(done, No(f"{hop.vnode} cannot be reached: {error}"))
+
+
+def _answer(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int) -> Answer | None:
+    """What the whole network shall write after a part of so many tokens; raises UsageError."""
+    if not request.HasField("writing"):
+        return None
+    output = graph.tensor(graph.output).shape
+    reads = [graph.tensor(name) for name in graph.inputs]
+    words = [(it.dtype, len(it.shape)) for it in reads] == [("int64", 1)] and len(output) == 2
+    if not (words and tokens) or request.hidden:
+        raise UsageError("only a language model writes, in a session")
+    room = graph.context_tokens - request.position - tokens + 1
+    told = request.writing
+    return Answer(Sampler.of(told, output[-1]), min(told.tokens, room), frozenset(told.ends))
 
 
 def _place(done: _Pass) -> Place | None:

@@ -18,10 +18,10 @@ from p2pnet.errors import MalformedError, RefusedError, ResourceError, Unreachab
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
+from p2pnet.vnode.batch_runs import No, Result
 from p2pnet.vnode.batching import Part
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.gateway_calls import AttachedGateways
-from p2pnet.vnode.inference import No, Result
 
 # How long a call is retried: less than an orchestrator waits for a step (its STALL_S), so that it
 # learns why the step failed.

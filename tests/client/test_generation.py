@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any
@@ -16,20 +17,29 @@ from small_network import small_graph
 from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
+from p2pnet.client import guessing
 from p2pnet.client.generation import BEGINNING, Writer
 from p2pnet.client.networks import NetworkInfo
-from p2pnet.client.passes import LONG_AT_ONCE, Passes
+from p2pnet.client.passes import LONG_AT_ONCE, NotReached, Part, Passes
 from p2pnet.data.corpora import decode, encode, pick
 from p2pnet.dht.manifest import Terms
-from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.language.sampling import Sampling
+from p2pnet.errors import RefusedError, UnreachableError, UsageError
+from p2pnet.language.sampling import Sampler, Sampling
 from p2pnet.language.tokenizer import Bytes
-from p2pnet.vnode import batching
+from p2pnet.v1 import vnode_pb2
+from p2pnet.vnode import batch_runs, batching, inference
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 GRAPH = language_graph()
 PROMPT = "Ab ovo"
+
+
+@pytest.fixture(autouse=True)
+def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What a host writes for a journey does not depend on how fast this machine is."""
+    monkeypatch.setattr(guessing.Host, "size", lambda self, alone_s: (1, math.inf))
+    monkeypatch.setattr(inference, "WRITING_S", math.inf)
 
 
 def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
@@ -62,14 +72,76 @@ def parts(swarm: MemorySwarm) -> list[Any]:
     ]
 
 
-@pytest.mark.parametrize("hosts", ["a", "abc"])
-async def test_the_same_tokens_as_computing_all_anew_in_torch(tmp_path: Path, hosts: str) -> None:
-    async with MemorySwarm(tmp_path, hosts) as swarm:
+@pytest.mark.parametrize(("hosts", "places"), [(1, [6, 7, 9, 11, 13]), (3, range(6, 15))])
+async def test_the_same_tokens_as_computing_all_anew_in_torch(
+    tmp_path: Path, hosts: int, places: Any
+) -> None:
+    async with MemorySwarm(tmp_path, "abc") as swarm:
+        session, network = await submit(swarm, terms=Terms(hosts_min=hosts))
+        assert await greedy(session, network, 10) == plainly(10)
+        fed = [(it.position, it.tensor.shape[1]) for it in parts(swarm) if it.source == "tokens"]
+        assert fed == [(0, 6), *((n, 1) for n in places)]
+        assert len({it.session for it in parts(swarm)}) == 1
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_a_host_writes_what_its_caller_would(tmp_path: Path, together: bool) -> None:
+    """As callers still do with older hosts; also where the context is full, or a session lost."""
+    sampling = Sampling(tokens=3 * CONTEXT, top_p=0.9, repetition=1.2, frequency=0.3, seed=5)
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session, network = await submit(swarm)
+
+        async def text() -> tuple[str, int]:
+            before = len(parts(swarm))
+            writer = Writer(Passes(session, network, GRAPH), Bytes(), together=together)
+            pieces = writer.text(encode(PROMPT).tolist(), sampling, endless=True)
+            return "".join([piece async for piece in pieces]), len(parts(swarm)) - before
+
+        def lose(letter: Letter) -> None:
+            if letter.method == "VNode/Forward" and letter.request.position == 9:
+                letter.request.session = b"another"
+
+        def older(letter: Letter) -> None:
+            if letter.method == "VNode/Forward":
+                letter.request.ClearField("writing")
+
+        written, few = await text()
+        swarm.before.append(lose)
+        anew, more = await text()
+        swarm.before[-1] = older
+        chosen, many = await text()
+    assert written == anew == chosen
+    assert few < more < many == 3 * CONTEXT
+
+
+async def test_a_host_stops_writing_for_another_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batching.Gathering, "is_wanted", True)
+    async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         assert await greedy(session, network, 10) == plainly(10)
-        fed = [(it.position, it.tensor.shape[1]) for it in parts(swarm)]
-        assert fed == [(0, 6), *((n, 1) for n in range(6, 15))]
-        assert len({it.session for it in parts(swarm)}) == 1
+        assert len(parts(swarm)) == 10
+
+
+@pytest.mark.parametrize("tokens", [[], [256], [-1], [1, 2]])
+async def test_a_host_that_writes_something_else_is_not_believed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tokens: list[int]
+) -> None:
+    monkeypatch.setattr(batch_runs, "_write", lambda *given: [np.array([tokens], np.int64)])
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session, network = await submit(swarm)
+        part = Part(b"session", 0, writing=Sampler(Sampling()).told(1))
+        with pytest.raises(NotReached):
+            await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
+
+
+async def test_a_host_refuses_to_write_without_knowing_how(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        session, network = await submit(swarm)
+        part = Part(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
+        with pytest.raises(RefusedError, match="top_p must be above 0"):
+            await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
 
 
 async def test_a_full_context_goes_on_with_its_last_half(tmp_path: Path) -> None:

@@ -29,8 +29,8 @@ def test_a_guess_is_what_came_before() -> None:
     guesser = knowing()
 
     def guess(text: Array, room: int = 9) -> list[int]:
-        found, others = guesser.guess(text, room)
-        assert not others
+        found, *others = guesser.guess(text, room)
+        assert not any(others)
         return found.tolist()
 
     assert guess(TEXT) == [8, 9, 1, 2, 5]
@@ -64,7 +64,7 @@ def test_guesses_that_cost_time_pause() -> None:
 
 def test_a_small_model_guesses_where_that_is_faster() -> None:
     guesser = knowing()
-    found, count = guesser.guess(np.arange(9), 9, small=True)
+    found, count, _ = guesser.guess(np.arange(9), 9, small=True)
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
     assert guesser.guess(np.arange(9), 2, small=True)[1] == 2
     for _ in range(6):
@@ -73,6 +73,25 @@ def test_a_small_model_guesses_where_that_is_faster() -> None:
     for _ in range(9):
         guesser.judge(4, 0, 3.0)
     assert len(guesser.guess(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
+
+
+@pytest.mark.parametrize(("line_s", "burst_s"), [(0.003, 0.1), (0.1, 0.4)])
+def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: float) -> None:
+    """Even if the first token had to wait for something."""
+    guesser, sizes = knowing(line_s + 0.5), []
+    for _ in range(200):
+        sizes.append(guesser.guess(np.arange(9), 9, host=True).written)
+        guesser.judge(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
+    assert sizes[-1] * 0.01 == pytest.approx(burst_s, rel=0.3)
+
+
+def test_a_guess_has_to_be_faster_than_the_host() -> None:
+    for line_s, guessed in ((0.001, True), (0.2, False)):
+        guesser = knowing(line_s + 0.01)
+        count = guesser.guess(np.arange(9), 9, host=True).written
+        guesser.judge(count, count, line_s + 0.01 * (1 + count))
+        found = guesser.guess(TEXT, 9, host=True)
+        assert (len(found.tokens) > 0, found.written > 0) == (guessed, not guessed)
 
 
 class Far(Script):

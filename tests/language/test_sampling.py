@@ -1,6 +1,8 @@
-"""A penalty for repetitions is that of transformers."""
+"""Penalties are those of transformers, and a host chooses tokens as its caller would."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import numpy as np
 import pytest
@@ -31,3 +33,35 @@ def test_repetitions_are_penalised_as_in_transformers(repetition: float) -> None
 def test_a_penalty_out_of_range_is_refused(repetition: float) -> None:
     with pytest.raises(UsageError, match="repetition penalty must be above 0"):
         Sampling(repetition=repetition).check()
+
+
+@pytest.mark.parametrize("words", [24, 5000])
+@pytest.mark.parametrize(
+    "how",
+    [{"temperature": 0}, {"top_k": 5, "seed": 2**70}, {"top_k": 2**40, "top_p": 0.8},
+     {"presence": 1.0, "frequency": 0.5, "repetition": 1.3}],
+)  # fmt: skip
+def test_a_host_chooses_as_its_caller_would(words: int, how: dict[str, Any]) -> None:
+    rng = np.random.default_rng(7)
+    rows = (3 * rng.standard_normal(words) + rng.standard_normal((30, words))).astype(np.float32)
+    alone, caller = (Sampler(Sampling(**how), [3, 8]) for _ in range(2))
+    found = []
+    for some in np.split(rows, 6):
+        host = Sampler.of(caller.told(4), words)
+        found += [caller.choose(np.array(host.choose(row))) for row in some[:4]]
+        found.append(caller.choose(some[4]))
+    assert found == [alone.choose(row) for row in rows]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"tokens": 0}, {"temperature": np.nan}, {"presence": np.nan}, {"frequency": np.inf},
+     {"top_p": 0}, {"luck": b"1"}, {"luck": bytes(32)}, {"times": {24: 1}}, {"seen": range(25)}],
+)  # fmt: skip
+def test_a_host_checks_what_it_is_told(wrong: dict[str, Any]) -> None:
+    told = Sampler(Sampling()).told(4)
+    for name in wrong:
+        told.ClearField(name)
+    told.MergeFrom(type(told)(**wrong))
+    with pytest.raises(UsageError):
+        Sampler.of(told, 24)

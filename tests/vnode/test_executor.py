@@ -111,3 +111,13 @@ component.apply(component.backward(0, [torch.ones(1, 2)])[1])
 assert "torch._dynamo" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
+
+
+async def test_a_function_can_tell_that_another_waits(compute: ComputeThread) -> None:
+    assert not await compute.run(lambda: compute.is_wanted)
+    asked = threading.Event()
+    first = asyncio.ensure_future(compute.run(lambda: asked.wait(30) and compute.is_wanted))
+    second = asyncio.ensure_future(compute.run(lambda: compute.is_wanted))
+    await asyncio.sleep(0)
+    asked.set()
+    assert (await first, await second) == (True, False)

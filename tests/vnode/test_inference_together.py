@@ -7,13 +7,14 @@ from typing import Any
 import numpy as np
 import pytest
 from small_network import plain_output, small_graph
-from tiny_language import CONTEXT, language_graph, plain_logits
+from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.batching import ALL, Choice, Part, Session, largest
-from p2pnet.vnode.inference import No, do_continue, do_run
+from p2pnet.language.sampling import Sampler, Sampling
+from p2pnet.vnode.batch_runs import Answer, No, Turn, do_continue, do_run
+from p2pnet.vnode.batching import Choice, Part, Session, largest
 from p2pnet.vnode.stage_runner import StageRunner
 
 
@@ -80,7 +81,7 @@ def test_a_sequence_in_parts_is_the_whole_sequence(cuts: tuple[int, ...]) -> Non
     session, found, at = Session(), [], 0
     for cut in cuts:
         piece = part(stage, tokens[None, at : at + cut])
-        (result,) = do_continue(hosted, stage, ("out",), (piece,), (session,), (at,), False, (ALL,))
+        (result,) = do_continue(hosted, stage, ("out",), [Turn(piece, session, at)])
         assert not isinstance(result, No), result
         found.append(result["out"][0])
         at += cut
@@ -92,8 +93,8 @@ def test_only_the_largest_values_are_sent_if_asked_for() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, (2, 3))
     pieces = [part(stage, row[None]) for row in tokens]
-    sessions = [Session(), Session()]
-    found = do_continue(hosted, stage, ("out",), pieces, sessions, (0, 0), True, (Choice(5), ALL))
+    turns = [Turn(pieces[0], Session(), 0, Choice(5)), Turn(pieces[1], Session(), 0)]
+    found = do_continue(hosted, stage, ("out",), turns, last=True)
     for row, result, count in zip(tokens, found, (5, 256), strict=True):
         assert not isinstance(result, No)
         expected = plain_logits(row)[-1]
@@ -106,8 +107,8 @@ def test_a_text_is_scored_where_its_scores_are() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, 6)
     following = (*tokens[1:].tolist(), 0)
-    given = (stage, ("out",), [part(stage, tokens[None])], [Session()], (0,), False)
-    (result,) = do_continue(hosted, *given, [Choice(likeliest=2, next=following)])
+    turn = Turn(part(stage, tokens[None]), Session(), 0, Choice(likeliest=2, next=following))
+    (result,) = do_continue(hosted, stage, ("out",), [turn])
     assert not isinstance(result, No)
     logits = plain_logits(tokens).astype(np.float64)
     shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
@@ -115,6 +116,29 @@ def test_a_text_is_scored_where_its_scores_are() -> None:
         wanted = sorted({*np.argsort(-expected)[:2].tolist(), after})
         assert np.flatnonzero(found > -1e8).tolist() == wanted, "the others need no room"
         np.testing.assert_allclose(found[wanted], expected[wanted], rtol=1e-4, atol=1e-5)
+
+
+def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
+    hosted, stage = hosted_all(language_graph())
+    texts = np.random.default_rng(7).integers(0, 256, (2, 3))
+    wanted = [list(plain_greedy(text, 6)) for text in texts]
+
+    def written(*answers: Any, **more: Any) -> list[Any]:
+        greedy = Sampler(Sampling(temperature=0))
+        turns = [
+            Turn(part(stage, text[None]), Session(), 0, answer=it and Answer(greedy, *it))
+            for text, it in zip(texts, answers, strict=True)
+        ]
+        results: Any = do_continue(hosted, stage, ("out",), turns, last=True, **more)
+        return [it["out"][0].tolist() for it in results]
+
+    assert written((6, ()), (9, ())) == wanted
+    until = wanted[1].index(wanted[1][3]) + 1
+    assert written((6, ()), (6, {wanted[1][3]})) == [it[:until] for it in wanted]
+    left = iter([True, False])
+    assert written((6, ()), (6, ()), has_time=lambda: next(left)) == [it[:2] for it in wanted]
+    tokens, (scores,) = written((6, ()), None)
+    assert (tokens, np.argmax(scores)) == (wanted[0][:1], wanted[1][0]), "one that wants scores"
 
 
 @pytest.mark.parametrize("room", [64, 4])
@@ -128,8 +152,8 @@ def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def read(*who: int, length: int = 1) -> None:
         pieces = [part(stage, texts[it][None, at[it] : at[it] + length]) for it in who]
-        given = [sessions[it] for it in who], [at[it] for it in who], False, [ALL] * len(who)
-        results = do_continue(hosted, stage, ("out",), pieces, *given)
+        turns = [Turn(piece, sessions[it], at[it]) for it, piece in zip(who, pieces, strict=True)]
+        results = do_continue(hosted, stage, ("out",), turns)
         for it, result in zip(who, results, strict=True):
             assert not isinstance(result, No), result
             at[it] += length
