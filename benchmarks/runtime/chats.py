@@ -19,10 +19,12 @@ from benchmarks.runtime.nodes import Swarm
 from benchmarks.systems import ROOT
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LARGER = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 TOKENS, PROMPT, CHATS = 100, 500, 8
 NODES = 3
 ONE, THREE = "1 node", f"{NODES} nodes"
 MANY, RIVAL, LLAMA = f"{CHATS} chats", "transformers", "llama.cpp"
+EXACT = "transformers in float32"
 
 
 class Sharing(Swarm):
@@ -58,7 +60,9 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             rates[RIVAL].append(max(TOKENS / _took_s(rival, 20, TOKENS) for rival in rivals))
             done = clients[ONE].ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
             first[P2PNET].append(1000 / done["a_second"])
-            first[RIVAL].append(1000 * min(_took_s(rival, PROMPT, 1) for rival in rivals))
+            times = [1000 * _took_s(rival, PROMPT, 1) for rival in rivals]
+            first[RIVAL].append(min(times))
+            first[EXACT].append(times[0])
     speeds = {who: over(found) for who, found in rates.items()}
     return Found(
         [
@@ -66,12 +70,13 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             _line(f"  over {NODES} nodes", speeds, THREE, ONE, 0.8),
             _line(f"  {CHATS} chats at once", speeds, MANY, ONE, 4.0),
             _first(first, RIVAL),
+            _first(first, EXACT),
         ],
         samples={"tokens_per_s": dict(rates), "first_token_ms": dict(first)},
     )
 
 
-def measure_gguf(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure_gguf(directory: Path, rounds: int, *, hivemind: bool, model: str = MODEL) -> Found:
     """The same with 4-bit weights, beside llama.cpp with the same file."""
     if not shutil.which("llama-server"):
         raise Failed("llama.cpp's `llama-server` is not in PATH")
@@ -80,9 +85,9 @@ def measure_gguf(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     path = str(directory / "model.gguf")
     with Processes(directory) as processes:
         rival = processes.start(
-            [sys.executable, "-m", "benchmarks.peers.llama_cpp", MODEL, path], ROOT
+            [sys.executable, "-m", "benchmarks.peers.llama_cpp", model, path], ROOT
         )
-        rival.line(240.0)
+        rival.line(600.0)
         client = Swarm(processes, directory, 1).client
         client.ask("import_model", 300.0, path=path, name="chat")
         for _ in range(rounds):
@@ -93,14 +98,15 @@ def measure_gguf(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             first[P2PNET].append(1000 / done["a_second"])
             first[LLAMA].append(1000 * _took_s(rival, PROMPT, 1))
     speeds = {who: over(found) for who, found in rates.items()}
+    name = model.rpartition("/")[2].removesuffix("-Instruct")
     return Found(
-        [_line("SmolLM2-135M in Q4_0, one chat", speeds, P2PNET, LLAMA, 1.2), _first(first, LLAMA)],
+        [_line(f"{name} in Q4_0, one chat", speeds, P2PNET, LLAMA, 1.2), _first(first, LLAMA)],
         samples={"tokens_per_s": dict(rates), "first_token_ms": dict(first)},
     )
 
 
 def _first(times: Rates, rival: str) -> Line:
-    figures = {who: over(found) for who, found in times.items()}
+    figures = {who: over(times[who]) for who in (P2PNET, rival)}
     return Line(f"  first token after {PROMPT}", "ms", figures, rival, Goal(ratio_max=1.0))
 
 

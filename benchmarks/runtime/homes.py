@@ -20,6 +20,7 @@ from benchmarks.runtime.steps import mean_s
 from p2pnet.language.hub import download
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
+AWAY = "from another home"
 FORECAST = "2 homes, as `plan` says"
 _COPIES = {"lanes": 2, "replicas": "auto"}
 # What each line of the table is called, whether every home has room for all, how the network is
@@ -82,8 +83,12 @@ def measure_chats(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     with Processes(directory) as processes, _internet(processes, directory) as internet:
         clients: dict[str, Process] = {}
         took_s: dict[str, float] = {}
-        for who, homes in ((ONE, 1), (THREE, 3)):
-            swarm = AtHome(processes, directory / f"{homes}", internet, [Speed()] * homes)
+        for who, speeds, own in (
+            (ONE, [Speed()], ""), (THREE, [Speed()] * 3, ""), (AWAY, [_FAST] * 2, "1MiB"),
+        ):  # fmt: skip
+            swarm = AtHome(
+                processes, directory / f"{len(speeds)}", internet, speeds, first_memory=own
+            )
             clients[who], began = swarm.client, time.perf_counter()
             swarm.client.ask("import_model", _IMPORT_S, path=str(path), name="chat")
             took_s[who] = time.perf_counter() - began
@@ -99,6 +104,13 @@ def measure_chats(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     return Found(
         [
             _line("SmolLM2-135M, one chat", "tokens/s", written, Goal(ratio_min=0.9)),
+            Line(
+                "  whose own home lends no memory",
+                "tokens/s",
+                {who: written[who] for who in (AWAY, ONE)},
+                ours=AWAY,
+                rival=ONE,
+            ),
             _line(f"  first token after {PROMPT}", "s", waited, Goal(ratio_max=1.2)),
             _line("  import, until it answers", "s", imported, Goal(value_max=30)),
         ],

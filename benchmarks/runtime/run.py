@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -51,6 +52,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "stored": ("Data from elsewhere, and states", stored.measure),
     "chats": ("A language model", chats.measure),
     "gguf": ("A language model with 4-bit weights", chats.measure_gguf),
+    "gguf-large": ("A larger one", partial(chats.measure_gguf, model=chats.LARGER)),
     "homes-training": ("Training between homes", homes.measure_training),
     "homes-rounds": ("Training apart, between homes", rounds_at_home.measure),
     "homes-chats": ("A chat between homes", homes.measure_chats),

@@ -22,6 +22,7 @@ from p2pnet.hops.tensors import Array
 
 _ROOM = 64  # tokens for which a cache has room at first
 _PADDED = 256  # tokens that a sequence may lack beside others: more cost more than a call for each
+_SHORT = 256  # tokens, up to which all sequences have one `form`
 _SOON = 16  # tokens within which caches are not copied again
 _SCORES = 1 << 24  # that are there at a time, where we compute them ourselves
 
@@ -227,7 +228,7 @@ class Caches:
         single = len(self._each) == samples and all(
             it.keys is None or it.keys.shape[0] == 1 for it in self._each
         )
-        return single, 1 << self.tokens.bit_length()
+        return single, max(_SHORT, 1 << self.tokens.bit_length())
 
     def filled_by(
         self, fill: Callable[[Kept, Array, Sequence[int]], Array], x: Array, heads: int, size: int

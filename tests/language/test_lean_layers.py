@@ -80,6 +80,7 @@ def test_texts_join_grow_go_back_and_part(
     """Their caches move meanwhile, and torch takes over where a part is long."""
     monkeypatch.setattr("p2pnet.vnode.caches._ROOM", 4)
     monkeypatch.setattr("p2pnet.vnode.caches._SOON", 1)
+    monkeypatch.setattr("p2pnet.vnode.caches._SHORT", 1)
     monkeypatch.setattr(lean_layers, "_WORK", 128 * 3 * 40)
     model = saved(tmp_path, *wide(name))
     texts = torch.randint(96, (3, 40), generator=torch.Generator().manual_seed(1))
