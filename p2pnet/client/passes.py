@@ -374,7 +374,7 @@ class Passes:
                 hidden=part.hidden,
                 likeliest=part.choice.likeliest,
                 next=part.choice.next,
-                writing=part.writing if answers else None,
+                writing=None if answering is None else part.writing,
             )
             timeout_s = output_s if answers else HOP_TIMEOUT_S
             return await self._reach(route, graph.home(node), request, payload, timeout_s)

@@ -19,6 +19,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 
 TOKENS = 256
 SORTED_MAX = 1024  # tokens
+_COLD = 1e-30  # a temperature that is as good as 0
 NEVER = 60.0  # e to the power of minus this is no probability
 
 
@@ -130,7 +131,7 @@ def pick(
     (Fan et al., ACL 2018); 0: among all. `top_p`: only among the likeliest ones that together
     have this probability (Holtzman et al., ICLR 2020).
     """
-    if temperature == 0.0:
+    if temperature < _COLD or not logits.max() < np.inf:  # shares would be no numbers
         return int(logits.argmax())
     order = _likeliest(logits, temperature, top_k, top_p)
     scaled = logits[order].astype(np.float64) / temperature

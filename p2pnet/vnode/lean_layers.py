@@ -58,11 +58,9 @@ def _calls(module: nn.Module) -> list[Call]:
         case PackedLinear():
             return [module.on_arrays]
         case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
-            return [onnx_calls.norm_of(weight.numpy(), None, eps)]
-        case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
-            return [onnx_calls.norm_of(weight.numpy(), bias.numpy(), module.eps)]
-        case nn.GELU(approximate=approximate):
-            return [onnx_calls.activation_of("gelu_tanh" if approximate == "tanh" else "gelu")]
+            return [onnx_calls.norm_of(weight.numpy(), eps)]
+        case nn.GELU(approximate="tanh"):  # torch's takes more than twice as long
+            return [onnx_calls.activation_of("gelu_tanh")]
         case GatedMLP(activation=activation) if activation in onnx_calls.GATES:
             gate = onnx_calls.gate_of(activation)
             return [_side_by_side(module), gate, _linear(module.down_proj)]

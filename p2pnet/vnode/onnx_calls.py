@@ -159,17 +159,16 @@ def product_of(
     return Operation(graph.session([x], [found]))
 
 
-def norm_of(weight: Array, bias: Array | None, eps: float) -> Operation:
-    """LayerNorm over the last dimension; without a bias RMSNorm."""
-    given = {"weight": weight} | ({} if bias is None else {"bias": bias})
-    return Operation(_norm(tuple(given), eps), **given)
+def norm_of(weight: Array, eps: float) -> Operation:
+    """RMSNorm over the last dimension."""
+    return Operation(_norm(eps), weight=weight)
 
 
 @lru_cache(_KINDS_MAX)
-def _norm(given: tuple[str, ...], eps: float) -> Any:
+def _norm(eps: float) -> Any:
     graph = _Graph()
-    kind = "LayerNormalization" if "bias" in given else "SimplifiedLayerNormalization"
-    return graph.session(["x", *given], graph.do(kind, "x", *given, axis=-1, epsilon=eps))
+    found = graph.do("SimplifiedLayerNormalization", "x", "weight", axis=-1, epsilon=eps)
+    return graph.session(["x", "weight"], found)
 
 
 GATES: Mapping[str, tuple[str, dict[str, Any]]] = {

@@ -65,3 +65,10 @@ def test_a_host_checks_what_it_is_told(wrong: dict[str, Any]) -> None:
     told.MergeFrom(type(told)(**wrong))
     with pytest.raises(UsageError):
         Sampler.of(told, 24)
+
+
+@pytest.mark.parametrize("how", [{"temperature": 1e-320}, {"repetition": 1e-300}])
+def test_numbers_at_the_end_of_their_range_give_a_token(how: dict[str, Any]) -> None:
+    """On a host, a failure would be one of all texts in the batch."""
+    with np.errstate(over="ignore"):
+        assert Sampler(Sampling(**how), [2]).choose(np.array([1, -2, 3], np.float32)) == 2
