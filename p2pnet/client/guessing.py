@@ -21,7 +21,7 @@ GUESS_MAX = 16  # tokens
 _LIKE_MIN, _LIKE_MAX = 3, 32  # so many last tokens must have stood there before; are compared
 _PAUSE = 24  # journeys, where guesses cost time
 _TRIED = 2  # tokens, to see whether they still do
-WRITTEN_MAX = 256  # tokens that a host writes for one journey
+_WRITTEN_MAX = 256  # tokens that a host writes for one journey
 _WRITING_S = 0.1  # for which it does at least: so often a reader sees more of the text
 _BUSY = 4  # times as long as the rest of the journey takes, if that is longer
 
@@ -74,7 +74,7 @@ class Host(Source):
         """How many tokens it shall write after the first; now and then none, to time the line."""
         token_s = min(self._token_s or alone_s, alone_s)
         line_s = alone_s - token_s
-        count = min(WRITTEN_MAX - 1, math.ceil(max(_WRITING_S, _BUSY * line_s) / token_s))
+        count = min(_WRITTEN_MAX - 1, math.ceil(max(_WRITING_S, _BUSY * line_s) / token_s))
         gain = (1 + count) * alone_s / (alone_s + count * token_s)
         self._pauses = (self._pauses + 1) % _PAUSE
         return (count if self._pauses else 0), gain
@@ -92,7 +92,7 @@ class Guesser:
         """Guesses `room` tokens at most, unless a `small` model or the `host` can do better."""
         if not self._alone_s:
             return Guess()
-        place, self._last = _place(text) if room else 0, self._host
+        place = _place(text) if room else 0
         written, least = self._host.size(self._alone_s) if host else (0, 1.0)
         size, gain = self._repeated.size(self._alone_s, least) if place else (0, least)
         if small:
@@ -101,6 +101,7 @@ class Guesser:
                 self._last = self._small
                 return Guess(small=min(other, room))
         if not size:
+            self._last = self._host
             return Guess(written=written)
         self._last = self._repeated
         # What is shorter than a guess goes on as it began: the text turns in circles.
@@ -109,7 +110,7 @@ class Guesser:
     def judge(self, guessed: int, right: int, took_s: float) -> None:
         """How many tokens of a guess were right, and how long they took, with their check."""
         if guessed:
-            self._alone_s = min(self._alone_s, took_s)  # that had to wait for something
+            self._alone_s = min(self._alone_s, took_s)  # if longer, it had to wait
             self._last.judge(guessed, right, took_s - self._alone_s)
         else:
             self._alone_s += (took_s - self._alone_s) / (4 if self._alone_s else 1)

@@ -94,7 +94,7 @@ class TextSession:
         self._rows = np.empty((0, 0), np.float32)  # the logits after its last tokens, or tokens
         self._writes = True  # its host may choose tokens: it has not sent logits instead
         self._guesser = Guesser()
-        self._journey = (0, 0, 0.0)  # the last one: tokens before a guess, and in it, and seconds
+        self._journey = (0, 0, 0.0)  # the last one: tokens in the text, and after it; seconds
         self._sessions = os.urandom(1)[0]  # counts sessions: each uses other replicas
 
     @property
@@ -176,7 +176,8 @@ class TextSession:
         goes_on, began_s, guess = known == len(window) - 1, loop_time(), Guess()
         if goes_on:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
-            room, host = room if ahead and self._goes_back else 0, bool(writing and self._writes)
+            room = room if ahead and self._goes_back else 0
+            host = writing is not None and self._writes
             guess = self._guesser.guess(window, room, small=bool(small and room), host=host)
             if small is not None and guess.small:
                 guess = Guess(await small(window, guess.small))

@@ -78,7 +78,7 @@ class _Pass:
     answer: Answer | None
 
 
-# What a request says of one way between stages alone.
+# What a request says to one stage alone.
 _ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
 
 

@@ -96,9 +96,8 @@ class InferenceRunner:
         form = asked, forms, some and some.form(len(inputs[0]))
         before, taped, tape = self._tapes.get(asked.nodes[0], (None, None, None))
         if tape is not None and form == taped:
-            found = _numbers(
-                dict(zip(asked.outputs, tape.play(inputs, caches), strict=True)), asked
-            )
+            played = zip(asked.outputs, tape.play(inputs, caches), strict=True)
+            found = _numbers(dict(played), asked)
         elif form == before:
             inputs = [it.view() for it in inputs]  # which may be one array now, and not later
             recorder = Recorder(inputs, caches)
