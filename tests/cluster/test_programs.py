@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -19,6 +21,20 @@ MODELS = {
 }
 
 
+def greedy(model: Path, path: Path) -> Path:
+    """The model, advised to take the likeliest tokens.
+
+    By chance one in seven of its haikus never ends, which openai-agents takes for an error.
+    """
+    shutil.copytree(model, path, copy_function=lambda source, to: Path(to).symlink_to(source))
+    advice = path / "generation_config.json"
+    if advice.exists():
+        settings = json.loads(advice.read_text())
+        advice.unlink()
+        advice.write_text(json.dumps({**settings, "do_sample": False}))
+    return path
+
+
 @pytest.mark.more
 def test_quickstarts(tmp_path: Path) -> None:
     if not PYTHON.exists():
@@ -27,7 +43,7 @@ def test_quickstarts(tmp_path: Path) -> None:
         first, _ = swarm.grow(2, "--memory", "1GiB")
         for name, model in MODELS.items():
             try:
-                path = hub.download(model)
+                path = greedy(hub.download(model), tmp_path / name)
             except UsageError as error:
                 pytest.skip(f"the model hub cannot be reached: {error}")
             # Small models sometimes write until there is no more room.
