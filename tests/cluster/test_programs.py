@@ -22,16 +22,16 @@ MODELS = {
 
 
 def greedy(model: Path, path: Path) -> Path:
-    """The model, advised to take the likeliest tokens.
+    """The model, advised to take the likeliest tokens, and not to repeat itself.
 
-    By chance one in seven of its haikus never ends, which openai-agents takes for an error.
+    Otherwise some of its answers never end, which clients of /v1/responses take for an error.
     """
     shutil.copytree(model, path, copy_function=lambda source, to: Path(to).symlink_to(source))
     advice = path / "generation_config.json"
     if advice.exists():
         settings = json.loads(advice.read_text())
         advice.unlink()
-        advice.write_text(json.dumps({**settings, "do_sample": False}))
+        advice.write_text(json.dumps({**settings, "do_sample": False, "repetition_penalty": 1.2}))
     return path
 
 
@@ -47,7 +47,7 @@ def test_quickstarts(tmp_path: Path) -> None:
             except UsageError as error:
                 pytest.skip(f"the model hub cannot be reached: {error}")
             # Small models sometimes write until there is no more room.
-            done = swarm.cli("import", str(path), "--name", name, "--context", "512", node=first)
+            done = swarm.cli("import", str(path), "--name", name, "--context", "1024", node=first)
             assert done.rc == 0, done
         door = swarm.process(
             "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(first.data_dir)
