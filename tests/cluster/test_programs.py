@@ -15,9 +15,9 @@ from p2pnet.errors import UsageError
 from p2pnet.language import hub
 
 PYTHON = ROOT / "build" / "programs" / "bin" / "python"
-MODELS = {
-    "smol": "HuggingFaceTB/SmolLM2-135M-Instruct",
-    "minilm": "sentence-transformers/all-MiniLM-L6-v2",
+MODELS = {  # with their contexts
+    "smol": ("HuggingFaceTB/SmolLM2-135M-Instruct", "1024"),
+    "minilm": ("sentence-transformers/all-MiniLM-L6-v2", "512"),
 }
 
 
@@ -41,13 +41,13 @@ def test_quickstarts(tmp_path: Path) -> None:
         pytest.skip("the programs are not installed: `make programs` installs them, and runs this")
     with Swarm(tmp_path) as swarm:
         first, _ = swarm.grow(2, "--memory", "1GiB")
-        for name, model in MODELS.items():
+        for name, (model, context) in MODELS.items():
             try:
                 path = greedy(hub.download(model), tmp_path / name)
             except UsageError as error:
                 pytest.skip(f"the model hub cannot be reached: {error}")
             # Small models sometimes write until there is no more room.
-            done = swarm.cli("import", str(path), "--name", name, "--context", "1024", node=first)
+            done = swarm.cli("import", str(path), "--name", name, "--context", context, node=first)
             assert done.rc == 0, done
         door = swarm.process(
             "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(first.data_dir)
