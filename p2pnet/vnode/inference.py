@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
+from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
@@ -394,9 +395,7 @@ def _answer(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int
     if not request.HasField("writing"):
         return None
     output = graph.tensor(graph.output).shape
-    reads = [graph.tensor(name) for name in graph.inputs]
-    words = [(it.dtype, len(it.shape)) for it in reads] == [("int64", 1)] and len(output) == 2
-    if not (words and tokens) or request.hidden:
+    if not (reads_tokens(graph) and len(output) == 2 and tokens) or request.hidden:
         raise UsageError("only a language model writes, in a session")
     room = graph.context_tokens - request.position - tokens + 1
     told = request.writing
