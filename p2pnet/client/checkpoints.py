@@ -24,11 +24,11 @@ from p2pnet.graph.catalogue import find_component
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.hops.tensors import Array
+from p2pnet.kernels.packing import can_pack, pack
 from p2pnet.language.checkpoint import CONFIG, FILES, Checkpoint, parse_object
 from p2pnet.language.design import Design, Source, whole_tensors
 from p2pnet.language.families import QUANTISED, design, trained_in_part
 from p2pnet.language.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
-from p2pnet.vnode.packing import can_pack, pack
 from p2pnet.vnode.state import PARAM, encode_state
 
 _ROW = 4096  # bytes of a sample in the dataset

@@ -194,8 +194,6 @@ class CompiledGraph(Settings):
         if not self.trainable:  # one batch at a time, and the cache of one long text
             passing = self._passing_bytes.get(vnode, 0) * self.batch_max
             passing += home.state_bytes // LOADING_SHARE
-            if self.weights in ("int8", "int4"):
-                passing += home.state_bytes * 2 // 5  # ONNX Runtime has their scales three times
             if len(self.entries(vnode)) > 1 and self.weights != "float32":
                 passing += home.state_bytes  # tied weights: by row, and as they are multiplied
             return home.state_bytes + passing + self.session_bytes(vnode) + VNODE_OVERHEAD_BYTES

@@ -100,7 +100,9 @@ def product_within(config: Config, inputs: Shapes) -> int:
     return math.prod(inputs[0][:-1]) * inputs[1][-2]
 
 
+GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of the activation "clamped", which is gpt-oss's
 DELTA_TOKENS = 64  # that a GatedDeltaNet computes at once
+DELTA_LEAST = 1e-6  # that it adds to the square of a key's length
 
 # How a RotaryAttention's positions are scaled, with how many numbers each.
 ROPES = {"default": 0, "linear": 1, "llama3": 4, "yarn": 5, "none": 0, "yarn_exact": 5}

@@ -61,7 +61,7 @@ class Checkpoint(Protocol):
     Attributes:
         files: its small files, by name.
         config: its config.json.
-        weights: how its weights are kept best, by the names of `p2pnet.vnode.packing`.
+        weights: how its weights are kept best, by the names of `p2pnet.kernels.packing`.
     """
 
     weights: str
@@ -78,7 +78,7 @@ class Checkpoint(Protocol):
         """How a matrix is kept that could be `kind`, in a network with `weights`."""
 
     def packed(self, tensor: str, kind: str) -> dict[str, Array] | None:
-        """A matrix as `p2pnet.vnode.packing` has it, if that is just how the file has it."""
+        """A matrix as `p2pnet.kernels.packing` has it, if that is just how the file has it."""
 
 
 def open_checkpoint(path: Path) -> Checkpoint:

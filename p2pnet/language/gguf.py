@@ -42,7 +42,7 @@ _NAMES = {
     "mlp.down_proj": "ffn_down",
 }
 _WHOLE = ("F32", "F16")
-# By GGUF's names of types, those that `p2pnet.vnode.packing` has in as many bits.
+# By GGUF's names of types, those that `p2pnet.kernels.packing` has in as many bits.
 _FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
 _GROUP = 32
 _LAYER = re.compile(r"layers\.(\d+)\.(.+)")

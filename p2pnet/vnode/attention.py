@@ -251,7 +251,7 @@ def _turned(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
 
 
 def frequencies(
-    head_dim: int, kind: str, theta: float, scaling: Sequence[float]
+    head_dim: int, kind: str, theta: float, scaling: Sequence[float], *, nearest: bool = False
 ) -> tuple[Tensor, float]:
     """By how much each pair of a head's values turns from token to token, and a factor for all.
 
@@ -262,8 +262,11 @@ def frequencies(
         llama3   factor, low and high frequency factor, original length
         yarn     factor, original length, fast and slow beta, attention factor
         yarn_exact  the same, without rounding
+
+    `nearest`: with the same last bits on every CPU, instead of those that transformers has here.
     """
-    turns = 1.0 / theta ** (torch.arange(0, head_dim, 2, device="cpu").float() / head_dim)
+    exponents = torch.arange(0, head_dim, 2, device="cpu").float() / head_dim
+    turns = 1.0 / (theta ** (exponents.double() if nearest else exponents)).float()
     if kind == "linear":
         return turns / scaling[0], 1.0
     if kind == "llama3":

@@ -13,20 +13,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from p2pnet.hops.tensors import Array
-
-_ROOM = 64  # tokens for which a cache has room at first
+_ROOM = 64  # tokens; a cache has room for a multiple, as `p2pnet.kernels.attention` needs it
 _PADDED = 256  # tokens that a sequence may lack beside others: more cost more than a call for each
-_SHORT = 256  # tokens, up to which all sequences have one `form`
 _SOON = 16  # tokens within which caches are not copied again
 _SCORES = 1 << 24  # that are there at a time, where we compute them ourselves
 
-Filler = tuple[object, Callable[[Array, Sequence[int]], Array]]
+Place = tuple[int, int, int, int]  # addresses of keys and values, their room, the next position
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
@@ -39,7 +35,6 @@ class Cache:
             first part.
         earliest: the first position at which another part may come.
         beside: the caches with which it shares the tensors, of which `keys` and `values` are rows.
-        filler: what `Caches.filled_by` keeps for the next token, and for which tensors.
     """
 
     tokens: int = 0
@@ -47,7 +42,6 @@ class Cache:
     values: Tensor | None = None
     earliest: int = 0
     beside: _Rows | None = None
-    filler: Filler | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -90,10 +84,10 @@ def _with_room(
     if kept is not None and end <= kept.shape[-2]:
         return kept
     # Twice the room each time: a sequence is copied only a few times as it grows.
-    room = max(_ROOM, end if kept is None else 2 * end)
+    room = -(-(end if kept is None else 2 * end) // _ROOM) * _ROOM
     grown = torch.empty(*part[:-2], room, part[-1], device=device)
     if kept is not None:
-        grown[..., :before, :] = kept[..., :before, :]
+        grown[..., : kept.shape[-2], :] = kept
     return grown
 
 
@@ -105,7 +99,6 @@ class _Rows:
 
     def __init__(self, caches: Sequence[Cache], room: int) -> None:
         self.room = room
-        self.filler: Filler | None = None  # see `Cache`
         self.keys = _stacked([(it.keys, it.tokens) for it in caches if it.keys is not None], room)
         self.values = _stacked(
             [(it.values, it.tokens) for it in caches if it.values is not None], room
@@ -134,9 +127,6 @@ class _Rows:
                 cache.values = self.values[row : row + 1].clone()
                 cache.beside = None
         self._caches = []
-
-
-Kept = Cache | _Rows
 
 
 def _stacked(each: Sequence[tuple[Tensor, int]], room: int) -> Tensor:
@@ -223,28 +213,22 @@ class Caches:
 
         return self.each(attend, query, key, value)
 
-    def form(self, samples: int) -> tuple[bool, int]:
-        """Whether each sample has a cache of its own, and `tokens` rounded up to a power of 2."""
-        single = len(self._each) == samples and all(
-            it.keys is None or it.keys.shape[0] == 1 for it in self._each
-        )
-        return single, max(_SHORT, 1 << self.tokens.bit_length())
+    def places(self, samples: int, heads: int, tokens: int, size: int) -> list[Place]:
+        """Makes room for the next tokens of each sample, and counts them; the caller writes them.
 
-    def filled_by(
-        self, fill: Callable[[Kept, Array, Sequence[int]], Array], x: Array, heads: int, size: int
-    ) -> Array:
-        """What `fill` makes of the next parts `x`, whose keys and values it writes itself.
-
-        It gets tensors with room, their samples of `x`, and how many tokens each then has.
+        Raises ValueError if the caches are of another number of samples.
         """
-        if len(self._each) > 1 and x.shape[1] == 1 and (rows := _rows_of(self._each)) is not None:
-            self.advance(1)
-            return fill(rows, x, self.begin)
-        part, found = (1, heads, x.shape[1], size), []
-        for row, cache in enumerate(self._each):
-            cache.grow(part, part)
-            found.append(fill(cache, x[row : row + 1], (cache.tokens,)))
-        return found[0] if len(found) == 1 else np.concatenate(found)
+        part, found = (samples // len(self._each), heads, tokens, size), []
+        for cache in self._each:
+            begin = cache.tokens
+            keys, values = cache.grow(part, part)
+            own, _, room, _ = keys.shape
+            for row in range(own):
+                before = row * heads * room * size * keys.itemsize
+                found.append((keys.data_ptr() + before, values.data_ptr() + before, room, begin))
+        if len(found) != samples:
+            raise ValueError(f"caches of {len(found)} samples got {samples}")
+        return found
 
     def each(self, read: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
         """What `read` makes of each cache and the samples that belong to it."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -32,13 +32,15 @@ from p2pnet.log.job_statements import NO_TERMS, TrainingTerms
 from p2pnet.vnode.buffers import Buffers
 from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.frozen_weights import filled, unfilled
-from p2pnet.vnode.lean_layers import Lean, lean_form
 from p2pnet.vnode.modules import MODULES, Embedding, Inputs, LocalHead, form_of
 from p2pnet.vnode.optimizers import Optimizer, clip_scale
-from p2pnet.vnode.packed_layers import PackedEmbedding, is_faster
+from p2pnet.vnode.packed_layers import PackedEmbedding, has_kernels, is_faster
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.step_events import Metrics
 from p2pnet.vnode.tapes import Do
+
+if TYPE_CHECKING:
+    from p2pnet.vnode.lean_layers import Lean
 
 # Components whose forward takes caches: causal attention, positions, and what has a state.
 CACHED = (
@@ -196,7 +198,10 @@ class Component:
 
     def make_lean(self) -> None:
         """Lets `answer` take less time for few tokens, with other last bits; it is frozen."""
-        self._lean = lean_form(self._module) if self._device == _CPU else None
+        if self._device == _CPU and has_kernels():
+            from p2pnet.vnode.lean_layers import lean_form
+
+            self._lean = lean_form(self._module)
 
     def answer(self, do: Do, inputs: Sequence[Array], entry: int, caches: Caches | None) -> Array:
         """`infer` on arrays."""

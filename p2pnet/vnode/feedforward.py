@@ -6,9 +6,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.graph.sequences import GATE_LIMIT, GATE_STEEP
 from p2pnet.vnode.adapters import Joinable, adapted, pairs
-
-_LIMIT, _STEEP = 7.0, 1.702  # of gpt-oss
 
 
 class GatedMLP(Joinable):
@@ -21,7 +20,7 @@ class GatedMLP(Joinable):
         self.gate_proj = nn.Linear(in_features, hidden, bias=bias)
         self.up_proj = nn.Linear(in_features, hidden, bias=bias)
         self.down_proj = nn.Linear(hidden, in_features, bias=bias)
-        self.activation = activation
+        self.activation, self.hidden = activation, hidden
         self._sizes = [(in_features, hidden), (in_features, hidden), (hidden, in_features)]
 
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
@@ -30,8 +29,11 @@ class GatedMLP(Joinable):
         if self.activation == "silu":
             gate = F.silu(gate)
         elif self.activation == "clamped":
-            gate = gate.clamp(max=_LIMIT)
-            gate, up = gate * torch.sigmoid(_STEEP * gate), up.clamp(-_LIMIT, _LIMIT) + 1
+            gate = gate.clamp(max=GATE_LIMIT)
+            gate, up = (
+                gate * torch.sigmoid(GATE_STEEP * gate),
+                up.clamp(-GATE_LIMIT, GATE_LIMIT) + 1,
+            )
         else:
             gate = F.gelu(gate, approximate="tanh" if self.activation == "gelu_tanh" else "none")
         return adapted(self.down_proj, gate * up, for_down)
@@ -47,7 +49,10 @@ class Router(nn.Linear):
         self._top, self._normalised = top, normalised
 
     def forward(self, x: Tensor) -> Tensor:
-        shares = F.softmax(super().forward(x), dim=-1)
+        return self.shares(super().forward(x))
+
+    def shares(self, scores: Tensor) -> Tensor:
+        shares = F.softmax(scores, dim=-1)
         largest, chosen = shares.topk(self._top, dim=-1)
         if self._normalised:
             largest = largest / largest.sum(dim=-1, keepdim=True)

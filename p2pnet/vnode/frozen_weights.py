@@ -12,10 +12,10 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from p2pnet.hops.tensors import Array
+from p2pnet.kernels.packing import KINDS, parts_of, unpack
 from p2pnet.vnode.adapters import Joinable
 from p2pnet.vnode.modules import Embedding
 from p2pnet.vnode.packed_layers import PackedEmbedding, PackedLinear
-from p2pnet.vnode.packing import KINDS, parts_of, unpack
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
 

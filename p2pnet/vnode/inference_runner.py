@@ -91,9 +91,7 @@ class InferenceRunner:
         self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
     ) -> list[Array]:
         """Records a tape once a stage is asked the same twice in a row, and then plays that."""
-        some = next(iter(caches.values()), None)  # a session's are all alike
-        forms = [(it.shape, it.dtype) for it in inputs]
-        form = asked, forms, some and some.form(len(inputs[0]))
+        form = asked, [(it.shape, it.dtype) for it in inputs]
         before, taped, tape = self._tapes.get(asked.nodes[0], (None, None, None))
         if tape is not None and form == taped:
             played = zip(asked.outputs, tape.play(inputs, caches), strict=True)
@@ -118,13 +116,13 @@ class InferenceRunner:
             op, is_end = self._op_of[node], node == self.graph.output
             taken = [values[source] for source in op.sources]
             if is_end and asked.last and self.graph.node(node).type in BY_TOKEN:
-                taken = [do(_of_last_token, array) for array in taken]
+                taken = [_of_last_token(do, array) for array in taken]
             if is_end and asked.hidden:
                 found = taken[0]
             else:
                 found = self._components[op.vnode].answer(do, taken, op.entry, caches.get(node))
-            if is_end and asked.last and found.shape[1] > 1:
-                found = do(_of_last_token, found)
+            if is_end and asked.last:
+                found = _of_last_token(do, found)
             values[node] = do(partial(_received, op), found) if op.codec else found
             for source in done.get(node, ()):
                 del values[source]
@@ -203,8 +201,8 @@ def _numbers(values: Mapping[str, Array], asked: _Asked) -> list[Array]:
     return [values[node] for node in asked.outputs]
 
 
-def _of_last_token(array: Array) -> Array:
-    return np.ascontiguousarray(array[:, -1:])
+def _of_last_token(do: Do, array: Array) -> Array:
+    return array if array.shape[1] == 1 else do(lambda it: np.ascontiguousarray(it[:, -1:]), array)
 
 
 def _received(op: Operation, array: Array) -> Array:

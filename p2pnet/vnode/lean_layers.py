@@ -1,14 +1,12 @@
-"""Layers of language models that are not trained, in few calls, on arrays.
+"""Layers of language models that are not trained, as calls of `p2pnet.kernels` on arrays.
 
 A token is a few hundred numbers: what torch does around an operation takes longer than the
-operation, and half of a small model's time. These compute the same as their modules, but for the
-last bits, and share their weights and caches. They need ONNX Runtime.
+operation. These compute the same as their modules, but for the last bits, and share their weights.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import lru_cache, partial, reduce
 
 import numpy as np
@@ -16,61 +14,115 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import onnx_calls
+from p2pnet.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
+from p2pnet.kernels.delta_rule import DeltaRule
+from p2pnet.kernels.plans import Plan, floats
+from p2pnet.kernels.products import PlainProduct
+from p2pnet.kernels.rows import Activation, Gate, Norm, Sum
 from p2pnet.vnode.adapters import Joinable
 from p2pnet.vnode.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
-from p2pnet.vnode.caches import Cache, Caches, Kept
-from p2pnet.vnode.feedforward import GatedMLP
-from p2pnet.vnode.modules import Add
-from p2pnet.vnode.onnx_calls import Heads
-from p2pnet.vnode.packed_layers import PackedLinear, Product, has_onnx, on_arrays
-from p2pnet.vnode.tapes import Call, Do
-
-_WORK = 1 << 22  # queries' values times keys, from which torch is as fast
-_TRIED = 1e-4  # by which the library's attention may differ from torch's
+from p2pnet.vnode.caches import Cache, Caches
+from p2pnet.vnode.feedforward import Experts, GatedMLP, Router
+from p2pnet.vnode.modules import Add, Embedding
+from p2pnet.vnode.packed_layers import PackedEmbedding, PackedLinear
+from p2pnet.vnode.recurrent import GatedDeltaNet
+from p2pnet.vnode.tapes import Call, Do, just_do
 
 # Computes a component of its inputs and caches; None: these are for its module. What it calls
-# depends on nothing but their shapes, and `Caches.form`.
+# depends on nothing but their forms.
 Lean = Callable[[Do, Sequence[Array], Caches | None], Array | None]
 
 
 def lean_form(module: nn.Module) -> Lean | None:
     """That of a module on the CPU whose weights stay as they are; None if it has none."""
-    if not has_onnx():
-        return None
     if isinstance(module, Add):
-        return lambda do, inputs, caches: reduce(partial(do, np.add), inputs)
+        return partial(_added, Sum())
     if isinstance(module, RotaryAttention | MultiheadAttention):
-        return _attention(module)
+        return _attention(module) if module.head_dim <= SIZE_MAX else None
+    if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
+        recur = _Recurs(module)
+        return lambda do, inputs, caches: (
+            None if caches is None or len(inputs) > 1 else do(recur, *inputs, caches=caches)
+        )
+    if isinstance(module, Experts):
+        each = partial(_chosen, {int(number): _calls(it) for number, it in module.items()})
+        return lambda do, inputs, caches: do(each, *inputs)
+    if isinstance(module, Embedding | PackedEmbedding):
+        return partial(_scores, module)
     calls = _calls(module)
 
     def in_a_row(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
         if len(inputs) > 1:  # an adapter
             return None
-        return reduce(lambda x, call: do(call, x), calls, inputs[0])
+        return _through(do, calls, inputs[0])
 
     return in_a_row if calls else None
+
+
+def _through(do: Do, calls: Sequence[Call], x: Array) -> Array:
+    return reduce(lambda x, call: do(call, x), calls, x)
+
+
+def _added(add: Sum, do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    if any(it.shape != inputs[0].shape or it.dtype != np.float32 for it in inputs):
+        return None
+    return reduce(partial(do, add), inputs)
+
+
+def _scores(
+    words: Embedding | PackedEmbedding, do: Do, inputs: Sequence[Array], caches: Caches | None
+) -> Array | None:
+    """Those of a TiedLinear, which gets floats where the Embedding gets tokens."""
+    if inputs[0].dtype != np.float32:
+        return None
+    if isinstance(words, PackedEmbedding):
+        return do(words.on_arrays, inputs[0])
+    return do(_plain(words.weight, None), inputs[0])
+
+
+def _chosen(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
+    """See `Experts`."""
+    found = np.zeros_like(x)
+    for number, calls in experts.items():
+        if (mine := shares[..., number] != 0).any():
+            found[mine] += _through(just_do, calls, x[mine]) * shares[mine, number, None]
+    return found
 
 
 def _calls(module: nn.Module) -> list[Call]:
     """What computes a module, one after another; nothing if it has no lean form."""
     match module:
-        case PackedLinear():
-            return [module.on_arrays]
+        case Router():
+            return [_linear(module), partial(_shares, module)]
+        case PackedLinear() | nn.Linear():
+            return [_linear(module)]
         case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
-            return [onnx_calls.norm_of(weight.numpy(), eps)]
-        case nn.GELU(approximate="tanh"):  # torch's takes more than twice as long
-            return [onnx_calls.activation_of("gelu_tanh")]
-        case GatedMLP(activation=activation) if activation in onnx_calls.GATES:
-            gate = onnx_calls.gate_of(activation)
+            return [Norm(eps, weight.numpy())]
+        case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
+            return [Norm(module.eps, weight.numpy(), bias.numpy())]
+        case nn.Sigmoid():
+            return [Activation("sigmoid")]
+        case nn.GELU():
+            return [Activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
+        case GatedMLP():
+            gate = Gate(module.activation, module.hidden)
             return [_side_by_side(module), gate, _linear(module.down_proj)]
     return []
 
 
-def _linear(layer: Product) -> Call:
+def _shares(router: Router, scores: Array) -> Array:
+    return router.shares(torch.from_numpy(scores).double()).float().numpy()  # see `_turns`
+
+
+def _linear(layer: nn.Module) -> Call:
     if isinstance(layer, PackedLinear):
         return layer.on_arrays
-    return on_arrays(layer)
+    assert isinstance(layer, nn.Linear)
+    return _plain(layer.weight, layer.bias)
+
+
+def _plain(weight: Tensor, bias: Tensor | None) -> Call:
+    return PlainProduct(weight.numpy(), None if bias is None else bias.numpy())
 
 
 def _side_by_side(module: Joinable) -> Call:
@@ -81,96 +133,90 @@ def _side_by_side(module: Joinable) -> Call:
     return lambda x: np.concatenate([layer(x) for layer in each], axis=-1)
 
 
-def _attention(module: RotaryAttention | MultiheadAttention) -> Lean | None:
-    given: dict[str, Array] = {}
+def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
     if isinstance(module, MultiheadAttention):
-        heads, rope = Heads(module.num_heads, module.num_heads, module.head_dim), None
-        into, out = _linear(module.projected), _linear(module.out_proj)
-    elif module.gated:
-        return None
+        heads = Heads(module.num_heads, module.num_heads, module.head_dim)
+        attend = _Attends(Attention(heads), None)
+        into, out = _plain(module.in_proj_weight, module.in_proj_bias), _linear(module.out_proj)
     else:
-        rope, eps = module.rope, None
-        if module.q_norm is not None and module.k_norm is not None:
-            given = {"q_norm": module.q_norm.weight.numpy(), "k_norm": module.k_norm.weight.numpy()}
-            eps = module.q_norm.eps
-        if module.sinks is not None:
-            given["sinks"] = module.sinks.numpy()
-        form = *module.heads, module.head_dim, module.window
-        heads = Heads(*form, eps, rope is not None, module.sinks is not None)
+        norms = [it for it in (module.q_norm, module.k_norm) if it is not None]
+        turned, eps = module.rope[0] if module.rope else 0, norms[0].eps if norms else None
+        heads = Heads(*module.heads, module.head_dim, module.window, turned, eps, module.gated)
+        sinks = None if module.sinks is None else module.sinks.numpy()
+        attend = _Attends(Attention(heads, [it.weight.numpy() for it in norms], sinks), module.rope)
         into, out = _side_by_side(module), _linear(module.o_proj)
-    if not _is_right(heads, rope):
-        return None
-    attend, width = _Attends(heads, rope, given), heads.queries * heads.size
 
     def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
-        x = inputs[0]
         if caches is None or len(inputs) > 1:
             return None
-        single, span = caches.form(len(x))
-        if not single or len(x) * x.shape[1] * width * (span + x.shape[1]) > _WORK:
-            return None
-        return do(out, do(attend, do(into, x), caches=caches))
+        return do(out, do(attend, do(into, inputs[0]), caches=caches))
 
     return attention
 
 
 class _Attends:
-    """Causal attention of queries, keys and values, side by side, to them and the caches."""
+    """An attention to caches, which only it can read from then on."""
 
-    def __init__(self, heads: Heads, rope: Rope | None, given: dict[str, Array]) -> None:
-        self._heads, self._rope, self._given = heads, rope, given
+    def __init__(self, attention: Attention, rope: Rope | None) -> None:
+        self._attention, self._rope = attention, rope
 
     def __call__(self, x: Array, caches: Caches) -> Array:
-        return caches.filled_by(self._fill, x, self._heads.keys, self._heads.size)
+        found = np.empty(self._attention.shape_for(floats(x)), np.float32)
+        plan, point = self.plan_for_caches(found, np.ascontiguousarray(x))
+        point(caches)
+        plan()
+        return found
 
-    def _fill(self, kept: Kept, x: Array, ends: Sequence[int]) -> Array:
-        assert kept.keys is not None
-        assert kept.values is not None
-        where, form = (kept.keys.data_ptr(), kept.values.data_ptr()), kept.keys.shape
-        tokens = x.shape[1]
-        if tokens == 1 and kept.filler is not None and kept.filler[0] == (where, form):
-            return kept.filler[1](x, ends)
-        room = 1 << (form[2] - 1).bit_length()
-        given = self._given | ({} if self._rope is None else _turns(self._rope, room))
-        call = onnx_calls.Attention(self._heads, given, where, form, tokens)
-        if tokens == 1:  # to make it takes longer than a call
-            kept.filler = (where, form), call
-        return call(x, ends)
+    def plan_for_caches(self, found: Array, x: Array) -> tuple[Plan, Callable[[Caches], None]]:
+        """See `Tape`."""
+        (samples, tokens, _), heads = x.shape, self._attention.heads
+        kept, turns = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
 
+        def point(caches: Caches) -> None:
+            places = caches.places(samples, heads.keys, tokens, heads.size)
+            turns[:] = [_turns(self._rope, it[-1], tokens) for it in places]  # so that they stay
+            kept[:] = [(*place, it[0]) for place, it in zip(places, turns, strict=True)]
 
-@lru_cache(maxsize=8)  # all layers of a model turn alike
-def _turns(rope: Rope, tokens: int) -> dict[str, Array]:
-    """Cosine and sine of how far each pair of values is turned at so many positions."""
-    turns, scale = frequencies(*rope)
-    angles = torch.arange(tokens)[:, None].float() * turns
-    return {"cos": (angles.cos() * scale).numpy(), "sin": (angles.sin() * scale).numpy()}
+        return self._attention.plan(found, x, kept), point
 
 
-@lru_cache(maxsize=64)
-def _is_right(heads: Heads, rope: Rope | None) -> bool:
-    """Whether this version of the library has such an attention, and computes it as torch does.
+@lru_cache(maxsize=128)  # all layers of a model turn alike
+def _turns(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
+    """The cosines and sines that `Attention` takes, and before them their address."""
+    if rope is None:
+        return 0, None
+    turns, scale = _frequencies(*rope)
+    angles = np.arange(begin, begin + tokens, dtype=np.float32)[:, None] * turns.numpy()
+    exact = angles.astype(np.float64)  # in float32, libraries round a cosine this way or that
+    both = (np.concatenate([np.cos(exact), np.sin(exact)], axis=1) * scale).astype(np.float32)
+    return both.ctypes.data, both
 
-    Versions differ in the sizes that they take, and in where a window ends.
-    """
-    heads = replace(heads, queries=4, keys=2, window=min(heads.window, 3))
-    size, kind, theta, scaling = rope or (0, "none", 1.0, ())
-    with torch.random.fork_rng(devices=[]), torch.no_grad():
-        torch.default_generator.manual_seed(0)
-        module = RotaryAttention(
-            8, heads.queries, heads.keys, heads.size, bias=False, out_bias=False,
-            qk_norm=heads.eps is not None, eps=heads.eps or 0.0, window=heads.window, rope=kind,
-            theta=theta, rope_scaling=scaling, turned=size, gated=False, sinks=heads.sinks,
-            ahead=False, distances=0,
-        ).requires_grad_(False)  # fmt: skip
-        x = torch.randn(1, 8, 8)
-        wanted = module(x).numpy()
-    ones = np.ones(heads.size, np.float32)
-    given = {} if heads.eps is None else {"q_norm": ones, "k_norm": ones}
-    given |= {} if module.sinks is None else {"sinks": module.sinks.numpy()}
-    attend, caches = _Attends(heads, rope, given), Caches([Cache()])
-    try:
-        parts = np.split(_side_by_side(module)(x.numpy()), [4, 5], axis=1)
-        found = [_linear(module.o_proj)(attend(part, caches)) for part in parts]
-    except Exception:  # its own have no class in common
-        return False
-    return bool(np.allclose(np.concatenate(found, axis=1), wanted, atol=_TRIED))
+
+_frequencies = lru_cache(maxsize=8)(partial(frequencies, nearest=True))
+
+
+class _Recurs:
+    """See `GatedDeltaNet`, whose caches it shares."""
+
+    def __init__(self, module: GatedDeltaNet) -> None:
+        self._module, self._out = module, _linear(module.out_proj)
+        self._into = [_linear(layer) for layer in module.into]
+        self._taps = np.ascontiguousarray(module.conv1d.weight.numpy()[:, 0].T)
+        self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), Activation("silu")
+        (self._norm,) = _calls(module.norm)
+
+    def __call__(self, x: Array, caches: Caches) -> Array:
+        mixed, gate, share, decay = (layer(x) for layer in self._into)
+        bias, rate = (it.double().numpy() for it in (self._module.dt_bias, self._module.A_log))
+        kept = np.exp(-np.exp(rate) * np.logaddexp(0, decay + bias))  # in float64: see `_turns`
+        both = np.stack([kept, 1 / (1 + np.exp(-share.astype(np.float64)))], -1).astype(np.float32)
+        found = caches.each(self._next, *map(torch.from_numpy, (mixed, both))).numpy()
+        return self._out(self._norm(found).reshape(gate.shape) * self._silu(gate))
+
+    def _next(self, cache: Cache, mixed: Tensor, shares: Tensor) -> Tensor:
+        tokens = mixed.shape[1]
+        known = self._module.with_earlier(cache, mixed).numpy()
+        taps = (known[:, at : at + tokens] * tap for at, tap in enumerate(self._taps))
+        assert cache.values is not None
+        found = self._rule(self._silu(reduce(np.add, taps)), shares.numpy(), cache.values.numpy())
+        return torch.from_numpy(found)

@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, cached_property
 
 import numpy as np
 import torch
@@ -18,9 +18,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import onnx_calls
+from p2pnet.kernels.packing import BFLOAT16, GROUP, INT4, INT8, SCALES, pack, split, unpack
 from p2pnet.vnode.batching import largest
-from p2pnet.vnode.packing import BFLOAT16, GROUP, INT4, INT8, ROWS, SCALES, pack, split, unpack
 from p2pnet.vnode.tapes import Call
 
 logger = logging.getLogger(__name__)
@@ -54,7 +53,11 @@ class PackedEmbedding(nn.Module):
     def __init__(self, parts: Mapping[str, Array]) -> None:
         super().__init__()
         self._parts = dict(parts)
-        self._product: Call | None = None  # until it is asked for: not all models share it
+
+    @cached_property
+    def on_arrays(self) -> Call:
+        """`scores`; made when it is asked for, as not all models share their words."""
+        return product_of(self._parts, scores=True)
 
     def forward(self, tokens: Tensor) -> Tensor:
         rows = tokens.flatten().numpy()
@@ -63,8 +66,7 @@ class PackedEmbedding(nn.Module):
 
     def scores(self, x: Tensor) -> Tensor:
         """See `p2pnet.vnode.modules.Embedding`."""
-        self._product = self._product or product_of(self._parts, scores=True)
-        return torch.from_numpy(self._product(x.numpy()))
+        return torch.from_numpy(self.on_arrays(x.numpy()))
 
 
 def product_of(
@@ -72,21 +74,21 @@ def product_of(
 ) -> Call:
     """Multiplies inputs [..., columns] with a packed matrix, and adds a bias.
 
-    `scores`: if there are as many outputs as words, the largest are computed in float32.
+    `scores`: if there are as many outputs as words, they need more digits than others.
     """
-    refines = scores and len(next(iter(parts.values()))) >= _VOCABULARY
+    scores = scores and len(next(iter(parts.values()))) >= _VOCABULARY
+    if has_kernels():
+        from p2pnet.kernels import products
+
+        return products.Product(parts, bias, scores=scores)
     if BFLOAT16 in parts:
         matrix = torch.from_numpy(parts[BFLOAT16].view(np.int16)).view(torch.bfloat16)
         exact = _has_halves() and bool(matrix.isfinite().all())
         multiply = on_arrays(_halved(matrix) if exact else _rounding(matrix))
-        refines &= not exact
-    elif not has_onnx():
-        multiply = on_arrays(_by_torch(parts))
-    elif refines:
-        multiply = _by_onnx(parts)
+        scores &= not exact
     else:
-        return _by_onnx(parts, bias)
-    product = _refining(multiply, parts) if refines else multiply
+        multiply = on_arrays(_by_torch(parts))
+    product = _refining(multiply, parts) if scores else multiply
     return product if bias is None else lambda x: product(x) + bias
 
 
@@ -171,36 +173,22 @@ def _widened(x: Tensor, matrix: Tensor) -> Tensor:
 
 
 @cache
-def has_onnx() -> bool:
-    """Whether ONNX Runtime is installed, with kernels for both forms."""
-    some = np.ones((ROWS, GROUP), np.float32)
+def has_kernels() -> bool:
+    """Whether `p2pnet.kernels` work here."""
     try:
-        onnx_calls.share_threads(torch.get_num_threads())
-        for kind in (INT8, INT4):
-            _by_onnx(pack(some, kind))(some)
-    except Exception as error:  # its own have no class in common
+        from p2pnet.kernels import code, plans
+
+        code.this_cpu()
+    except ImportError:
         logger.warning(
-            "this node computes language models faster after "
-            "`pip install onnx 'onnxruntime>=1.23'` (%s)",
-            error,
+            "this node computes language models faster after `pip install 'p2pnet[fast]'`"
         )
         return False
+    except (OSError, RuntimeError) as error:
+        logger.warning("this node computes language models slowly, by torch: %s", error)
+        return False
+    plans.use_threads(torch._C.__file__, torch.get_num_threads)
     return True
-
-
-def _by_onnx(parts: Mapping[str, Array], bias: Array | None = None) -> Call:
-    if INT8 in parts:
-        values, scale = parts[INT8].view(np.uint8) ^ 0x80, parts[SCALES][:, None]
-        lacks = -values.shape[1] % GROUP
-        values = np.pad(values, [(0, 0), (0, lacks)], constant_values=0x80)
-        scale, rest = scale.repeat(values.shape[1] // GROUP, axis=1), None
-    else:
-        values, lacks = parts[INT4], 0
-        scale, low = np.ascontiguousarray(parts[SCALES].astype(np.float32).transpose(2, 0, 1))
-        # The library has 0 for the value of 8. The rest of a group is the same for all its columns.
-        rest = low + 8 * scale if (low != -8 * scale).any() else None
-    values = values.reshape(*scale.shape, -1)
-    return onnx_calls.product_of(values, scale, rest, lacks, bias)
 
 
 def _by_torch(parts: Mapping[str, Array]) -> Product:

@@ -15,11 +15,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.graph.sequences import DELTA_TOKENS
+from p2pnet.graph.sequences import DELTA_LEAST, DELTA_TOKENS
 from p2pnet.vnode.adapters import adapted, pairs
 from p2pnet.vnode.caches import Cache, Caches
-
-_LEAST = 1e-6  # the square of a key's length
 
 State = tuple[Tensor, Tensor]  # hidden and cell, [layers, samples, values]; a GRU has one twice
 
@@ -94,7 +92,8 @@ class GatedDeltaNet(nn.Module):
     ) -> None:
         super().__init__()
         keys, values = num_key_heads * key_dim, num_heads * value_dim
-        self._parts, self._heads = [keys, keys, values], (num_heads, num_key_heads)
+        self.heads, self.sizes = (num_heads, num_key_heads), (key_dim, value_dim)
+        self._parts = [keys, keys, values]
         mixed = sum(self._parts)
         self.dt_bias = nn.Parameter(torch.ones(num_heads))
         self.A_log = nn.Parameter(torch.zeros(num_heads))
@@ -108,13 +107,31 @@ class GatedDeltaNet(nn.Module):
         into = (mixed, values, num_heads, num_heads)
         self._sizes = [*((embed_dim, size) for size in into), (values, embed_dim)]
 
+    @property
+    def into(self) -> list[nn.Module]:
+        """The layers that take its input."""
+        return [self.in_proj_qkv, self.in_proj_z, self.in_proj_b, self.in_proj_a]
+
+    def with_earlier(self, cache: Cache, mixed: Tensor) -> Tensor:
+        """The next part of what is convolved, after the tokens before it that this needs.
+
+        The cache counts the part, and has matrices as its `values`, to which it is to be added.
+        """
+        samples, tokens, channels = mixed.shape
+        if not cache.tokens or cache.keys is None:
+            cache.keys = mixed.new_zeros(samples, self.conv1d.kernel_size[0] - 1, channels)
+            cache.values = mixed.new_zeros(samples, self.heads[0], *self.sizes)
+        known = torch.cat([cache.keys, mixed], dim=1)
+        cache.keys = known[:, tokens:].clone()
+        cache.earliest = cache.tokens = cache.tokens + tokens
+        return known
+
     def forward(
         self, x: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
     ) -> Tensor:
         *into, out = pairs(adapter, self._sizes)
-        layers = (self.in_proj_qkv, self.in_proj_z, self.in_proj_b, self.in_proj_a)
         mixed, gate, share, decay = (
-            adapted(layer, x, pair) for layer, pair in zip(layers, into, strict=True)
+            adapted(layer, x, pair) for layer, pair in zip(self.into, into, strict=True)
         )
         # The logarithm of how much of the matrices stays at each token.
         decay = -self.A_log.exp() * F.softplus(decay + self.dt_bias)
@@ -125,14 +142,8 @@ class GatedDeltaNet(nn.Module):
 
     def _next(self, cache: Cache, mixed: Tensor, share: Tensor, decay: Tensor) -> Tensor:
         """The next part of sequences, [samples, tokens, heads, values]."""
-        samples, tokens, channels = mixed.shape
-        heads, key_heads = self._heads
-        if not cache.tokens or cache.keys is None:
-            cache.keys = mixed.new_zeros(samples, self.conv1d.kernel_size[0] - 1, channels)
-            cache.values = None
-        mixed = torch.cat([cache.keys, mixed], dim=1)
-        cache.keys = mixed[:, tokens:].clone()
-        mixed = F.silu(self.conv1d(mixed.transpose(1, 2))).transpose(1, 2)
+        (samples, tokens, _), (heads, key_heads) = mixed.shape, self.heads
+        mixed = F.silu(self.conv1d(self.with_earlier(cache, mixed).transpose(1, 2))).transpose(1, 2)
         query, key, value = (
             part.reshape(samples, tokens, count, -1).transpose(1, 2)
             for part, count in zip(
@@ -140,15 +151,14 @@ class GatedDeltaNet(nn.Module):
             )
         )
         query, key = (
-            (it * torch.rsqrt((it * it).sum(dim=-1, keepdim=True) + _LEAST)).repeat_interleave(
+            (it * torch.rsqrt((it * it).sum(dim=-1, keepdim=True) + DELTA_LEAST)).repeat_interleave(
                 heads // key_heads, dim=1
             )
             for it in (query, key)
         )
         query = query / math.sqrt(query.shape[-1])
         matrices, found = cache.values, []
-        if matrices is None:
-            matrices = value.new_zeros(samples, heads, key.shape[-1], value.shape[-1])
+        assert matrices is not None
         share, decay = share.transpose(1, 2)[..., None], decay.transpose(1, 2)
         for begin in range(0, tokens, DELTA_TOKENS):
             some = slice(begin, begin + DELTA_TOKENS)
@@ -156,7 +166,6 @@ class GatedDeltaNet(nn.Module):
             output, matrices = _delta_rule(*given, decay[:, :, some], matrices)
             found.append(output)
         cache.values = matrices
-        cache.earliest = cache.tokens = cache.tokens + tokens
         return torch.cat(found, dim=2).transpose(1, 2)
 
 

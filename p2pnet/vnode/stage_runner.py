@@ -21,11 +21,11 @@ from p2pnet.graph.lanes import Span
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.graph.statements import gradient_name, output_name
 from p2pnet.hops.tensors import Array
+from p2pnet.kernels.packing import plain
 from p2pnet.log.job_statements import NO_TERMS
 from p2pnet.vnode.exchange import rounded
 from p2pnet.vnode.graph_runs import Operation, Run
 from p2pnet.vnode.inference_runner import InferenceRunner, as_received, finite
-from p2pnet.vnode.packing import plain
 from p2pnet.vnode.state import Held, decode_state, encode_state, flat, to_array, to_tensor
 from p2pnet.vnode.statements import Statements
 from p2pnet.vnode.step_events import Metrics

@@ -30,7 +30,7 @@ from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT, PART_GRADIENTS_KEPT
 from p2pnet.graph.lanes import Span, covers, fold
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array, raw_bytes
-from p2pnet.vnode.packing import plain
+from p2pnet.kernels.packing import plain
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -6,10 +6,11 @@ takes longer than most operations on it, and is the same each time.
 
 from __future__ import annotations
 
+import operator
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
@@ -17,6 +18,7 @@ import numpy as np
 from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
+    from p2pnet.kernels.plans import Plan
     from p2pnet.vnode.caches import Caches
 
 Call = Callable[..., Array]  # of arrays, and of `caches` if it has some
@@ -71,20 +73,18 @@ class Recorder:
 class Tape:
     """Calls on arrays that stay where they are.
 
-    A call with a method `bound(output, *inputs)` gives its own step, which writes into the output.
+    A call with a method `plan(output, *inputs)` is one of kernels. One that takes caches has
+    `plan_for_caches` instead, which also gives what points the plan at those of each run.
     """
 
     def __init__(
         self, noted: Sequence[_Noted], values: Sequence[Array], outputs: Sequence[int]
     ) -> None:
         given = len(values) - len(noted)
-        self._noted, self._caches = noted, dict[str, "Caches"]()
-        self._arrays = arrays = _places(noted, values, outputs)  # steps have their addresses
+        self._caches: dict[str, Caches] = {}
+        arrays = _places(noted, values, outputs)
         self._inputs, self._outputs = arrays[:given], [arrays[it] for it in outputs]
-        self._steps = [
-            _step(it, found, [arrays[number] for number in it.inputs], self._caches)
-            for it, found in zip(noted, arrays[given:], strict=True)
-        ]
+        self._steps = _steps(noted, arrays, self._caches)
 
     def play(self, inputs: Sequence[Array], caches: Mapping[str, Caches]) -> list[Array]:
         """The outputs for other inputs of the same forms."""
@@ -114,13 +114,33 @@ def _places(noted: Sequence[_Noted], values: Sequence[Array], kept: Sequence[int
     return arrays
 
 
-def _step(it: _Noted, found: Array, inputs: list[Array], caches: Mapping[str, Caches]) -> Step:
-    call, node = it.call, it.cached
-    if node is not None:
-        return lambda: np.copyto(found, call(*inputs, caches=caches[node]))
-    if isinstance(call, np.ufunc):
-        return partial(call, *inputs, found)
-    if hasattr(call, "bound"):
-        step: Step = call.bound(found, *inputs)
-        return step
-    return lambda: np.copyto(found, call(*inputs))
+def _steps(
+    noted: Sequence[_Noted], arrays: Sequence[Array], caches: Mapping[str, Caches]
+) -> list[Step]:
+    """Kernels that follow each other become one step, after those that tell them their caches."""
+    steps: list[Step] = []
+    plans: list[Plan] = []
+    for it, found in zip(noted, arrays[len(arrays) - len(noted) :], strict=True):
+        inputs = [arrays[number] for number in it.inputs]
+        if hasattr(it.call, "plan_for_caches"):
+            plan, point = it.call.plan_for_caches(found, *inputs)
+            steps.append(partial(_point, point, caches, it.cached or ""))
+            plans.append(plan)
+        elif hasattr(it.call, "plan"):
+            plans.append(it.call.plan(found, *inputs))
+        else:
+            steps += [*_as_one(plans), partial(_repeat, it, found, inputs, caches)]
+            plans = []
+    return steps + _as_one(plans)
+
+
+def _as_one(plans: Sequence[Plan]) -> list[Step]:
+    return [reduce(operator.add, plans)] if plans else []
+
+
+def _point(point: Callable[[Caches], None], caches: Mapping[str, Caches], node: str) -> None:
+    point(caches[node])
+
+
+def _repeat(it: _Noted, found: Array, inputs: list[Array], caches: Mapping[str, Caches]) -> None:
+    np.copyto(found, just_do(it.call, *inputs, caches=caches[it.cached] if it.cached else None))

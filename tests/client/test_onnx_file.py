@@ -19,7 +19,6 @@ from p2pnet.data.labels import Names
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode import onnx_calls
 
 
 class Mixed(nn.Module):
@@ -56,7 +55,7 @@ def test_another_program_computes_the_same(name: str, tmp_path: Path) -> None:
     by_hand = ByHand(graph, states_of(model, graph))
     path = tmp_path / "model.onnx"
     write_onnx(path, graph, by_hand.weights(), Names(("é", "b")))
-    session = runtime.InferenceSession(str(path), onnx_calls.options())  # other tests' threads
+    session = runtime.InferenceSession(str(path))
     assert [it.name for it in session.get_inputs()] == list(graph.inputs)
     assert session.get_modelmeta().custom_metadata_map["classes"] == '["é", "b"]'
     rng = np.random.default_rng(3)

@@ -16,11 +16,11 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from p2pnet.client.checkpoints import States, network_of
 from p2pnet.errors import SpecError, UsageError
+from p2pnet.kernels.packing import plain, unpack
 from p2pnet.language.checkpoint import open_checkpoint
 from p2pnet.language.gguf import _NAMES, _stretched
 from p2pnet.language.gguf_tokens import tokenizer_files
 from p2pnet.language.tokenizer import Published
-from p2pnet.vnode.packing import plain, unpack
 from p2pnet.vnode.state import decode_state
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"

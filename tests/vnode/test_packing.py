@@ -2,6 +2,7 @@
 
 import sys
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -9,10 +10,11 @@ import torch
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.spec import load_spec
+from p2pnet.kernels import code
+from p2pnet.kernels.packing import INT4, KINDS, can_pack, pack, parts_of, plain, unpack
 from p2pnet.vnode import components, packed_layers
 from p2pnet.vnode.components import Component
 from p2pnet.vnode.packed_layers import product_of
-from p2pnet.vnode.packing import INT4, KINDS, can_pack, joined, pack, parts_of, plain, unpack
 from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.state import encode_state
 
@@ -20,14 +22,14 @@ MATRIX = np.random.default_rng(1).standard_normal((64, 96)).astype(np.float32)
 NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the largest value
 
 
-@pytest.mark.parametrize("onnx", [True, False])
+@pytest.mark.parametrize("kernels", [True, False])
 @pytest.mark.parametrize("tokens", [3, 20])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_matrix_is_nearly_itself(
-    kind: str, tokens: int, onnx: bool, monkeypatch: pytest.MonkeyPatch
+    kind: str, tokens: int, kernels: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert packed_layers.has_onnx()
-    monkeypatch.setattr(packed_layers, "has_onnx", lambda: onnx)
+    assert packed_layers.has_kernels()
+    monkeypatch.setattr(packed_layers, "has_kernels", lambda: kernels)
     packed = pack(MATRIX, kind)
     found = unpack(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
@@ -39,23 +41,6 @@ def test_a_matrix_is_nearly_itself(
     )
     state = {f"param.weight:{suffix}": array for suffix, array in packed.items()}
     assert np.array_equal(plain(state)["param.weight"], found)
-
-
-@pytest.mark.parametrize("columns", [64, 81])
-def test_values_that_both_have_are_multiplied_exactly(columns: int) -> None:
-    """In groups of 32 columns: activations of 8 bits, and weights whose middle is 0."""
-    rng = np.random.default_rng(2)
-    x = rng.integers(-127, 128, (3, columns)).astype(np.float32)
-    x[:, ::32] = 127
-    whole = rng.integers(-127, 128, (16, columns)).astype(np.int8)
-    parts = {"int8": whole, "scales": np.full(16, 0.5, np.float32)}
-    found = packed_layers._by_onnx(parts)(x)
-    np.testing.assert_allclose(found, x @ unpack(parts).T, rtol=1e-5, atol=1e-2)
-    if columns % 32 == 0:
-        scales = np.tile(np.float16([0.5, -4.0]), (16, columns // 32, 1))
-        parts = {"int4": joined(np.uint8(whole) & 15), "scales": scales}
-        found = packed_layers._by_onnx(parts)(x)
-        np.testing.assert_allclose(found, x @ unpack(parts).T, rtol=1e-5, atol=1e-2)
 
 
 def test_bfloat16_is_torchs() -> None:
@@ -148,6 +133,7 @@ def test_layers_with_the_same_input_become_one(
 def test_a_matrix_is_multiplied_in_parts(
     rows: int, halves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(packed_layers, "has_kernels", lambda: False)
     exact = halves and packed_layers._has_halves()
     monkeypatch.setattr(packed_layers, "_has_halves", lambda: exact)
     for part in ("_WIDENED", "_PREPARED"):  # so that the last part is smaller
@@ -164,6 +150,8 @@ def test_a_matrix_is_multiplied_in_parts(
 def test_only_scores_of_words_are_refined(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wide layer's inner outputs are not: that took longer than the layer."""
     monkeypatch.setattr(packed_layers, "_VOCABULARY", 32)
+    monkeypatch.setattr(packed_layers, "has_kernels", lambda: False)
+    monkeypatch.setattr(components, "is_faster", lambda kind: True)
     refined: list[int] = []
     monkeypatch.setattr(packed_layers, "_refine", lambda found, *rest: refined.append(len(found)))
     x = torch.randn(1, 64)
@@ -185,6 +173,10 @@ def test_only_scores_of_words_are_refined(monkeypatch: pytest.MonkeyPatch) -> No
 def test_who_lacks_the_faster_kernels_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(sys.modules, "onnxruntime", None)
-    assert not packed_layers.has_onnx.__wrapped__()
-    assert "pip install onnx 'onnxruntime>=1.23'" in caplog.text
+    monkeypatch.setattr(code, "this_cpu", Mock(side_effect=OSError("this CPU has no AVX2")))
+    assert not packed_layers.has_kernels.__wrapped__()
+    assert "slowly, by torch: this CPU has no AVX2" in caplog.text
+    monkeypatch.setitem(sys.modules, "p2pnet.kernels.code", None)
+    monkeypatch.delattr("p2pnet.kernels.code")
+    assert not packed_layers.has_kernels.__wrapped__()
+    assert "faster after `pip install 'p2pnet[fast]'`" in caplog.text

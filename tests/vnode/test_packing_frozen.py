@@ -20,7 +20,7 @@ from p2pnet.dht.manifest import Terms
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.packing import pack, unpack
+from p2pnet.kernels.packing import pack, unpack
 from p2pnet.vnode.replay import Replay
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 

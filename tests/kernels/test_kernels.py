@@ -1,0 +1,221 @@
+"""Kernels compute what numpy does in float64, and the same bits on every CPU. Without torch."""
+
+import ctypes
+import hashlib
+import math
+import mmap
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pnet.kernels import code, products
+from p2pnet.kernels.attention import BLOCK, Attention, Heads
+from p2pnet.kernels.code import Cpu
+from p2pnet.kernels.delta_rule import DeltaRule
+from p2pnet.kernels.packing import joined, pack, unpack
+from p2pnet.kernels.products import PlainProduct, Product
+from p2pnet.kernels.rows import Activation, Gate, Norm, Sum
+
+FMA = ("+avx", "+fma", "+f16c")
+CPUS = {
+    "this": code.this_cpu(),
+    "no instruction for sums of products": Cpu("generic", FMA),
+    "AVX2": Cpu("generic", (*FMA, "+avx2")),
+    "AVX512 without VNNI": Cpu("generic", (*FMA, "+avx2", "+avx512bw")),
+}
+FORMS = [
+    Heads(3, 1, 64),
+    Heads(4, 4, 20, window=70, turned=12),
+    Heads(14, 2, 32, window=5, turned=32, eps=1e-6, gated=True),
+]
+
+
+def numbers(*shape: int, seed: int = 0) -> Any:
+    """Between -2 and 2; the same on every machine."""
+    count = math.prod(shape)
+    drawn = hashlib.shake_128(f"{shape}{seed}".encode()).digest(4 * count)
+    return (np.frombuffer(drawn, "<i4") / 2**30).astype(np.float32).reshape(shape)
+
+
+def packed(kind: str, matrix: Any) -> dict[str, Any]:
+    parts = pack(matrix, "int4" if kind == "Q4_0" else kind)
+    if kind == "Q4_0":
+        parts["scales"][..., 1] = -8 * parts["scales"][..., 0]
+    return parts
+
+
+def at_the_end(array: Any) -> Any:
+    """A copy, behind which nothing can be read or written."""
+    size = -(-array.nbytes // mmap.PAGESIZE) * mmap.PAGESIZE
+    room = np.frombuffer(mmap.mmap(-1, size + mmap.PAGESIZE), np.uint8)
+    assert not ctypes.CDLL(None).mprotect(ctypes.c_void_p(room.ctypes.data + size), 1, 0)
+    copy = room[size - array.nbytes : size].view(array.dtype).reshape(array.shape)
+    copy[...] = array
+    return copy
+
+
+def fenced(operation: Any, *inputs: Any) -> Any:
+    found = at_the_end(np.empty(operation.shape_for(*(it.shape for it in inputs)), np.float32))
+    operation.plan(found, *map(at_the_end, inputs))()
+    return found
+
+
+def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
+    """Of one sequence, in parts."""
+    norms = numbers(2, heads.size) if heads.eps else ()
+    attention = Attention(heads, norms, numbers(heads.queries) if heads.window else None)
+    room = -(-len(x) // BLOCK) * BLOCK
+    unset = np.full((heads.keys, room, heads.size), np.nan, np.float32)
+    keys, values, turns = at_the_end(unset), at_the_end(unset), numbers(len(x), heads.turned) / 2
+    found, begin = np.empty((len(x), heads.queries * heads.size), np.float32), 0
+    for size in sizes:
+        own = keys.ctypes.data, values.ctypes.data, room, begin, turns[begin:].ctypes.data
+        some = slice(begin, begin + size)
+        attention.plan(found[None, some], at_the_end(x[None, some]), np.array([own]))()
+        begin += size
+    return found
+
+
+@pytest.mark.parametrize("columns", [32, 81, 160])
+@pytest.mark.parametrize("kind", ["float32", "bfloat16", "int8", "int4", "Q4_0"])
+def test_a_product_is_right_and_each_row_its_own(kind: str, columns: int) -> None:
+    columns = -(-columns // 32) * 32 if "4" in kind else columns
+    matrix, bias, x = numbers(37, columns), numbers(37), numbers(117, columns)
+    for scores in (False, True):
+        product: Any = PlainProduct(at_the_end(matrix), bias)
+        if kind != "float32":
+            parts = packed(kind, matrix)
+            product, weights = Product(parts, bias, scores=scores), unpack(parts)
+        wanted = x.astype(float) @ (matrix if kind == "float32" else weights).T + bias
+        near = 1e-6 if kind == "float32" else 1e-2 if "4" in kind and not scores else 1e-4
+        found = fenced(product, x)
+        assert np.linalg.norm(found - wanted) < near * np.linalg.norm(wanted)
+        for rows in range(1, 18):
+            np.testing.assert_array_equal(fenced(product, x[-rows:]), found[-rows:])
+
+
+def test_values_that_both_have_are_multiplied_exactly() -> None:
+    x = np.rint(numbers(3, 64) * 63)
+    x[:, ::32] = 127
+    parts = {
+        "int4": joined((numbers(16, 64) * 4 + 8).astype(np.uint8)),
+        "scales": np.tile(np.float16([0.5, -4.0]), (16, 2, 1)),
+    }
+    np.testing.assert_array_equal(Product(parts)(x), x @ unpack(parts).T)
+
+
+@pytest.mark.parametrize("size", [1e-12, 1e-3, 1.0, 1e12])
+def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
+    """A row like an output's weights has them, whether it is even or has one large value."""
+    even = np.linspace(1, 2, 200, dtype=np.float32)[:, None] * np.ones(32, np.float32)
+    matrix = np.concatenate([even, -even, even * np.eye(32, dtype=np.float32)[0]]) * size
+    parts = pack(matrix, "bfloat16")
+    wanted = matrix.astype(float) @ unpack(parts).T
+    np.testing.assert_allclose(Product(parts)(matrix), wanted, rtol=2e-4)
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf])
+@pytest.mark.parametrize("kind", ["bfloat16", "int8", "int4"])
+def test_rounding_hides_nothing_that_is_no_number(kind: str, bad: float) -> None:
+    matrix, x = numbers(16, 64), numbers(3, 64)
+    x[1, 40], x[2] = bad, 0
+    found = Product(pack(matrix, kind))(x)
+    assert np.isfinite(found).any(axis=1).tolist() == [True, False, True]
+    assert not found[2].any()
+    matrix[5, 3] = bad
+    found = Product(pack(matrix, "bfloat16"))(x[0])
+    assert np.flatnonzero(~np.isfinite(found)).tolist() == [5]
+
+
+@pytest.mark.parametrize("columns", [1, 16, 45])
+def test_norms_and_activations_are_right(columns: int) -> None:
+    x, weight, bias = numbers(50, columns) ** 7, *numbers(2, columns)
+    exact = x.astype(float)
+    centred = exact - exact.mean(-1, keepdims=True)
+    normed = [
+        it / np.sqrt((it**2).mean(-1, keepdims=True) + 0.1) * weight for it in (exact, centred)
+    ]
+    low, inner = np.minimum(exact, 7), (2 / np.pi) ** 0.5 * (exact + 0.044715 * exact**3)
+    silu, twice = exact / (1 + np.exp(-exact)), np.concatenate([x, x[::-1]], axis=1)
+    clamped = low / (1 + np.exp(-1.702 * low)) * (exact[::-1].clip(-7, 7) + 1)
+    for found, wanted in (
+        (fenced(Sum(), x, x), 2 * exact),
+        (fenced(Norm(0.1, weight), x), normed[0]),
+        (fenced(Norm(0.1, weight, bias), x), normed[1] + bias),
+        (fenced(Activation("gelu"), x), exact / 2 * np.vectorize(math.erfc)(-exact / 2**0.5)),
+        (fenced(Activation("gelu_tanh"), x), exact / 2 * (1 + np.tanh(inner))),
+        (fenced(Gate("silu", columns), twice), silu * exact[::-1]),
+        (fenced(Gate("clamped", columns), twice), clamped),
+    ):
+        np.testing.assert_allclose(found, wanted, rtol=2e-6, atol=2e-6)
+    assert np.isnan(Gate("clamped", 1)(np.float32([[np.nan, 1], [1, np.nan]]))).all()
+
+
+@pytest.mark.parametrize("heads", FORMS, ids=str)
+def test_attention_is_right_and_the_same_in_any_parts(heads: Heads) -> None:
+    x, half = numbers(150, heads.inputs), heads.turned // 2
+    each = x.astype(float).reshape(150, -1, heads.size).swapaxes(0, 1)
+    query, key, value = np.split(each, [-2 * heads.keys, -heads.keys])
+    query, gate = (query[::2], query[1::2]) if heads.gated else (query, np.inf)
+    cos, sin = np.split(numbers(150, heads.turned) / 2, 2, axis=1)
+    for it, weight in zip((query, key), numbers(2, heads.size), strict=True):
+        if heads.eps:
+            it *= weight / np.sqrt((it**2).mean(-1, keepdims=True) + heads.eps)
+        one, other = it[..., :half].copy(), it[..., half : 2 * half].copy()
+        it[..., : 2 * half] = np.concatenate([one * cos - other * sin, other * cos + one * sin], -1)
+    key, value = (it.repeat(heads.queries // heads.keys, axis=0) for it in (key, value))
+    away = np.arange(150)[:, None] - np.arange(150)
+    shares = np.exp(query @ key.swapaxes(1, 2) / heads.size**0.5)
+    shares *= (away >= 0) & (away < (heads.window or 150))
+    sunk = np.exp(numbers(heads.queries))[:, None, None] if heads.window else 0
+    wanted = shares @ value / (shares.sum(-1, keepdims=True) + sunk) / (1 + np.exp(-gate))
+    found = attended(heads, x, [150])
+    np.testing.assert_allclose(found, wanted.swapaxes(0, 1).reshape(150, -1), atol=1e-5)
+    for sizes in ([1] * 150, [2, 61, 1, 17, 45, 5, 19]):
+        np.testing.assert_array_equal(attended(heads, x, sizes), found)
+
+
+def test_what_a_kernel_would_misread_is_refused() -> None:
+    x = numbers(2, 32)
+    for call in (
+        lambda: Product(pack(x, "int8"))(x[:, :31]),
+        lambda: PlainProduct(x)(x.astype(np.int64)),
+        lambda: Norm(0.1, x[0])(x[:0]),
+        lambda: Gate("silu", 32)(x),
+        lambda: Sum()(x, x[:1]),
+        lambda: Attention(FORMS[0]).shape_for((1, 2, 32)),
+        lambda: DeltaRule(1, 1, 8, 16)(x[None], numbers(1, 2, 1, 2), numbers(2, 1, 8, 16)),
+    ):
+        with pytest.raises(ValueError, match=r"\(\d"):
+            call()
+
+
+def of_everything() -> Iterator[Any]:
+    matrix, x = numbers(70, 96), numbers(15, 96)
+    yield PlainProduct(matrix, matrix[:, 0])(x)
+    for kind in ("bfloat16", "int8", "int4", "Q4_0"):
+        yield Product(packed(kind, matrix), matrix[:, 0])(x)
+    yield Product(packed("Q4_0", matrix), scores=True)(x)
+    for operation in (Norm(1e-5, *matrix[:2]), Activation("gelu"), Gate("gelu_tanh", 48)):
+        yield operation(x * 4)
+    yield attended(FORMS[2], numbers(70, FORMS[2].inputs), [69, 1])
+    yield DeltaRule(2, 1, 16, 32)(x[None], abs(numbers(1, 15, 2, 2)) / 2, numbers(1, 2, 16, 32))
+
+
+def digest() -> str:
+    return hashlib.sha256(b"".join(it.tobytes() for it in of_everything())).hexdigest()[:16]
+
+
+# Hosts of two versions write the same text only as long as this stays.
+DIGEST = "bca1a55be268d4ef"
+
+
+@pytest.mark.parametrize("name", CPUS)
+def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name != "this" and not {*CPUS[name].features} <= {*CPUS["this"].features}:
+        pytest.skip("this CPU cannot stand for that one")
+    for module in (code, products):
+        monkeypatch.setattr(module, "this_cpu", lambda: CPUS[name])
+    assert digest() == DIGEST
