@@ -2,5 +2,5 @@
 
 A kernel adds its numbers in one order: whatever rows it computes beside them, with any number of
 threads, on any CPU. Libraries choose theirs by all three. So a text does not depend on what was
-guessed, who else was talking, or which host took over. Importing these modules needs llvmlite.
+guessed, who else was talking, or which host took over.
 """

@@ -8,6 +8,7 @@ divides a vector among registers, and never reorders or fuses operations on floa
 from __future__ import annotations
 
 import ctypes
+import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache, partialmethod
@@ -34,6 +35,11 @@ class Cpu:
         return all(f"+{it}" in self.features for it in features)
 
     @property
+    def is_old(self) -> bool:
+        """Whether it lacks fused multiplication and float16; then its last bits are its own."""
+        return not self.has("neon") and not self.has("fma", "f16c")
+
+    @property
     def lanes(self) -> int:
         """How many floats to take as one vector: 32 such fit into the registers, or 16."""
         return 16 if self.has("avx512bw") else 8
@@ -41,16 +47,19 @@ class Cpu:
 
 @cache
 def this_cpu() -> Cpu:
-    """Raises OSError if this process may not run what it compiles, or that would be slow."""
+    """Raises OSError if this process may not run what it compiles, or on another kind of CPU."""
     binding.check_jit_execution()
     binding.initialize_native_target()
     binding.initialize_native_asmprinter()
-    features = binding.get_host_cpu_features().flatten().split(",")
-    cpu = Cpu(binding.get_host_cpu_name(), tuple(features))
-    is_arm = binding.get_process_triple().startswith(("aarch64", "arm64"))
-    if not is_arm and not cpu.has("avx2", "fma", "f16c"):
-        raise OSError("this CPU has neither AVX2 nor the vectors of ARM64")
-    return cpu
+    kind = binding.get_process_triple().partition("-")[0]
+    if kind == "x86_64":
+        features = binding.get_host_cpu_features().flatten().split(",")
+        return Cpu(binding.get_host_cpu_name(), tuple(features))
+    if kind not in ("aarch64", "arm64"):
+        raise OSError(f"there are no kernels for {kind}")
+    from numpy._core._multiarray_umath import __cpu_features__ as found  # LLVM finds only some
+
+    return Cpu("generic", ("+neon", "+dotprod") if found.get("ASIMDDP") else ("+neon",))
 
 
 class Value:
@@ -89,6 +98,8 @@ class Value:
 
     def fma(self, factor: Value | float, summand: Value | float) -> Value:
         """Times and plus these, rounded once."""
+        if self.code.cpu.is_old:
+            return self * factor + summand
         return self._by("fma", factor, summand)
 
     def sqrt(self) -> Value:
@@ -117,6 +128,10 @@ class Value:
     def to(self, kind: Kind) -> Value:
         """The same numbers: signed integers as wider or narrower ones, or anything as F32."""
         builder = self.code.builder
+        if self.kind == F16 and self.code.cpu.is_old:
+            bits = self.bits_as(I16).to(I32)  # with the sign in all of the upper half
+            found = (bits << 13 & ~0x70000000).bits_as(F32) * 2.0**112
+            return found.where((bits & 0x7C00) < 0x7C00, math.nan)
         if kind == F32:
             convert = builder.fpext if self.kind == F16 else builder.sitofp
         else:

@@ -22,7 +22,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 BFLOAT16, INT8, INT4 = KINDS = ("bfloat16", "int8", "int4")
 SCALES = "scales"
 GROUP = 32  # columns with the same scale
-ROWS = 16  # whose multiple torch's kernel for int4 takes
+ROWS = 16  # of which a matrix in int4 has a multiple
 
 
 def pack(array: Array, kind: str) -> dict[str, Array]:

@@ -34,7 +34,7 @@ from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.frozen_weights import filled, unfilled
 from p2pnet.vnode.modules import MODULES, Embedding, Inputs, LocalHead, form_of
 from p2pnet.vnode.optimizers import Optimizer, clip_scale
-from p2pnet.vnode.packed_layers import PackedEmbedding, has_kernels, is_faster
+from p2pnet.vnode.packed_layers import PackedEmbedding, has_kernels
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.step_events import Metrics
 from p2pnet.vnode.tapes import Do
@@ -197,8 +197,8 @@ class Component:
             raise self._explained(error, inputs) from error
 
     def make_lean(self) -> None:
-        """Lets `answer` take less time for few tokens, with other last bits; it is frozen."""
-        if self._device == _CPU and has_kernels():
+        """Lets `answer` use `p2pnet.kernels`, with their last bits; it is frozen."""
+        if self._has_kernels():
             from p2pnet.vnode.lean_layers import lean_form
 
             self._lean = lean_form(self._module)
@@ -402,7 +402,7 @@ class Component:
         """
         if self._frozen:
             expected = {name: form_of(tensor) for name, tensor in self._weights().items()}
-            self._module = filled(self._module, tensors, expected, self._device, self._stays)
+            self._module = filled(self._module, tensors, expected, self._device, self._has_kernels)
             self._params = dict(self._module.named_parameters())
             self._buffers = Buffers(self._module)
             return
@@ -427,9 +427,8 @@ class Component:
             state[key] = kept_tensor if key == "step" else kept_tensor.to(self._device)
         self.forget()
 
-    def _stays(self, kind: str) -> bool:
-        """Whether weights that are packed so are used as they are."""
-        return self._device.type == "cpu" and is_faster(kind)
+    def _has_kernels(self) -> bool:
+        return self._device.type == "cpu" and has_kernels()
 
     def _kept(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
         """The optimizer's state tensors: parameter, key, name in a state, shape."""

@@ -12,7 +12,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from p2pnet.hops.tensors import Array
-from p2pnet.kernels.packing import KINDS, parts_of, unpack
+from p2pnet.kernels.packing import parts_of, unpack
 from p2pnet.vnode.adapters import Joinable
 from p2pnet.vnode.modules import Embedding
 from p2pnet.vnode.packed_layers import PackedEmbedding, PackedLinear
@@ -42,12 +42,12 @@ def filled(
     tensors: Mapping[str, Array],
     expected: Mapping[str, Expected],
     device: torch.device,
-    stays: Callable[[str], bool],
+    stay: Callable[[], bool],
 ) -> nn.Module:
     """The module with these weights, or another one that computes the same with packed ones.
 
-    `expected`: the weights' names and forms, if not packed. `stays`: whether packed weights of a
-    kind stay so; asked only about kinds that are there.
+    `expected`: the weights' names and forms, if not packed. `stay`: whether packed weights stay
+    so; asked only if there are some.
 
     Raises:
         MalformedError: a wrong name, shape or dtype; nothing has changed.
@@ -60,10 +60,11 @@ def filled(
     taken = {f"{name}:{suffix}" for name, parts in packed.items() for suffix in parts}
     whole = {name: array for name, array in tensors.items() if name not in taken}
     check_state(whole, {name: it for name, it in expected.items() if name not in packed})
-    _join(module, packed, whole, stays)
+    if packed and stay():
+        _join(module, packed, whole)
     for name, parts in packed.items():
         path, _, last = name.removeprefix(PARAM).rpartition(".")
-        if last == "weight" and stays(_kind(parts)):
+        if last == "weight" and stay():
             layer = _packed(module.get_submodule(path), path, parts, whole)
             module = _with(module, path, layer)
         else:
@@ -78,10 +79,7 @@ def filled(
 
 
 def _join(
-    whole_module: nn.Module,
-    packed: dict[str, dict[str, Array]],
-    whole: dict[str, Array],
-    stays: Callable[[str], bool],
+    whole_module: nn.Module, packed: dict[str, dict[str, Array]], whole: dict[str, Array]
 ) -> None:
     """Makes one packed layer of those that take the same input."""
     for path, module in list(whole_module.named_modules()):
@@ -89,7 +87,7 @@ def _join(
             continue
         layers = [f"{PARAM}{path}{'.' * bool(path)}{name}" for name in module.beside]
         each = [packed.get(f"{layer}.weight", {}) for layer in layers]
-        if len({tuple(parts) for parts in each}) > 1 or not each[0] or not stays(_kind(each[0])):
+        if len({tuple(parts) for parts in each}) > 1 or not each[0]:
             continue
         biases = [whole.pop(f"{layer}.bias") for layer in layers if f"{layer}.bias" in whole]
         bias = np.concatenate(biases) if biases else None
@@ -118,7 +116,3 @@ def _with(module: nn.Module, path: str, layer: nn.Module) -> nn.Module:
     parent, _, last = path.rpartition(".")
     setattr(module.get_submodule(parent), last, layer)
     return module
-
-
-def _kind(parts: Mapping[str, Array]) -> str:
-    return next(kind for kind in KINDS if kind in parts)

@@ -219,3 +219,13 @@ def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatc
     for module in (code, products):
         monkeypatch.setattr(module, "this_cpu", lambda: CPUS[name])
     assert digest() == DIGEST
+
+
+def test_a_cpu_of_2008_gives_nearly_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    if not code.this_cpu().has("sse2"):
+        pytest.skip("this CPU cannot stand for that one")
+    wanted = list(of_everything())
+    for module in (code, products):
+        monkeypatch.setattr(module, "this_cpu", lambda: Cpu("generic", ("+sse2",)))
+    for found, it in zip(of_everything(), wanted, strict=True):
+        np.testing.assert_allclose(found, it, atol=1e-3)

@@ -29,11 +29,6 @@ def together(*sessions: dict[str, Cache]) -> dict[str, Caches]:
     return {node: Caches([it[node] for it in sessions]) for node in sessions[0]}
 
 
-@pytest.fixture(autouse=True)
-def _packed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(components, "is_faster", lambda kind: True)
-
-
 @pytest.mark.parametrize("name", MODELS)
 def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path: Path) -> None:
     """Which has the same weights as float32."""

@@ -1,6 +1,5 @@
 """Weights in fewer bits: near what they were, and computed as they are."""
 
-import sys
 from typing import Any
 from unittest.mock import Mock
 
@@ -14,7 +13,6 @@ from p2pnet.kernels import code
 from p2pnet.kernels.packing import INT4, KINDS, can_pack, pack, parts_of, plain, unpack
 from p2pnet.vnode import components, packed_layers
 from p2pnet.vnode.components import Component
-from p2pnet.vnode.packed_layers import product_of
 from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.state import encode_state
 
@@ -22,23 +20,11 @@ MATRIX = np.random.default_rng(1).standard_normal((64, 96)).astype(np.float32)
 NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the largest value
 
 
-@pytest.mark.parametrize("kernels", [True, False])
-@pytest.mark.parametrize("tokens", [3, 20])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_matrix_is_nearly_itself(
-    kind: str, tokens: int, kernels: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert packed_layers.has_kernels()
-    monkeypatch.setattr(packed_layers, "has_kernels", lambda: kernels)
+def test_a_matrix_is_nearly_itself(kind: str) -> None:
     packed = pack(MATRIX, kind)
     found = unpack(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
-    x = torch.randn(2, tokens, 96)
-    wanted = x @ torch.from_numpy(found).T
-    assert (
-        float((torch.from_numpy(product_of(packed)(x.numpy())) - wanted).norm() / wanted.norm())
-        < 0.01
-    )
     state = {f"param.weight:{suffix}": array for suffix, array in packed.items()}
     assert np.array_equal(plain(state)["param.weight"], found)
 
@@ -66,7 +52,7 @@ def test_what_does_not_fit_is_named() -> None:
 def test_a_host_computes_with_packed_weights(
     kind: str, fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(components, "is_faster", lambda kind: fast)
+    monkeypatch.setattr(components, "has_kernels", lambda: fast)
     graph = load_spec(
         {
             "name": "small",
@@ -120,7 +106,7 @@ def test_layers_with_the_same_input_become_one(
     packed |= {name: array for name, array in state.items() if name not in each}
     x, found = torch.randn(1, 5, 64), []
     for fast in (True, False):
-        monkeypatch.setattr(components, "is_faster", lambda kind, fast=fast: fast)
+        monkeypatch.setattr(components, "has_kernels", lambda fast=fast: fast)
         component = Component("layer", type, LAYERS[type], seed=None, frozen=True)
         component.load(packed, 0)
         assert (component._module.joined is not None) == fast
@@ -128,55 +114,19 @@ def test_layers_with_the_same_input_become_one(
     assert float((found[0] - found[1]).norm() / found[1].norm()) < 0.02
 
 
-@pytest.mark.parametrize("rows", [1, 14])
-@pytest.mark.parametrize("halves", [True, False])
-def test_a_matrix_is_multiplied_in_parts(
-    rows: int, halves: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(packed_layers, "has_kernels", lambda: False)
-    exact = halves and packed_layers._has_halves()
-    monkeypatch.setattr(packed_layers, "_has_halves", lambda: exact)
-    for part in ("_WIDENED", "_PREPARED"):  # so that the last part is smaller
-        monkeypatch.setattr(packed_layers, part, 96 * 10)
-    for size in (1.0, 1e-7, 1e7):  # float16 has neither
-        packed = pack(MATRIX * size, "bfloat16")
-        x = torch.randn(rows, 96)
-        wanted = x @ torch.from_numpy(unpack(packed)).T
-        found = torch.from_numpy(product_of(packed)(x.numpy()))
-        limit = 1e-6 if exact or rows > 1 else 0.01
-        assert float((found - wanted).norm() / wanted.norm()) < limit
+def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A wide layer's inner outputs do not: that takes twice as long."""
+    monkeypatch.setattr(packed_layers, "_VOCABULARY", 64)
+    parts, x = pack(MATRIX, INT4), torch.randn(5, 96)
+    wanted = x @ torch.from_numpy(unpack(parts)).T
+    for scores in (True, False):
+        found = packed_layers.PackedLinear(parts, None, scores=scores)(x)
+        assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores
 
 
-def test_only_scores_of_words_are_refined(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A wide layer's inner outputs are not: that took longer than the layer."""
-    monkeypatch.setattr(packed_layers, "_VOCABULARY", 32)
-    monkeypatch.setattr(packed_layers, "has_kernels", lambda: False)
-    monkeypatch.setattr(components, "is_faster", lambda kind: True)
-    refined: list[int] = []
-    monkeypatch.setattr(packed_layers, "_refine", lambda found, *rest: refined.append(len(found)))
-    x = torch.randn(1, 64)
-    for type, times in (("GatedMLP", 0), ("Linear", 1)):
-        config = LAYERS.get(type, {"in_features": 64, "out_features": 96})
-        state = Component("layer", type, config, seed=1, frozen=True).state()
-        packed = {
-            f"{name}:{it}": part
-            for name, array in state.items()
-            if array.ndim == 2
-            for it, part in pack(array, "int8").items()
-        }
-        component = Component("layer", type, config, seed=None, frozen=True)
-        component.load(packed | {k: v for k, v in state.items() if v.ndim < 2}, 0)
-        component.infer([x])
-        assert len(refined) == times
-
-
-def test_who_lacks_the_faster_kernels_is_told(
+def test_who_cannot_run_the_kernels_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(code, "this_cpu", Mock(side_effect=OSError("this CPU has no AVX2")))
+    monkeypatch.setattr(code, "this_cpu", Mock(side_effect=PermissionError("SELinux")))
     assert not packed_layers.has_kernels.__wrapped__()
-    assert "slowly, by torch: this CPU has no AVX2" in caplog.text
-    monkeypatch.setitem(sys.modules, "p2pnet.kernels.code", None)
-    monkeypatch.delattr("p2pnet.kernels.code")
-    assert not packed_layers.has_kernels.__wrapped__()
-    assert "faster after `pip install 'p2pnet[fast]'`" in caplog.text
+    assert "need the memory of float32: install it, or allow that (SELinux)" in caplog.text
