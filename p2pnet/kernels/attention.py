@@ -23,6 +23,7 @@ BLOCK = 64  # keys
 SIZE_MAX = 512  # of a head, which is computed in registers
 KEPT = 5  # numbers that say where a sequence is, see `Attention.plan`
 _QUERIES = 6  # that are computed at once
+_SEEN = 256  # keys, as which those of a query count for `Plan.work`
 _LOWEST = -3e38
 
 
@@ -82,7 +83,7 @@ class Attention:
             (keep, (x, self._norms, kept, *x.shape[:2])),
             (attend, (found, x, self._sinks, kept, *x.shape[:2])),
         )
-        return Plan(tasks, found.nbytes)
+        return Plan(tasks, 2 * found.size * _SEEN, found.nbytes)
 
 
 class _Head:
@@ -132,15 +133,15 @@ def _turned(heads: Heads, given: Memory, norm: Memory, turns: Memory) -> Value:
 
 
 def _attend(code: Code, heads: Heads) -> None:
-    """Threads take turns, as later tokens have more to see."""
+    """Parts take turns, as later tokens have more to see."""
     found, x, sinks, kept = code.arrays(F32, F32, F32, I64)
     sequences, tokens = code.arguments(2)
     size, shared = heads.size, heads.queries // heads.keys
-    parts = (tokens + (_QUERIES - 1)) // _QUERIES
+    runs = (tokens + (_QUERIES - 1)) // _QUERIES
     sizes = sorted({_QUERIES, shared % _QUERIES or 1, 1}, reverse=True)
-    for item in code.range(code.thread, sequences * heads.keys * parts, code.threads):
-        sequence, head = item // parts // heads.keys, item // parts % heads.keys
-        own, begin = _Head(code, heads, kept, sequence, head), item % parts * _QUERIES
+    for item in code.range(code.part, sequences * heads.keys * runs, code.parts):
+        sequence, head = item // runs // heads.keys, item // runs % heads.keys
+        own, begin = _Head(code, heads, kept, sequence, head), item % runs * _QUERIES
         end = (begin + _QUERIES).at_most(tokens)
         for first, count in code.blocks(begin * shared, end * shared, sizes):
             queries = []

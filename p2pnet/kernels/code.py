@@ -7,7 +7,6 @@ divides a vector among registers, and never reorders or fuses operations on floa
 
 from __future__ import annotations
 
-import ctypes
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
@@ -213,6 +212,20 @@ class Memory:
         else:
             self.code.call(f"llvm.masked.store.{value.named}.p0", None, value, self, only)
 
+    def shared(self) -> Value:
+        """A number that other threads change; what they wrote before that is there, too."""
+        return Value(self.code, self.code.builder.load_atomic(self.it, "acquire", 8, typ=I64))
+
+    def count(self) -> None:
+        """Adds 1 to such a number."""
+        self.code.builder.atomic_rmw("add", self.it, I64(1), "release")
+
+    def count_from(self, known: Value) -> Value:
+        """The same, and holds, unless it is another number by now."""
+        builder = self.code.builder
+        found = builder.cmpxchg(self.it, known.it, (known + 1).it, "monotonic")
+        return Value(self.code, builder.extract_value(found, 1))
+
     def prefetch(self, *, far: bool) -> None:
         """Asks for what is here, if anything is; `far`: for the second cache, and at this point."""
         code = self.code
@@ -237,12 +250,12 @@ class Variable:
 
 
 class Code:
-    """The function that is being written, of which each thread does its share.
+    """The function that is being written, which is called once for each part of its work.
 
     Attributes:
-        scratch: bytes that all threads, and the next kernels, have in common.
+        scratch: bytes that all parts, and the next kernels, have in common.
         rest: the arguments that have not been taken.
-        thread, threads: which one this is, of how many.
+        part, parts: which one this is, of how many. Threads compute them at the same time.
     """
 
     def __init__(self, cpu: Cpu) -> None:
@@ -252,7 +265,7 @@ class Code:
         self.builder = ir.IRBuilder(function.append_basic_block())
         self.rest = Memory(self, function.args[0], I64)
         self.scratch = Memory(self, function.args[1], I8)
-        self.thread, self.threads = (Value(self, it) for it in function.args[2:])
+        self.part, self.parts = (Value(self, it) for it in function.args[2:])
 
     def arguments(self, count: int) -> list[Value]:
         """The next ones, all of I64."""
@@ -267,7 +280,7 @@ class Code:
         return Memory(self, self.builder.inttoptr(address.it, _ADDRESS), kind)
 
     def room(self, kind: Kind, count: int) -> Memory:
-        """Memory of this thread's own."""
+        """Memory of this part's own."""
         with self.builder.goto_block(self.builder.function.entry_basic_block):
             self.builder.position_at_start(self.builder.block)
             found = self.builder.alloca(ir.ArrayType(kind, count))
@@ -286,15 +299,21 @@ class Code:
 
     def range(self, begin: Value | int, end: Value | int, step: Value | int = 1) -> Iterator[Value]:
         """A loop; its body must not leave it."""
-        builder, count = self.builder, Variable(self.value(begin))
+        count = Variable(self.value(begin))
+        for at in self.while_below(count.get, end):
+            yield at
+            count.set(at + step)
+
+    def while_below(self, read: Callable[[], Value], end: Value | int) -> Iterator[Value]:
+        """A loop over what is read before each turn."""
+        builder = self.builder
         test, body, after = (builder.append_basic_block() for _ in range(3))
         builder.branch(test)
         builder.position_at_end(test)
-        at = count.get()
+        at = read()
         builder.cbranch((at < end).it, body, after)
         builder.position_at_end(body)
         yield at
-        count.set(at + step)
         builder.branch(test)
         builder.position_at_end(after)
 
@@ -303,8 +322,8 @@ class Code:
         return self.builder.if_then(condition.it)
 
     def share(self, count: Value) -> Iterator[Value]:
-        """A loop over this thread's part of so many."""
-        return self.range(*(count * (self.thread + it) // self.threads for it in (0, 1)))
+        """A loop over this part's share of so many."""
+        return self.range(*(count * (self.part + it) // self.parts for it in (0, 1)))
 
     def blocks(self, begin: Value, end: Value, sizes: Sequence[int]) -> Iterator[tuple[Value, int]]:
         """Loops over the first item and the size of blocks; `sizes` fall, down to 1."""
@@ -323,7 +342,7 @@ class Code:
             yield whole, self.below(count - whole, lanes)
 
     def call(self, function: str | Value, like: Value | None, *given: Value | Memory) -> Value:
-        """Calls one of LLVM's by its name, or any by its address; it returns one `like` that."""
+        """Calls a function by its name or its address; it returns one `like` that."""
         form = ir.FunctionType(
             like.it.type if like else ir.VoidType(), [it.it.type for it in given]
         )
@@ -351,7 +370,6 @@ class Kernel:
         passes.run(module, binding.create_pass_builder(machine, binding.PipelineTuningOptions()))
         self._engine = binding.create_mcjit_compiler(module, machine)
         self.address: int = self._engine.get_function_address("kernel")
-        self.call = ctypes.CFUNCTYPE(None, *[ctypes.c_int64] * 4)(self.address)
 
 
 def compiled(write: Callable[..., None], *settings: Hashable) -> Kernel:

@@ -36,7 +36,7 @@ class DeltaRule:
             raise ValueError(f"{mixed.shape} does not fit {matrices.shape}")
         assert matrices.flags.c_contiguous
         found = np.empty((samples, tokens, heads, size), np.float32)
-        Plan(((self._kernel, (found, *given, samples, tokens)),))()
+        Plan(((self._kernel, (found, *given, samples, tokens)),), 3 * tokens * matrices.size)()
         return found
 
 

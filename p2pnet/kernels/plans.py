@@ -7,29 +7,34 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any
 
 import numpy as np
 
 from p2pnet.hops.tensors import Array
-from p2pnet.kernels.code import I32, I64, Code, Kernel, Value, compiled
+from p2pnet.kernels.code import I8, Code, Kernel, compiled
 
 logger = logging.getLogger(__name__)
 
-_WIDTH = 8  # a kernel's address and its arguments
+_SHARED = 1 << 20  # work, from which it pays to wake threads
 _LINE = 64  # bytes of the processor's cache
+_WIDTH = 8  # numbers for a task: a kernel's address and its arguments
+_TAKEN, _DONE, _TASKS = (
+    8,
+    16,
+    24,
+)  # where a written plan has these: the counts in lines of their own
 
 Task = tuple[Kernel, Sequence[Array | int]]
 
 
 @dataclass(frozen=True, slots=True)
 class _Team:
-    """Threads of OpenMP: what starts them, and the addresses of what each one calls."""
+    """Threads of OpenMP: how many there are, and what has each of them call a function."""
 
     size: Callable[[], int] = lambda: 1
     start: Any = None
-    calls: tuple[int, ...] = (0, 0, 0)
 
 
 _team = _Team()
@@ -39,64 +44,74 @@ def use_threads(library: str, size: Callable[[], int]) -> None:
     """From now on, so many threads of a library's OpenMP compute: two pools would be rivals."""
     global _team
     try:
-        found = ctypes.CDLL(library)
-        calls = (found.omp_get_thread_num, found.omp_get_num_threads, found.GOMP_barrier)
-        start = found.GOMP_parallel
+        start = ctypes.CDLL(library).GOMP_parallel
     except (OSError, AttributeError) as error:
         if size() > 1:
             logger.warning("language models are computed by one thread (%s)", error)
         return
     start.argtypes = (ctypes.c_int64, ctypes.c_int64, ctypes.c_uint, ctypes.c_uint)
-    addresses = (ctypes.cast(it, ctypes.c_void_p).value or 0 for it in calls)
-    _team = _Team(size, start, tuple(addresses))
+    _team = _Team(size, start)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Kernels with their arguments. It keeps the arrays, whose content may change between runs."""
+    """Kernels with their arguments. It keeps the arrays, whose content may change between runs.
+
+    `work`: about how many multiplications it has.
+    """
 
     tasks: tuple[Task, ...]
+    work: int = 0
     scratch_bytes: int = 0
 
     def __add__(self, other: Plan) -> Plan:
-        return Plan(self.tasks + other.tasks, max(self.scratch_bytes, other.scratch_bytes))
+        scratch_bytes = max(self.scratch_bytes, other.scratch_bytes)
+        return Plan(self.tasks + other.tasks, self.work + other.work, scratch_bytes)
 
     def __call__(self) -> None:
-        runner, address, *_ = self._written
-        if (threads := _team.size()) > 1:
-            _team.start(compiled(_as_member, _team.calls).address, address, threads, 0)
+        (words, address), (worker, call) = self._written, _worker()
+        threads = _team.size() if self.work >= _SHARED else 1
+        words[0], words[_TAKEN], words[_DONE] = threads, 0, 0
+        if threads > 1:
+            _team.start(worker.address, address, threads, 0)
         else:
-            runner.call(address, 0, 0, 1)
+            call(address)
 
     @cached_property
-    def _written(self) -> tuple[Kernel, int, Array, Array]:
-        scratch = aligned(self.scratch_bytes)
-        words = [scratch.ctypes.data, len(self.tasks)]
+    def _written(self) -> tuple[Array, int]:
+        """What `_work` reads, followed by the scratch; and its address."""
+        size = _TASKS + _WIDTH * len(self.tasks)
+        written = aligned(8 * size + self.scratch_bytes)[: 8 * size].view(np.int64)
+        address = written.ctypes.data
+        words = [0, len(self.tasks), address + 8 * size] + [0] * (_TASKS - 3)
         for kernel, given in self.tasks:
             words.append(kernel.address)
             words += [it.ctypes.data if isinstance(it, np.ndarray) else it for it in given]
             words += [0] * (_WIDTH - 1 - len(given))
-        array = np.array(words, np.int64)
-        return compiled(_alone), array.ctypes.data, array, scratch
+        written[:] = words
+        return written, address
 
 
-def _alone(code: Code) -> None:
-    _in_turn(code, code.thread, code.threads, lambda: None)
+@cache
+def _worker() -> tuple[Kernel, Callable[[int], None]]:
+    kernel = compiled(_work)
+    return kernel, ctypes.CFUNCTYPE(None, ctypes.c_int64)(kernel.address)
 
 
-def _as_member(code: Code, calls: Sequence[int]) -> None:
-    """OpenMP passes the first parameter alone."""
-    number, count, barrier = map(code.value, calls)
-    thread, threads = (code.call(it, code.value(0, I32)).to(I64) for it in (number, count))
-    _in_turn(code, thread, threads, lambda: code.call(barrier, None))
+def _work(code: Code) -> None:
+    """What each thread does: takes the next part of a task, once the tasks before it are done.
 
-
-def _in_turn(code: Code, thread: Value, threads: Value, wait: Callable[[], object]) -> None:
-    scratch, count = code.arguments(2)
-    for number in code.range(0, count):
-        task = code.rest + number * _WIDTH
-        code.call(task.load(), None, task + 1, code.memory(scratch, I64), thread, threads)
-        wait()
+    So one that other programs keep from its core holds the rest up for a part at most.
+    """
+    plan, (parts, count), (scratch,) = code.rest, code.arguments(2), code.arrays(I8)
+    for number in code.while_below((plan + _TAKEN).shared, count * parts):
+        part, task = number % parts, plan + (number // parts * _WIDTH + _TASKS)
+        waits = (plan + _DONE).shared() < number - part
+        with code.when(waits):
+            code.call("sched_yield", None)
+        with code.when(waits ^ 1), code.when((plan + _TAKEN).count_from(number)):
+            code.call(task.load(), None, task + 1, scratch, part, parts)
+            (plan + _DONE).count()
 
 
 class Operation(ABC):

@@ -39,6 +39,7 @@ from p2pnet.kernels.rows import LANES, ROUNDING
 _BITS = {BFLOAT16: 16, INT8: 8, INT4: 4}
 _TOGETHER = 96  # rows that pass a tile while the processor's cache has it; whole blocks
 _AHEAD = 4096  # bytes that are asked for before they are needed
+_LAID_OUT = 1024  # outputs at a time, which need memory twice
 _LEAST = 1e-20  # scale; smaller values have no squares in float32
 # The Euclidean lengths of a group in 16 bits. Their product bounds a sum, and is below 2 ** 31.
 _WEIGHTS_MAX, _ROW_MAX = 32767, 65000
@@ -68,7 +69,7 @@ class _Form:
     @property
     def blocks(self) -> tuple[int, ...]:
         """How many rows are multiplied at once: as many as the registers have sums for."""
-        return (8, 4, 2, 1) if self.lanes == 16 else (4, 2, 1)
+        return tuple(range(self.lanes // 2, 0, -1))
 
     @property
     def group_bytes(self) -> int:
@@ -100,8 +101,6 @@ class Product(Operation):
         values, scales = parts[kind], parts.get(SCALES, np.empty(0))
         self._outputs, self._columns = len(values), values[0].nbytes * 8 // _BITS[kind]
         self._groups = -(-self._columns // GROUP)
-        if kind == BFLOAT16:
-            values, scales = _as_integers(values)
         lows = kind == INT4 and bool((scales[..., 1] != np.float32(-8) * scales[..., 0]).any())
         row_bits = 8 if kind == INT4 and not scores else 16
         self._form = _Form(_BITS[kind], row_bits, this_cpu().lanes, lows)
@@ -119,14 +118,15 @@ class Product(Operation):
             (round_rows, (*inputs, rows, self._groups, self._columns)),
             (multiply, (found, self._tiles, rows, self._groups, self._outputs)),
         )
-        return Plan(tasks, (rows + form.blocks[0]) * self._groups * form.row_bytes)
+        scratch_bytes = (rows + form.blocks[0]) * self._groups * form.row_bytes
+        return Plan(tasks, found.size * self._columns, scratch_bytes)
 
 
 def _as_integers(matrix: Array) -> tuple[Array, Array]:
     """A matrix of bfloat16 as int16, and a factor for each output."""
     found, factors = np.empty(matrix.shape, np.int16), np.empty(len(matrix), np.float32)
     given = found, factors, np.ascontiguousarray(matrix), *matrix.shape
-    Plan(((compiled(_round_weights), given),))()
+    Plan(((compiled(_round_weights), given),), matrix.size)()
     return found, factors
 
 
@@ -154,9 +154,26 @@ def _length(values: Value) -> Value:
 
 
 def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
-    """See `_Form`. Outputs and columns are filled up with zeros."""
+    """See `_Form`."""
     count, lanes = -(-len(values) // form.lanes), form.lanes
     tiles = aligned(count * (8 * lanes + groups * form.group_bytes)).reshape(count, -1)
+    bias = np.zeros(len(values), np.float32) if bias is None else bias
+    for first in range(0, len(values), _LAID_OUT):
+        some = slice(first, first + _LAID_OUT)
+        weights, factors = (
+            _as_integers(values[some]) if form.bits == 16 else (values[some], scales[some])
+        )
+        _lay_out(
+            form, tiles[first // lanes : some.stop // lanes], weights, factors, bias[some], groups
+        )
+    return tiles
+
+
+def _lay_out(
+    form: _Form, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
+) -> None:
+    """Outputs and columns are filled up with zeros."""
+    count, lanes = len(tiles), form.lanes
 
     def filled(array: Array, columns: int) -> Array:
         flat = np.ascontiguousarray(array).reshape(len(array), -1)
@@ -168,7 +185,7 @@ def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups
 
     factors, biases = np.split(tiles[:, : 8 * lanes].view(np.float32), 2, axis=1)
     factors[...] = 1 if form.bits == 4 else filled(scales, 1).reshape(count, -1)
-    biases[...] = 0 if bias is None else filled(bias, 1).reshape(count, -1)
+    biases[...] = filled(bias, 1).reshape(count, -1)
     each = tiles[:, 8 * lanes :].reshape(count, groups, -1)
     words, rest = np.split(each, [4 * lanes * form.bits], axis=2)
     values = filled(values, 4 * groups * form.bits // values.itemsize).view(np.uint32)
@@ -178,7 +195,6 @@ def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups
     if form.bits == 4:
         both = by_lane(filled(scales, 2 * groups))
         rest.view(np.float16).reshape(count, groups, -1, lanes)[...] = both[:, :, : 1 + form.lows]
-    return tiles
 
 
 def _round_rows(code: Code, form: _Form) -> None:
@@ -229,7 +245,7 @@ def _multiply(code: Code, form: _Form) -> None:
 def _blocks(
     code: Code, tiles: Value, rows: Value, sizes: Sequence[int]
 ) -> Iterator[tuple[Value, Value, int]]:
-    """Loops over this thread's tiles, each with the first row and the size of all blocks."""
+    """Loops over this part's tiles, each with the first row and the size of all blocks."""
     for begin in code.range(0, rows, _TOGETHER):
         for tile in code.share(tiles):
             for row, size in code.blocks(begin, (begin + _TOGETHER).at_most(rows), sizes):
@@ -258,7 +274,7 @@ def _add_group(
 
 def _words(form: _Form, weights: Memory, rows: int) -> Iterator[Value]:
     """A group's weights, as wide as a row's values: a word becomes several, of every nth column."""
-    far = form.bits == 16 and rows >= 8  # else memory and products would take turns
+    far = form.bits == 16 and rows > 4  # else memory and products would take turns
     mask = sum(((1 << form.bits) - 1) << it for it in range(0, 32, form.row_bits))
     for at in range(0, form.group_bytes, 4 * form.lanes):
         if not at % 64:
@@ -283,7 +299,8 @@ class PlainProduct(Operation):
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         sizes = found.size // self._outputs, self._columns, self._outputs
-        return Plan(((self._kernel, (found, *inputs, *self._weights, *sizes)),))
+        work = found.size * self._columns
+        return Plan(((self._kernel, (found, *inputs, *self._weights, *sizes)),), work)
 
 
 def _multiply_plain(code: Code) -> None:

@@ -10,11 +10,12 @@ import numpy as np
 
 from p2pnet.graph.sequences import GATE_LIMIT, GATE_STEEP
 from p2pnet.hops.tensors import Array
-from p2pnet.kernels.code import F32, I32, Code, Memory, Value, Variable, compiled
+from p2pnet.kernels.code import F32, I32, Code, Kernel, Memory, Value, Variable, compiled
 from p2pnet.kernels.plans import Operation, Plan, with_columns
 
 LANES = 16  # of a sum, on every CPU
 ROUNDING = 1.5 * 2**23  # added to a float, leaves the nearest integer in its last bits
+_COST = 16  # of a value, as `Plan.work`
 _EXPONENT_MAX = 80.0
 _LN2 = (0.693359375, -2.12194440e-4)  # the first has few digits, so its multiples are exact
 _ERFC = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592, 0.0)
@@ -80,8 +81,10 @@ def _gate(code: Code, name: str) -> None:
     _each(code, _clamped if name == "clamped" else lambda x, up: ACTIVATIONS[name](x) * up, 2)
 
 
-def _rows_of(found: Array) -> tuple[int, int]:
-    return found.size // found.shape[-1], found.shape[-1]
+def _by_row(kernel: Kernel, *arrays: Array, step: int = 0) -> Plan:
+    """The first array is the output; the rows of inputs are `step` values apart, or like its."""
+    size, columns = arrays[0].size, arrays[0].shape[-1]
+    return Plan(((kernel, (*arrays, size // columns, columns, step or columns)),), _COST * size)
 
 
 class Sum(Operation):
@@ -97,7 +100,7 @@ class Sum(Operation):
         return one
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        return Plan(((self._kernel, (found, *inputs, *_rows_of(found), found.shape[-1])),))
+        return _by_row(self._kernel, found, *inputs)
 
 
 class Activation(Operation):
@@ -111,7 +114,7 @@ class Activation(Operation):
         return shape
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        return Plan(((self._kernel, (found, *inputs, *_rows_of(found), found.shape[-1])),))
+        return _by_row(self._kernel, found, *inputs)
 
 
 class Gate(Operation):
@@ -126,8 +129,7 @@ class Gate(Operation):
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (x,) = inputs
-        given = found, x, x[..., self._size :], *_rows_of(found), 2 * self._size
-        return Plan(((self._kernel, given),))
+        return _by_row(self._kernel, found, x, x[..., self._size :], step=2 * self._size)
 
 
 def _norm(code: Code, eps: float, centred: bool) -> None:
@@ -168,4 +170,4 @@ class Norm(Operation):
         return with_columns(shape, size, size)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        return Plan(((self._kernel, (found, *inputs, self._weights, *_rows_of(found))),))
+        return _by_row(self._kernel, found, *inputs, self._weights)

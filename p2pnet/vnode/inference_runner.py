@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 _Sources = Mapping[str, Sequence[str]]
 _STAGES_KEPT = 64
+_TAPES_KEPT = 8  # for a stage: one for each number of texts that are written together
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +57,7 @@ class InferenceRunner:
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
-        # By a stage's first node: what it was last asked, what its tape is for, and that.
-        self._tapes: dict[str, tuple[object, object, Tape | None]] = {}
+        self._tapes: dict[object, Tape | None] = {}  # by what was asked; None: only once
 
     def do_infer(
         self,
@@ -90,20 +90,20 @@ class InferenceRunner:
     def _next_token(
         self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
     ) -> list[Array]:
-        """Records a tape once a stage is asked the same twice in a row, and then plays that."""
-        form = asked, [(it.shape, it.dtype) for it in inputs]
-        before, taped, tape = self._tapes.get(asked.nodes[0], (None, None, None))
-        if tape is not None and form == taped:
-            played = zip(asked.outputs, tape.play(inputs, caches), strict=True)
-            found = _numbers(dict(played), asked)
-        elif form == before:
+        """Records a tape when it is asked the same a second time, and then plays that."""
+        form = asked, tuple((it.shape, it.dtype) for it in inputs)
+        if (tape := self._tapes.get(form)) is not None:
+            found = _numbers(
+                dict(zip(asked.outputs, tape.play(inputs, caches), strict=True)), asked
+            )
+        elif form in self._tapes:
             inputs = [it.view() for it in inputs]  # which may be one array now, and not later
             recorder = Recorder(inputs, caches)
             found = self._compute(recorder, asked, inputs, caches)
-            taped, tape = form, recorder.tape(found)
+            tape = recorder.tape(found)
         else:
             found = self._compute(just_do, asked, inputs, caches)
-        self._tapes[asked.nodes[0]] = form, taped, tape
+        keep_latest(self._tapes, form, tape, _TAPES_KEPT * len(self.stages))
         return found
 
     def _compute(

@@ -180,7 +180,7 @@ class _Attends:
         return self._attention.plan(found, x, kept), point
 
 
-@lru_cache(maxsize=128)  # all layers of a model turn alike
+@lru_cache(maxsize=32)  # all layers of a model turn alike, or in two ways, for each text
 def _turns(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
     """The cosines and sines that `Attention` takes, and before them their address."""
     if rope is None:

@@ -80,7 +80,10 @@ def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
 
 @pytest.mark.parametrize("columns", [32, 81, 160])
 @pytest.mark.parametrize("kind", ["float32", "bfloat16", "int8", "int4", "Q4_0"])
-def test_a_product_is_right_and_each_row_its_own(kind: str, columns: int) -> None:
+def test_a_product_is_right_and_each_row_its_own(
+    kind: str, columns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(products, "_LAID_OUT", 32)
     columns = -(-columns // 32) * 32 if "4" in kind else columns
     matrix, bias, x = numbers(37, columns), numbers(37), numbers(117, columns)
     for scores in (False, True):

@@ -153,7 +153,10 @@ def test_a_tape_checks_its_tokens_and_keeps_no_session(tmp_path: Path) -> None:
     assert cache() is None
 
 
-def test_any_number_of_threads_gives_the_same_bits(tmp_path: Path) -> None:
+def test_any_number_of_threads_gives_the_same_bits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(plans, "_SHARED", 0)
     saved(tmp_path, *MODELS["qwen3.5, a mixture"])
     lm, found, before = runner(tmp_path, "int4"), [], torch.get_num_threads()
     assert plans._team.start is not None
