@@ -307,12 +307,15 @@ def _multiply_plain(code: Code) -> None:
     """Here lanes are columns; a tile that is not full has its last output several times."""
     found, x, matrix, bias = code.arrays(F32, F32, F32, F32)
     rows, columns, outputs = code.arguments(3)
-    width, sizes = (4, (6, 2, 1)) if code.cpu.lanes == 16 else (2, (2, 1))
+    width, sizes = (4, range(6, 0, -1)) if code.cpu.lanes == 16 else (2, range(2, 0, -1))
     for tile, row, size in _blocks(code, (outputs + (width - 1)) // width, rows, sizes):
         own = [(tile * width + it).at_most(outputs - 1) for it in range(width)]
         sums = [[Variable(code.value(0, F32).spread(LANES)) for _ in own] for _ in range(size)]
         for at, only in code.across(columns, LANES):
             weights = [(matrix + (it * columns + at)).load(LANES, only) for it in own]
+            following = matrix + ((tile + 1) * columns + at) * width
+            for line in range(width):
+                (following + line * LANES).prefetch(far=True)
             for number, totals in enumerate(sums):
                 values = (x + ((row + number) * columns + at)).load(LANES, only)
                 for total, weight in zip(totals, weights, strict=True):
