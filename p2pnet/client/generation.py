@@ -74,7 +74,7 @@ class Writer:
 
     Args:
         together: hosts may compute the tokens of several texts in one batch. That serves many at
-            a time, but the last bits of an output depend on it, and so sometimes does the text.
+            a time, but where torch computes, last bits depend on it, and so sometimes the text.
         small: guesses the next tokens, of which then several are checked at once.
 
     Raises:

@@ -1,7 +1,7 @@
 """Layers of language models that are not trained, as calls of `p2pnet.kernels` on arrays.
 
 A token is a few hundred numbers: what torch does around an operation takes longer than the
-operation. These compute the same as their modules, but for the last bits, and share their weights.
+operation. These compute the same as their modules, but for the last bits, with the same weights.
 """
 
 from __future__ import annotations
