@@ -70,7 +70,9 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True)
 class Freed:
-    """The compute thread has finished a `Run`."""
+    """The compute thread has finished a `Run`, in which it computed the stage so many `times`."""
+
+    times: int = 1
 
 
 Event = InputArrived | Dropped | Freed | Tick
@@ -149,9 +151,9 @@ class Gathering:
                 cut = [key for key, it in self._waiting.items() if it.first.crew == crew]
                 why = "its VNode has moved: ask again"
                 effects += [self._give_up(key, why) for key in cut if key not in self._complete]
-            case Freed():
+            case Freed(times):
                 self._busy = False
-                self._expect_again(now)
+                self._expect_again(now, times)
             case Tick():
                 effects += self._expired(now)
         if not self._busy and (first := self._first(now)):
@@ -236,12 +238,12 @@ class Gathering:
             key[0] == stage and self._waiting[key].first.shared > 0 for key in self._complete
         )
 
-    def _expect_again(self, now: float) -> None:
+    def _expect_again(self, now: float, times: int) -> None:
         """Expects the next tokens of those that were just computed, beside those that wait."""
         stage, shared, since = self._running
         waiting = self._shared(stage)
         if shared and shared + waiting > 1:
-            patience_s = min(TOGETHER_S, (now - since) / 2)
+            patience_s = min(TOGETHER_S, (now - since) / times / 2)
             # While nobody waits, it costs nothing to expect them for longer.
             until = now + (patience_s if waiting else TOGETHER_S)
             self._expected[stage] = _Expected(shared + waiting, patience_s, until)

@@ -245,7 +245,8 @@ class Inference:
             logger.exception("%s of network %s failed", first.stage.nodes[0], first.net.graph.name)
             results = [No(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
         finally:
-            self._driver.feed(Freed())
+            written = len(first.answer.tokens) if first.answer else 0
+            self._driver.feed(Freed(max(1, written)))
         for part, result in zip(run.parts, results, strict=True):
             if (place := _place(_pass_of(part))) is not None:
                 problem = result.reason if isinstance(result, No) else ""

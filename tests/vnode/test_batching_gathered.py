@@ -179,3 +179,14 @@ def test_who_waits_for_others_texts_waits_only_a_moment_and_holds_up_nobody() ->
     assert names(core.handle(Tick(), 2.11)[0]) == ["b"]
     core.handle(Freed(), 3)
     assert names(core.handle(shared("b"), 3.001)[0]) == ["b"], "who is alone never waits"
+
+
+def test_a_text_that_ended_is_waited_for_half_a_token_however_many_were_written() -> None:
+    core = Gathering()
+    core.handle(arrived("busy"), 0)
+    for name in "ab":
+        core.handle(shared(name), 0)
+    core.handle(Freed(), 1)
+    core.handle(Freed(times=10), 1.2)
+    assert core.handle(shared("b"), 1.201) == []
+    assert core.deadline() == pytest.approx(1.211)
