@@ -130,6 +130,8 @@ class _Peer:
             writer = await self._networks[name]._twin.writer()
             if text:
                 begin[:] = [writer.tokenizer.encode(text)] * texts
+            else:  # as with the rivals, none ends early
+                vars(writer.tokenizer)["ends"] = frozenset()
             return sum(await asyncio.gather(*(one(writer, text) for text in begin)))
 
         began = time.perf_counter()
