@@ -20,11 +20,9 @@ logger = logging.getLogger(__name__)
 _SHARED = 1 << 20  # work, from which it pays to wake threads
 _LINE = 64  # bytes of the processor's cache
 _WIDTH = 8  # numbers for a task: a kernel's address and its arguments
-_TAKEN, _DONE, _TASKS = (
-    8,
-    16,
-    24,
-)  # where a written plan has these: the counts in lines of their own
+# A written plan: parts of a task, tasks, the scratch's address; then, in lines of their own, how
+# many parts are taken and done; then the tasks.
+_TAKEN, _DONE, _TASKS = 8, 16, 24
 
 Task = tuple[Kernel, Sequence[Array | int]]
 
