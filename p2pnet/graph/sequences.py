@@ -100,6 +100,7 @@ def product_within(config: Config, inputs: Shapes) -> int:
     return math.prod(inputs[0][:-1]) * inputs[1][-2]
 
 
+BLOCK = 64  # keys that kernels read and write as one, so a cache has room for a multiple
 GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of the activation "clamped", which is gpt-oss's
 DELTA_TOKENS = 64  # that a GatedDeltaNet computes at once
 DELTA_LEAST = 1e-6  # that it adds to the square of a key's length

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pnet.graph.sequences import BLOCK
 from p2pnet.hops.tensors import Array
 from p2pnet.kernels.code import F32, I64, Code, Memory, Value, Variable, compiled
 from p2pnet.kernels.plans import Plan, with_columns
 from p2pnet.kernels.rows import exp, sigmoid
 
-BLOCK = 64  # keys
 SIZE_MAX = 512  # of a head, which is computed in registers
 KEPT = 5  # numbers that say where a sequence is, see `Attention.plan`
 _QUERIES = 6  # that are computed at once

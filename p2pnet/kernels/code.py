@@ -160,14 +160,10 @@ class Value:
         order = _typed(I32, len(places))(list(places))
         return Value(self.code, self.code.builder.shuffle_vector(self.it, other, order))
 
-    def lane(self, place: Value | int) -> Value:
-        at = self.code.value(place, I32)
-        return Value(self.code, self.code.builder.extract_element(self.it, at.it))
-
     def folded(self, join: Callable[[Value, Value], Value]) -> Value:
         """One number of all lanes, by joining `halves` again and again."""
         if self.lanes == 1:
-            return self.lane(0)
+            return Value(self.code, self.code.builder.extract_element(self.it, I32(0)))
         return join(*self.halves()).folded(join)
 
     def halves(self) -> tuple[Value, Value]:

@@ -17,7 +17,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-_ROOM = 64  # tokens; a cache has room for a multiple, as `p2pnet.kernels.attention` needs it
+from p2pnet.graph.sequences import BLOCK
+
 _PADDED = 256  # tokens that a sequence may lack beside others: more cost more than a call for each
 _SOON = 16  # tokens within which caches are not copied again
 _SCORES = 1 << 24  # that are there at a time, where we compute them ourselves
@@ -84,7 +85,7 @@ def _with_room(
     if kept is not None and end <= kept.shape[-2]:
         return kept
     # Twice the room each time: a sequence is copied only a few times as it grows.
-    room = -(-(end if kept is None else 2 * end) // _ROOM) * _ROOM
+    room = -(-(end if kept is None else 2 * end) // BLOCK) * BLOCK
     grown = torch.empty(*part[:-2], room, part[-1], device=device)
     if kept is not None:
         grown[..., : kept.shape[-2], :] = kept
@@ -144,7 +145,7 @@ def _rows_of(caches: Sequence[Cache]) -> _Rows | None:
     if rows is not None and longest < rows.room and rows.are(caches):
         return rows
     mean = sum(cache.tokens for cache in caches) // len(caches)
-    room = max(_ROOM, mean + min(mean, _PADDED))
+    room = max(BLOCK, mean + min(mean, _PADDED))
     if longest + _SOON > room or any(it.keys is None or len(it.keys) > 1 for it in caches):
         return None
     return _Rows(caches, room)

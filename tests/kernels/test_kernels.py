@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pnet.graph.sequences import BLOCK
 from p2pnet.kernels import code, products
-from p2pnet.kernels.attention import BLOCK, Attention, Heads
+from p2pnet.kernels.attention import Attention, Heads
 from p2pnet.kernels.code import Cpu
 from p2pnet.kernels.delta_rule import DeltaRule
 from p2pnet.kernels.packing import joined, pack, unpack

@@ -144,7 +144,7 @@ def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
 @pytest.mark.parametrize("room", [64, 4])
 def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each gets what it would get alone, and none keeps the memory of others that are gone."""
-    monkeypatch.setattr("p2pnet.vnode.caches._ROOM", room)
+    monkeypatch.setattr("p2pnet.vnode.caches.BLOCK", room)
     monkeypatch.setattr("p2pnet.vnode.caches._SOON", 1)
     hosted, stage = hosted_all(language_graph())
     texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
