@@ -4,7 +4,7 @@
 # make pythons `make test` with every Python that is supported, from conda-forge (micromamba)
 # make bar     every test as written, the reliability bar's rows first of all: hours; ARGS='-k r18'
 # make bench   beside hivemind and py-libp2p (docs/performance.md); ARGS=--quick
-# make programs  quickstarts of openai, langchain and others against two nodes (docs/language.md)
+# make programs  quickstarts of openai, langchain and others against two nodes (docs/api.md)
 # make gpu     the GPU of this machine, or else its CPU, beside plain torch (docs/performance.md)
 # make dist    a wheel and a source archive, in dist
 # make docs    the documentation as a site, in build/docs; Node.js 20 and npm draw its diagrams
