@@ -150,7 +150,10 @@ class Planning:
         if self._graph.checked == OFF:
             return self._rows_on(request, able)
         # Hosts that round alike check each other best; else those that keep copies equal.
-        groups = [alike(able), alike(able, steps_only=True)]
+        # Fingerprints are the hosts' own claims: a minority must not get all copies by one.
+        comparable = alike(able, steps_only=True)
+        exact = alike(comparable)
+        groups = [exact, comparable] if 2 * len(exact) > len(comparable) else [comparable]
         if request.disputed:
             for group in groups:
                 if (judged := self._judged(request, group)) is not None:

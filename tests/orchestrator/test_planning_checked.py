@@ -37,6 +37,12 @@ def test_machines_that_round_alike_are_preferred() -> None:
     assert used(plan("auto", ONE, TWO, THREE, OLD)) == {"two", "three"}
 
 
+@pytest.mark.parametrize("invented", [f"{STEPS_ALIKE}ffffffff", "f" * 16])
+def test_two_hosts_do_not_get_all_copies_by_inventing_a_fingerprint(invented: str) -> None:
+    honest = [host(name, STEPS_ALIKE + name * 8) for name in "abc"]
+    assert used(plan("all", *honest, host("x", invented), host("y", invented))) != {"x", "y"}
+
+
 def test_others_will_do_if_their_copies_stay_equal() -> None:
     assert used(plan("all", ONE, TWO, OLD)) == {"one", "two"}
 
