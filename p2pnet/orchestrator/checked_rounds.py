@@ -6,7 +6,9 @@ peer's own. Only once a peer has signed its own it is drawn whether another repe
 That takes as long as a round, so an update counts meanwhile; unless nobody has ever found one of
 the peer valid: then it has to wait for that.
 
-If a peer gets another update, one of the two has lied, and this node finds out which.
+If a peer gets another update, one of the two has lied, and this node finds out which. Unless their
+fingerprints say that they may differ: then the update is dropped without blame. A fingerprint is a
+peer's own claim, so it never narrows the draw to a minority.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from p2pnet.v1 import common_pb2
 
 PATIENCE, GRACE_S = 4.0, 60.0  # for who repeats a unit: times what that took its peer, and more
 OTHER_RESULT = "another peer gets something else"
+NOT_REPRODUCED = "a peer that rounds differently cannot reproduce it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,7 @@ class Case:
     Attributes:
         by: "" if nobody can; see `CheckedRounds.without`.
         said: what it and others have got.
+        doubted: a peer that cannot refute the update has got another one.
         until: when somebody else is asked; infinity while `by` has not begun.
     """
 
@@ -50,13 +54,23 @@ class Case:
     by: str
     said: dict[str, Made] = field(init=False)
     until: float = math.inf
+    doubted: bool = False
 
     def __post_init__(self) -> None:
         self.said = {self.made.peer: self.made}
 
+    @property
+    def is_contested(self) -> bool:
+        """Whether a verifier has answered, and the case is still open."""
+        return self.doubted or len(self.said) > 1
+
     def agrees(self, peer: str) -> bool:
         """Whether a peer says that the update is right."""
         return self.said[peer].digest == self.made.digest
+
+    def can_refute(self, fingerprint: str) -> bool:
+        """Whether an honest peer with this fingerprint is sure to reproduce an honest update."""
+        return may_compare((fingerprint, self.made.fingerprint))
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +124,7 @@ class CheckedRounds:
     def awaits(self, peer: str, after: int) -> bool:
         """Whether a peer's update is repeated, or the peer may have lied earlier."""
         return any(
-            (it.made.peer, it.after) == (peer, after) or (len(it.said) > 1 and peer in it.said)
+            (it.made.peer, it.after) == (peer, after) or (it.is_contested and peer in it.said)
             for it in self.cases
         )
 
@@ -125,16 +139,18 @@ class CheckedRounds:
             case.until = min(case.until, now + PATIENCE * case.takes_s + GRACE_S)
         return case
 
-    def repeated(self, case: Case, made: Made) -> Found | None:
-        """A peer has made the same update, or another one; None: that tells nothing."""
+    def repeated(self, case: Case, made: Made, peers: Mapping[str, str]) -> Found:
+        """A peer has made the same update, or another one. `peers`: as for `made`."""
         first, me = case.made, self._judge.me
-        if not may_compare((made.fingerprint, first.fingerprint)):  # it has another device now
-            return None
-        case.said[made.peer] = made
-        if self._is_true(case) is None and made.peer != me:
-            case.by, case.until = me, math.inf  # which finds out who of them has lied
-            return Found(first.peer, case.after, OTHER_RESULT)
-        return self._close(case)
+        if made.digest == first.digest or case.can_refute(made.fingerprint):
+            case.said[made.peer] = made
+            is_settled = self._is_true(case) is not None
+        else:
+            case.doubted, is_settled = True, False
+        if is_settled or made.peer == me or me not in peers or not case.can_refute(peers[me]):
+            return self._close(case)
+        case.by, case.until = me, math.inf  # which finds out who of them has lied
+        return Found(first.peer, case.after, OTHER_RESULT)
 
     def without(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Found]:
         """Has others repeat what peers do not that are gone or late; returns what nobody can.
@@ -143,27 +159,29 @@ class CheckedRounds:
         """
         found = []
         for case in list(self.cases):
-            kinds = peers.get(case.by, ""), case.made.fingerprint
-            if case.by in peers and may_compare(kinds) and now < case.until:
+            if case.by in peers and now < case.until:
                 continue
             others = {peer: kind for peer, kind in peers.items() if peer != case.by}
             case.by = self._drawn(case.made, others) if case.after >= since else ""
             case.until = math.inf
-            if len(case.said) > 1 or not case.by:
+            if case.is_contested or not case.by:
                 found.append(self._close(case))
         return found
 
     def _drawn(self, made: Made, peers: Mapping[str, str]) -> str:
-        """One of the peers that have the least to repeat, if possible of those that round alike.
+        """A verifier for an update; "" if there is no other peer.
 
-        "" if there is none.
+        The less busy of two random peers ("the power of two choices", Mitzenmacher, 2001). Always
+        taking the least busy would favour an accomplice, who agrees without computing.
         """
-        others = {it: kind for it, kind in peers.items() if it != made.peer}
-        able = [it for it, kind in others.items() if may_compare((kind, made.fingerprint))]
-        able = [it for it in able if others[it] == made.fingerprint] or able
-        busy = {peer: sum(case.by == peer for case in self.cases) for peer in able}
-        free = [peer for peer in able if busy[peer] == min(busy.values())]
-        return free[int(self._draw() * len(free))] if free else ""
+        pool = [peer for peer in peers if peer != made.peer]
+        comparable = [peer for peer in pool if may_compare((peers[peer], made.fingerprint))]
+        if 2 * len(comparable) > len(pool):
+            pool = comparable
+        if not pool:
+            return ""
+        choices = [pool[int(self._draw() * len(pool))] for _ in range(2)]
+        return min(choices, key=lambda peer: sum(case.by == peer for case in self.cases))
 
     def _is_true(self, case: Case) -> bool | None:
         """Whether an update is right, if all agree, or somebody is sure to be honest; else None."""
@@ -176,6 +194,10 @@ class CheckedRounds:
         """Says who has lied. If that can't be known, it is who contradicts ever more others."""
         self.cases.remove(case)
         said, peer, is_true = case.said, case.made.peer, self._is_true(case)
+        if not is_true or (len(said) == 1 and case.doubted):
+            self._judge.doubt(peer)
+        if len(said) == 1 and case.doubted:
+            return Found(peer, case.after, NOT_REPRODUCED)
         if len(said) == 1:
             return Found(peer, case.after, "nobody can check it" if self._checks_all else "")
         against = {it: [at for at in said if case.agrees(at) != case.agrees(it)] for it in said}

@@ -37,9 +37,13 @@ class Records:
         """Others got the same result."""
         keep_latest(self._valid, host, self._valid.get(host, 0) + 1, HOSTS_MAX)
 
+    def doubt(self, host: str) -> None:
+        """Others got another result, whoever is to blame: it is checked like a newcomer again."""
+        self._valid.pop(host, None)
+
     def invalid(self, host: str) -> None:
         """It has lied: everything is checked again."""
-        self._valid.pop(host, None)
+        self.doubt(host)
         keep_latest(self._liars, host, None, HOSTS_MAX)
 
     def contradicts(self, host: str, *others: str) -> tuple[str, ...]:
@@ -83,6 +87,10 @@ class Judge:
         """A host and others contradict each other; whether it has done so with too many."""
         groups = dict.fromkeys(map(self._ip_group, self._records.contradicts(host, *others)))
         return host != self.me and len(groups) >= CONTRADICTED_MAX
+
+    def doubt(self, host: str) -> None:
+        """See `Records.doubt`."""
+        self._records.doubt(host)
 
     def record(self, verdicts: Mapping[str, bool]) -> None:
         """Whether hosts have lied."""

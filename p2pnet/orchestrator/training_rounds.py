@@ -51,6 +51,7 @@ class _Trainer:
 
     at: float = 0.0  # when it is asked next
     asked: bool = False
+    invited: bool = False  # it was asked to take part, and has not refused
     ready: bool = False
     kind: str = ""  # the fingerprint of how it rounds
     heard_at: float = 0.0
@@ -167,9 +168,11 @@ class TrainingRounds:
             self._round = None  # the network has gone back
         if self._is_under_way:
             assert self._round is not None
-            for peer in self._round.parts:
+            for peer in self._round.peers:
                 if peer not in network.hosts.alive:
                     self._tell(rounds.Failed(peer, "has left, or has failed"))
+                elif not network.hosts.may_host(peer, now):  # it is not asked, so it has no vote
+                    self._tell(rounds.Failed(peer, "is leaving, or is excluded"))
             self._tell(Tick())
         if self._commits.busy:
             return  # it is over, and will be committed
@@ -211,18 +214,19 @@ class TrainingRounds:
                 it.at = now + EVERY_S
             else:
                 it.at, it.ready, it.why = now + REFUSED_S, False, event.reason
+                it.invited = False
                 if is_now:
                     self._tell(rounds.Failed(host, event.reason))
             self.tick()
             return
         reply: pnode_pb2.RoundReply = event.reply
         it.heard_at, it.ready, it.why = now, reply.ready or it.ready, ""
-        it.kind = reply.fingerprint
+        it.kind, it.invited = reply.fingerprint, True
         if reply.HasField("repeated"):
             self._has_repeated(host, asked, reply)
-        takes_part = self._round is not None and host in self._round.parts
+        takes_part = self._round is not None and host in self._round.peers
         if is_now and takes_part:
-            if host in self._made and not self._units:
+            if not self._units and (host in self._made or not asked.samples):
                 it.at = now + WAITING_EVERY_S
             self._take(host, it, asked, reply)
         elif takes_part and self._is_under_way:
@@ -255,8 +259,13 @@ class TrainingRounds:
         self._base = rounds.base_in(network.history, network.history.commit)
         self._units = ()
         self._made.clear()
-        self._round, self._began = rounds.Round(shares, now, network.key.peer_id), now
-        for peer in shares:
+        # Also who still gets ready: otherwise the quickest to get ready would be the majority.
+        willing = [peer for peer, trainer in self._here().items() if trainer.invited]
+        idle = [peer for peer in willing if peer not in shares]
+        verified = self._checks is not None
+        self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
+        self._began = now
+        for peer in self._round.peers:
             self._trainers[peer].states, self._trainers[peer].at = None, now
         network.note("round_begun", step=self._after, steps=self._steps, hosts=sorted(shares))
 
@@ -285,26 +294,26 @@ class TrainingRounds:
 
     def _ask(self, peer: str, it: _Trainer) -> None:
         network = self._network
-        part = None
+        part, takes_part = None, False
         if self._is_under_way and self._round is not None:
-            part = self._round.parts.get(peer)
-        counts = self._round is not None and peer in self._round.counted
+            part, takes_part = self._round.parts.get(peer), peer in self._round.peers
+        over = takes_part and bool(self._units)
         case = None
         if self._checks is not None and (part is None or part.update or part.why):
             case = self._checks.asked(peer, network.now)
         request = pnode_pb2.RoundRequest(
             manifest=network.manifest,
             keepers=network.history.keepers,
-            after_step=self._after if part or not self._wanted else network.committed_step,
-            steps=self._steps if part else 0,
+            after_step=self._after if takes_part or not self._wanted else network.committed_step,
+            steps=self._steps if takes_part else 0,
             samples=part.samples if part else 0,
-            units=(self._units if counts else self._made.values()) if part else (),
-            over=bool(part and self._units) and counts,
-            base=self._base if part else b"",
-            next_samples=self._shares().get(peer, 0) if counts and self._goes_on else 0,
+            units=(self._units or self._made.values()) if takes_part else (),
+            over=over,
+            base=self._base if takes_part else b"",
+            next_samples=self._shares().get(peer, 0) if over and self._goes_on else 0,
             repeat=None if case is None else case.made.signed,
         )
-        it.asked, it.at = True, network.now + EVERY_S
+        it.asked, it.invited, it.at = True, not it.why, network.now + EVERY_S
         network.out.append(m.AskHost(peer, request, ASK_TIMEOUT_S))
 
     def _take(
@@ -317,6 +326,8 @@ class TrainingRounds:
             digest = _digest(it.states) if it.states else b""
             told = rounds.Folded(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._tell(told)
+        elif not asked.samples:
+            return
         elif reply.HasField("unit") and host not in self._made:
             try:
                 peer, unit = rounds.open_unit(reply.unit, network.network_id, (self._base,))
@@ -383,8 +394,8 @@ class TrainingRounds:
             logger.info("peer %s repeats something else: %s", short(host), error)
             return
         made = Made(peer, unit.update.digest, unit.fingerprint, reply.repeated)
-        if peer == host and (found := self._checks.repeated(case, made)) is not None:
-            self._checked(found)
+        if peer == host:
+            self._checked(self._checks.repeated(case, made, self._kinds()))
 
     def _checked(self, found: Found) -> None:
         """Others have repeated what a peer has trained, in this round or the one before."""
@@ -410,7 +421,7 @@ class TrainingRounds:
             match effect:
                 case rounds.Fold(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
-                    for peer in peers:
+                    for peer in self._round.peers:
                         if peer in self._trainers:
                             self._trainers[peer].at = now
                 case rounds.Commit(holders):
@@ -477,5 +488,6 @@ def _has_folded(reply: pnode_pb2.RoundReply) -> bool:
 def _digest(states: States) -> bytes:
     whole = hashlib.sha256()
     for vnode in sorted(states):
-        whole.update(vnode.encode() + b"\0" + states[vnode].digest)
+        ref = states[vnode]
+        whole.update(f"{vnode}\0{ref.size_bytes}\0{ref.digest.hex()}\0".encode())
     return whole.digest()

@@ -3,6 +3,10 @@
 Each peer trains the whole network alone for some steps, from the last commit on. What that has
 changed is its update. Once most of them are there the round ends, and all updates together give the
 next commit: see `p2pnet.vnode.updates`.
+
+That outer step is deterministic, and every peer that is ready computes it, also those that were
+late or had no share of the batch: so being fast gives no say. The orchestrator's own result decides
+if it has one; else that of a majority.
 """
 
 from __future__ import annotations
@@ -10,7 +14,8 @@ from __future__ import annotations
 import hashlib
 import math
 import statistics
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections import Counter
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -112,6 +117,8 @@ def open_unit(
 PATIENCE = 1.0  # how long the rest is waited for: its share of the work, times the time so far
 GRACE_S = 5.0
 STALL_S = 600.0  # without a step, or an answer
+NO_MAJORITY = "no majority of the peers has the same result"
+INVALID = "its update is invalid"
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +173,7 @@ Event = Working | Finished | Checked | Failed | Folded | Tick
 
 @dataclass(frozen=True, slots=True)
 class Fold:
-    """The updates of these peers count, and no others: all who have one are to fold them."""
+    """The updates of these peers count, and no others: all `Round.peers` are to fold them."""
 
     peers: tuple[str, ...]
 
@@ -206,9 +213,6 @@ class Part:
     unsure: bool = False
     why: str = ""
     heard_at: float = 0.0  # that it has got further
-    digest: bytes = b""  # of its new states
-    missing: tuple[str, ...] = ()
-    invalid: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -217,26 +221,41 @@ class Round:
 
     Args:
         shares: how many samples of a step each takes; see `divided`.
-        me: a peer whose word counts if two others have different results.
+        me: the orchestrator's node.
+        idle: peers that are ready but have no share.
+        verified: no majority stands in for `me` while that is present.
     """
 
     shares: Mapping[str, int]
     began: float
     me: str = ""
+    idle: Collection[str] = ()
+    verified: bool = False
     phase: Phase = Phase.TRAINING
     parts: dict[str, Part] = field(init=False)
     counted: tuple[str, ...] = ()  # whose updates are folded
     _until: float | None = None
+    _absent: set[str] = field(default_factory=set)
+    _votes: dict[str, Folded] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.parts = {
             peer: Part(share, heard_at=self.began) for peer, share in sorted(self.shares.items())
         }
 
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """Everybody who computes the outer step."""
+        return (*self.parts, *self.idle)
+
     def handle(self, event: Event, now: float) -> list[Effect]:
         """See `p2pnet.base.core.Core`."""
         if self.phase is Phase.OVER:
             return []
+        if isinstance(event, Failed):
+            self._absent.add(event.peer)
+        elif isinstance(event, Working | Finished | Folded):
+            self._absent.discard(event.peer)
         match event:
             case Working(peer, steps) if self.phase is Phase.TRAINING:
                 part = self.parts[peer]
@@ -258,11 +277,12 @@ class Round:
                     self.parts[peer].why = "came too late"
                 else:
                     self._wait_for_rest(now)
-            case Failed(peer, why) if self.phase is Phase.TRAINING or peer in self.counted:
+            case Failed(peer, why) if peer in (self.counted or self.parts):
                 self.parts[peer].why = why
-            case Folded(peer, digest, missing, invalid) if self.phase is Phase.FOLDING:
-                part = self.parts[peer]
-                part.digest, part.missing, part.invalid, part.why = digest, missing, invalid, ""
+            case Folded(peer) if self.phase is Phase.FOLDING:
+                self._votes[peer] = event
+                if peer in self.counted:
+                    self.parts[peer].why = ""
         if self.phase is Phase.TRAINING:
             return self._training(now)
         return self._folding(now)
@@ -317,8 +337,7 @@ class Round:
     def _fold(self, peers: tuple[str, ...], now: float) -> list[Effect]:
         self.phase, self.counted, self._until = Phase.FOLDING, peers, now + STALL_S
         self.began = now
-        for part in self.parts.values():
-            part.digest, part.missing = b"", ()
+        self._votes.clear()
         return [Fold(peers)]
 
     def _fold_others(self, without: Collection[str], now: float) -> list[Effect]:
@@ -326,36 +345,48 @@ class Round:
         return self._fold(left, now) if left else []
 
     def _folding(self, now: float) -> list[Effect]:
-        asked = {peer: self.parts[peer] for peer in self.counted}
-        here = [peer for peer, part in asked.items() if not part.why]
-        answers = [peer for peer in here if asked[peer].digest or asked[peer].missing]
-        lacking = [peer for it in answers for peer in asked[it].missing]
-        gone = [peer for peer in self.counted if 0 < len(answers) <= 2 * lacking.count(peer)]
-        is_late = self._until is not None and now >= self._until
-        if gone and (len(answers) == len(here) or is_late):
-            for peer in gone:
-                self.parts[peer].why = "its update could not be fetched"
-            largest = max(gone, key=lambda it: asked[it].update)
-            return self._fold_others(gone, now) or self._fold((largest,), now)
-        by_digest: dict[bytes, list[str]] = {}
-        for peer in answers:
-            if asked[peer].digest:
-                by_digest.setdefault(asked[peer].digest, []).append(peer)
-        most = max(by_digest.values(), key=lambda them: (self.me in them, len(them)), default=[])
-        if len(most) > 1 and self._until is not None:
-            rest = 1 - len(answers) / len(here)
-            self._until = min(self._until, now + (now - self.began) * rest * PATIENCE + GRACE_S)
-        if len(answers) < len(here) and not is_late:
+        present = [peer for peer in self.peers if peer not in self._absent]
+        votes = {peer: self._votes[peer] for peer in present if peer in self._votes}
+        has_own = self.me in votes and bool(votes[self.me].digest)
+        voters = [self.me] if has_own or (self.verified and self.me in present) else present
+        cast = [votes[peer] for peer in voters if peer in votes]
+        assert self._until is not None
+        for digest, count in Counter(vote.digest for vote in cast).items():
+            if digest and 2 * count > len(voters):
+                # The trainers get a moment to finish, or they would have to download the result.
+                rest = sum(peer in present and peer not in votes for peer in self.counted)
+                wait_s = (now - self.began) * rest / len(self.counted) * PATIENCE + GRACE_S
+                if sum(vote.digest == digest for vote in votes.values()) > 1:
+                    self._until = min(self._until, now + wait_s)
+                return [] if rest and now < self._until else self._commit(digest, votes)
+        is_final = len(cast) == len(voters) or now >= self._until
+        lacking = {peer: sum(peer in vote.missing for vote in cast) for peer in self.counted}
+        needed = len(cast) / 2 if is_final else (len(voters) + 1) / 2
+        if unusable := [peer for peer, count in lacking.items() if count and count >= needed]:
+            return self._drop(unusable, cast, now)
+        if not is_final:
             return []
-        if not most or (len(most) < min(2, len(here)) and self.me not in most):
-            return self._give_up("no two peers have the same result" if most else "nobody is left")
-        for peer, part in asked.items():
-            if part.digest and peer not in most:
-                part.why = "has another result than the others"
-            elif peer in asked[most[0]].invalid:
-                part.why = "its update is invalid"
+        return self._give_up(NO_MAJORITY if cast else "nobody is left")
+
+    def _drop(self, unusable: Sequence[str], votes: Sequence[Folded], now: float) -> list[Effect]:
+        """Folds again without updates that most voters cannot use."""
+        for peer in unusable:
+            is_invalid = any(peer in vote.invalid for vote in votes)
+            self.parts[peer].why = INVALID if is_invalid else "its update could not be fetched"
+        if len(self.counted) == 1:
+            return self._give_up("no update can be used")
+        largest = max(unusable, key=lambda peer: self.parts[peer].update)
+        return self._fold_others(unusable, now) or self._fold((largest,), now)
+
+    def _commit(self, digest: bytes, votes: Mapping[str, Folded]) -> list[Effect]:
+        holders = tuple(peer for peer, vote in votes.items() if vote.digest == digest)
+        for peer in self.counted:
+            if peer in votes and votes[peer].digest not in (b"", digest):
+                self.parts[peer].why = "has another result than the others"
+            elif peer in votes[holders[0]].invalid:
+                self.parts[peer].why = INVALID
         self.phase = Phase.OVER
-        return [Commit(tuple(most))]
+        return [Commit(holders)]
 
     def _give_up(self, why: str) -> list[Effect]:
         self.phase = Phase.OVER

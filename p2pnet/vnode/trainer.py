@@ -26,6 +26,7 @@ from p2pnet.dht.keyspace import dataset_key
 from p2pnet.dht.manifest import network_id_of
 from p2pnet.errors import (
     ForgedError,
+    MalformedError,
     P2PNetError,
     RefusedError,
     UnreachableError,
@@ -410,9 +411,15 @@ class Trainer:
         counted = [keys.peer_id_of(unit.public_key) for unit in request.units]
         counted_updates = {peer: part.updates[peer] for peer in counted}
         step, net = part.after_step + request.steps, begun.net
-        states, invalid = await asyncio.to_thread(
-            updates.fold, net.graph, begun.start.states, counted_updates, step
-        )
+        try:
+            states, invalid = await asyncio.to_thread(
+                updates.fold, net.graph, begun.start.states, counted_updates, step
+            )
+        except (MalformedError, UsageError) as error:
+            # A refusal would take this host out of the vote, and leave it to the updates' authors.
+            logger.warning("the updates of a round cannot be applied: %s", error)
+            part.folded = pnode_pb2.RoundReply(missing=counted, invalid=counted)
+            return
         if request.next_samples:
             # Storing and committing them takes a second or more.
             then = await asyncio.to_thread(begun.then, step, states)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,10 @@ from virtual_time import InlineCompute
 from p2pnet.client import audit_rounds
 from p2pnet.client.demo.lying_hosts import lying
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.v1.pnode_pb2 import RoundReply
 from p2pnet.vnode import updates
 from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.trainer import Trainer
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -97,3 +100,32 @@ async def test_an_audit_names_the_first_wrong_update(
         x, y = data()
         found = await network.audit((x + 1, y))
         assert (found.host, found.why) == ("", audit_rounds.OTHER_DATA)
+
+
+@pytest.mark.parametrize("check", ["off", "all"])
+@pytest.mark.parametrize("slow_at", ["_begin", "_train_own", "_fold"])
+async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: str, slow_at: str
+) -> None:
+    async with FedSwarm(tmp_path) as swarm:
+        colluders = {swarm[name].peer_id for name in "cd"}
+        fold = Trainer._fold
+
+        async def untrained(self: Trainer, trained: Any, part: Any, start: Any, asked: Any) -> None:
+            await fold(self, trained, part, start, asked)
+            if self._swarm.keypair.peer_id in colluders:
+                part.folded = RoundReply(states=start.refs)
+
+        monkeypatch.setattr(Trainer, "_fold", untrained)
+        usual = getattr(Trainer, slow_at)
+
+        async def slow(self: Trainer, *given: Any) -> None:
+            if self._swarm.keypair.peer_id not in colluders:
+                await asyncio.sleep(40)  # in virtual time
+            await usual(self, *given)
+
+        monkeypatch.setattr(Trainer, slow_at, slow)
+        network = await begun(swarm, check=check)
+        before = await network.digest()
+        await swarm.until(lambda: any(it["step"] >= ROUND for it in swarm.emitted("committed")))
+        assert await network.digest() != before

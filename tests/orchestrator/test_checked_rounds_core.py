@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import math
+import random
+from collections import Counter
 
 import pytest
 
-from p2pnet.graph.draft import SOME
-from p2pnet.orchestrator.checked_rounds import CheckedRounds, Found, Made
+from p2pnet.graph.draft import ALL, SOME
+from p2pnet.orchestrator.checked_rounds import (
+    NOT_REPRODUCED,
+    OTHER_RESULT,
+    CheckedRounds,
+    Found,
+    Made,
+)
 from p2pnet.orchestrator.results_seen import Judge, Records
 from p2pnet.v1 import common_pb2
 
@@ -24,12 +32,57 @@ def checks() -> CheckedRounds:
     return CheckedRounds(SOME, Judge(Records(), me=ME), lambda: 0.0)
 
 
-def test_who_rounds_alike_is_asked_first() -> None:
-    alike, core = {**PEERS, "c": USUAL}, checks()
-    assert core.made(made("a", b"1"), 0, 10, alike)
-    assert core.made(made("b", b"1"), 0, 10, {"a": USUAL, "b": OTHER, "z": FOREIGN})
-    assert core.made(made("z", b"1"), 0, 10, alike)
-    assert [case.by for case in core.cases] == ["c", "a", ""]
+def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]:
+    """Who is drawn for an update in 1,000 rounds, after `busy` updates of honest peers."""
+    core = CheckedRounds(ALL, Judge(Records(), me=ME), random.Random(0).random)
+    drawn = Counter[str]()
+    for after in range(1000):
+        for peer in [*list(peers)[:busy], author]:
+            core.made(Made(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers)
+            if peer != author and core.cases[-1].by == "friend":  # who agrees at once
+                core.cases.pop()
+        drawn[core.cases[-1].by] += 1
+        core.cases.clear()
+    return drawn
+
+
+@pytest.mark.parametrize("invented", ["steps---invented", "invented--------"])
+@pytest.mark.parametrize("busy", [0, 9])
+def test_two_peers_cannot_arrange_to_verify_each_other(invented: str, busy: int) -> None:
+    peers = {f"honest {number}": USUAL for number in range(9)}
+    drawn = verifiers("x", {**peers, "x": invented, "friend": invented}, busy)
+    assert len(drawn) == 10
+    assert drawn["friend"] < 2 * 1000 / 10
+
+
+def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
+    assert set(verifiers("a", PEERS)) == {"b", ME}
+
+
+def test_an_update_that_cannot_be_compared_counts_only_if_it_is_reproduced() -> None:
+    records = Records()
+    core = CheckedRounds(SOME, Judge(records, me=ME), lambda: 0.0)
+    for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
+        core.made(made("z", b"1"), after, 10, PEERS)
+        assert core.repeated(core.cases[0], made("a", result), PEERS) == Found("z", after, why)
+        assert records.rate("z") == pytest.approx(rate)
+
+
+def test_a_verifier_that_claims_to_round_differently_cannot_discard_an_update() -> None:
+    core = checks()
+    core.made(made("a", b"1"), 0, 10, {"a": USUAL, "z": FOREIGN})
+    (case,) = core.cases
+    core.repeated(case, made("z", b"2"), PEERS)
+    assert case.by == ME
+    assert core.repeated(case, made(ME, b"1"), PEERS) == Found("a", 0)
+
+
+def test_the_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
+    core = checks()
+    core.made(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
+    other = Made("y", b"2", FOREIGN, common_pb2.Signed())
+    (case,) = core.cases
+    assert core.repeated(case, other, PEERS) == Found("z", 0, OTHER_RESULT)
 
 
 @pytest.mark.parametrize(("mine", "liar"), [(b"1", "b"), (b"3", "a")])
@@ -37,10 +90,9 @@ def test_this_node_finds_out_who_lies_however_it_rounds(mine: bytes, liar: str) 
     core = checks()
     core.made(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
     (case,) = core.cases
-    assert core.repeated(case, made("b", b"2")) == Found("a", 0, "another peer gets something else")
+    assert core.repeated(case, made("b", b"2"), PEERS) == Found("a", 0, OTHER_RESULT)
     assert case.by == ME
-    found = core.repeated(case, made(ME, mine))
-    assert found is not None
+    found = core.repeated(case, made(ME, mine), PEERS)
     assert (list(found.liars), bool(found.why)) == ([liar], liar == "a")
 
 

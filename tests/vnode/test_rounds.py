@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,6 +12,7 @@ from scale import examples
 from p2pnet.base.core import Tick
 from p2pnet.vnode.rounds import (
     GRACE_S,
+    NO_MAJORITY,
     STALL_S,
     Commit,
     Effect,
@@ -117,7 +120,7 @@ def test_a_result_needs_two_where_there_are_two() -> None:
         Commit(("a", "c"))
     ]
     assert core.parts["b"].why == "has another result than the others"
-    for me, effect in (("", GiveUp("no two peers have the same result")), ("b", Commit(("b",)))):
+    for me, effect in (("", GiveUp(NO_MAJORITY)), ("b", Commit(("b",)))):
         core = Round({"a": 4, "b": 4}, 0.0, me=me)
         feed(core, 5, Finished("a", 12), Finished("b", 12))
         assert feed(core, 6, Folded("a", b"1"), Folded("b", b"2")) == [effect]
@@ -146,3 +149,63 @@ def test_every_round_ends(story: list[tuple[object, float]]) -> None:
         out += feed(core, now, Tick())
     assert core.deadline() is None
     assert [type(it) for it in out if not isinstance(it, Fold)] in ([Commit], [GiveUp])
+
+
+# Whose result is committed
+
+
+def aggregating(peers: str, counted: str = "", **options: Any) -> Round:
+    """A round whose training is over; only the updates of `counted` came in time."""
+    counted = counted or peers
+    core = Round({peer: 100 if peer in counted else 1 for peer in peers}, 0.0, **options)
+    effects = feed(core, 1, *(Finished(peer, 12) for peer in counted)) + feed(core, 10, Tick())
+    assert effects == [Fold(tuple(counted))]
+    return core
+
+
+@pytest.mark.parametrize("counted", ["abcxy", "xy"], ids=["all in time", "the others late"])
+def test_two_fast_peers_do_not_decide_the_result(counted: str) -> None:
+    core = aggregating("abcxy", counted)
+    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
+    assert feed(core, 300, Tick(), Folded("a", b"true"), Folded("b", b"true")) == []
+    assert feed(core, 301, Folded("c", b"true")) == [Commit(("a", "b", "c"))]
+    assert core.parts["x"].why == "has another result than the others"
+
+
+def test_peers_without_a_share_of_the_batch_vote_too() -> None:
+    core = aggregating("xy", idle="abc")
+    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
+    assert feed(core, 12, *(Folded(peer, b"true") for peer in "abc")) == [Commit(("a", "b", "c"))]
+
+
+def test_a_tie_or_silence_commits_nothing() -> None:
+    for others in ([Folded("a", b"true"), Folded("b", b"true")], []):
+        core = aggregating("abxy")
+        effects = feed(core, 11, Folded("x", b"false"), Folded("y", b"false"), *others)
+        effects += feed(core, 10 + STALL_S, Tick())
+        assert effects == [GiveUp(NO_MAJORITY)]
+
+
+def test_a_majority_does_not_wait_long_for_a_slow_peer() -> None:
+    core = aggregating("abc", me="c")
+    assert feed(core, 11, Folded("a", b"1"), Folded("b", b"1")) == []
+    assert feed(core, 30, Tick()) == [Commit(("a", "b"))]
+
+
+def test_a_verified_network_waits_for_the_orchestrators_result() -> None:
+    core = aggregating("axy", me="a", verified=True)
+    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
+    assert feed(core, 300, Tick(), Folded("a", b"true")) == [Commit(("a",))]
+
+
+def test_fast_peers_cannot_have_the_others_updates_dropped() -> None:
+    core = aggregating("abxy", me="a")
+    assert feed(core, 11, *(Folded(peer, missing=("a", "b")) for peer in "xy")) == []
+    assert feed(core, 300, Folded("a", b"1"), Folded("b", b"1")) == [Commit(("a", "b"))]
+
+
+def test_a_round_without_a_usable_update_is_given_up() -> None:
+    core = aggregating("abx", "x")
+    unusable = [Folded(peer, missing=("x",), invalid=("x",)) for peer in "ab"]
+    assert feed(core, 11, Folded("x", b"false"), *unusable) == [GiveUp("no update can be used")]
+    assert core.parts["x"].why == "its update is invalid"

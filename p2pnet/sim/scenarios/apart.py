@@ -188,8 +188,7 @@ class _Swarm:
         if home.life == life and case.by == home.name and case in self.checks.cases:
             home.repeats = None
             made = Made(home.name, b"right", "", common_pb2.Signed())
-            if (found := self.checks.repeated(case, made)) is not None:
-                self._found(found)
+            self._found(self.checks.repeated(case, made, self._here()))
         self._repeat()
 
     def _found(self, found: Found) -> None:
@@ -229,7 +228,8 @@ class _Swarm:
         """Each fetches what it lacks, and can't get that of who has gone."""
         homes = [self.homes[peer] for peer in peers]
         gone = tuple(it.name for it in homes if not it.here and it.sent < self.number)
-        for name in peers:
+        assert self.round is not None
+        for name in self.round.peers:
             home = self.homes[name]
             if home.here:
                 folded = Folded(name, b"" if gone else b"all", gone)
