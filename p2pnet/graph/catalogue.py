@@ -8,7 +8,7 @@ placement.
 from __future__ import annotations
 
 from p2pnet.errors import SpecError
-from p2pnet.graph import functions, kinds, mixture, pictures, sequences, shapes
+from p2pnet.graph import functions, kinds, mixture, pictures, sequences, shapes, shared_kv
 from p2pnet.graph.config import (
     DIMS_MAX,
     LENGTH_MAX,
@@ -40,7 +40,20 @@ TIED_HOME = "Embedding"  # whose weight a tied node shares
 LOCAL_HEAD = "LocalHead"  # a block's own loss, which takes "y" like the network's loss
 ADAPTER = "Adapter"  # gives low-rank changes of another node's weights
 HIVEMIND = "hivemind"  # another system, whose experts are called through a gateway
-
+SOFT_CAP = "SoftCap"  # cap * tanh(x / cap), for logits
+_POSITIONS = (
+    whole("window", 0, default=0),  # tokens; 0: all
+    choice("rope", *sequences.ROPES),
+    number("theta", 10_000.0, above_zero=True),
+    numbers("rope_scaling", sequences.ROPE_SCALING_MAX),
+)
+_KV = (
+    whole("embed_dim"),
+    whole("num_kv_heads"),
+    whole("head_dim"),
+    flag("bias", False),
+    number("eps", 1e-6, above_zero=True),
+)
 
 COMPONENTS: dict[str, Component] = {
     "Linear": Component(
@@ -88,6 +101,7 @@ COMPONENTS: dict[str, Component] = {
     "GELU": Component(keys=(choice("approximate", "none", "tanh"),), flops=shapes.per_element(10)),
     "SiLU": Component(flops=shapes.per_element(5)),
     "Tanh": Component(flops=shapes.per_element(6)),
+    SOFT_CAP: Component(keys=(number("cap", 30.0, above_zero=True),), flops=shapes.per_element(8)),
     "Sigmoid": Component(flops=shapes.per_element(4)),
     # torch's own default for dim is a deprecated guess
     "Softmax": Component(
@@ -274,6 +288,17 @@ COMPONENTS: dict[str, Component] = {
         params=sequences.embedding_params,
         backward=1,
     ),
+    "TokenEmbedding": Component(
+        # adds `factor` times the embeddings of its second input, the tokens, to its first
+        keys=(whole("num_embeddings"), whole("embedding_dim"), factor("factor", 1.0)),
+        inputs_min=2,
+        inputs_max=2,
+        shape=sequences.token_embedding_shape,
+        params=sequences.token_embedding_params,
+        mixed=True,
+        packed=True,
+        flops=shapes.per_element(2),
+    ),
     "MultiheadAttention": Component(
         keys=(
             whole("embed_dim"),
@@ -335,10 +360,7 @@ COMPONENTS: dict[str, Component] = {
             flag("out_bias", False),
             flag("qk_norm", False),
             number("eps", 1e-6, above_zero=True),
-            whole("window", 0, default=0),  # tokens; 0: all
-            choice("rope", *sequences.ROPES),
-            number("theta", 10_000.0, above_zero=True),
-            numbers("rope_scaling", max(sequences.ROPES.values())),
+            *_POSITIONS,
             whole("turned", 0, default=0),  # values of each head; 0: all
             flag("gated", False),
             flag("sinks", False),
@@ -352,6 +374,30 @@ COMPONENTS: dict[str, Component] = {
         within=sequences.rotary_within,
         cached=sequences.rotary_cached,
         flops=sequences.rotary_flops,
+        backward=2,
+    ),
+    "KVProjection": Component(
+        keys=(*_KV, flag("k_eq_v", False)),  # one linear layer for both
+        shape=shapes.adapted(shared_kv.projection_shape, shared_kv.projection_params),
+        params=shared_kv.projection_params,
+        adapted=True,
+        packed=True,
+        within=shared_kv.projection_within,
+        flops=shared_kv.projection_flops,
+        backward=2,
+    ),
+    "SharedKVAttention": Component(
+        # causal; the second input is the output of a KVProjection
+        keys=(*_KV, whole("num_heads"), *_POSITIONS),
+        inputs_min=2,
+        inputs_max=2,
+        shape=shared_kv.attention_shape,
+        params=shared_kv.attention_params,
+        adapted=True,
+        packed=True,
+        within=sequences.rotary_within,
+        cached=shared_kv.kv_width,
+        flops=shared_kv.attention_flops,
         backward=2,
     ),
     "GatedDeltaNet": Component(

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from p2pnet.base.keys import sha256
-from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, LOCAL_HEAD, Shape, neighbour_of
+from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, LOCAL_HEAD, SOFT_CAP, Shape, neighbour_of
 from p2pnet.graph.config import Config
 from p2pnet.graph.draft import (
     CHAIN,
@@ -102,10 +102,18 @@ class CompiledGraph(Settings):
         """The id of the node whose output is the network's."""
         return self.loss.inputs[0]
 
+    @cached_property
+    def head(self) -> str:
+        """The last layer: the output node, or the one before a SoftCap that is always beside it."""
+        last = self._by_id[self.output]
+        before = self._by_id.get(last.inputs[0], last)
+        capped = last.type == SOFT_CAP and last.group and last.group == before.group
+        return before.id if capped else last.id
+
     @property
     def hidden(self) -> str:
         """What the output is a projection of, token by token; "" if it is none."""
-        last = self._by_id[self.output]
+        last = self._by_id[self.head]
         by_token = last.type in BY_TOKEN and len(last.output.shape) == 2
         return last.inputs[0] if by_token and last.inputs[0] in self._by_id else ""
 

@@ -38,6 +38,16 @@ def positional_shape(config: Config, inputs: Shapes) -> Shape:
     return given
 
 
+def token_embedding_shape(config: Config, inputs: Shapes) -> Shape:
+    if inputs[0] != embedding_shape(config, inputs[1:]):
+        raise DoesNotFit(f"embedding_dim={config['embedding_dim']} values a token, and the tokens")
+    return inputs[0]
+
+
+def token_embedding_params(config: Config) -> dict[str, Shape]:
+    return {"table.weight": embedding_params(config)["weight"]}
+
+
 def attention_shape(config: Config, inputs: Shapes) -> Shape:
     wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
     if wanted % heads:
@@ -106,7 +116,19 @@ DELTA_TOKENS = 64  # that a GatedDeltaNet computes at once
 DELTA_LEAST = 1e-6  # that it adds to the square of a key's length
 
 # How a RotaryAttention's positions are scaled, with how many numbers each.
-ROPES = {"default": 0, "linear": 1, "llama3": 4, "yarn": 5, "none": 0, "yarn_exact": 5}
+ROPES = {
+    "default": 0, "linear": 1, "llama3": 4, "yarn": 5, "none": 0, "yarn_exact": 5,
+    "proportional": 2, "longrope": 1,  # and one for each pair of values that turns
+}  # fmt: skip
+ROPE_SCALING_MAX = 1 + 256
+
+
+def check_rope(config: Config, turned: int) -> None:
+    """Raises DoesNotFit unless `rope_scaling` fits its kind and so many values that turn."""
+    kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
+    count = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
+    if len(scaling) != count or (kind == "llama3" and scaling[1] >= scaling[2]):
+        raise DoesNotFit(f"rope_scaling with the {count} numbers of rope={kind}")
 
 
 def rotary_shape(config: Config, inputs: Shapes) -> Shape:
@@ -117,9 +139,7 @@ def rotary_shape(config: Config, inputs: Shapes) -> Shape:
         raise DoesNotFit("an even head_dim, and of these an even number turned")
     if as_int(config["turned"]) > as_int(config["head_dim"]):
         raise DoesNotFit("turned to be at most head_dim")
-    kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
-    if len(scaling) != ROPES[kind] or (kind == "llama3" and scaling[1] >= scaling[2]):
-        raise DoesNotFit(f"rope_scaling with the {ROPES[kind]} numbers of rope={kind}")
+    check_rope(config, as_int(config["turned"] or config["head_dim"]))
     if config["ahead"] and (config["window"] or config["sinks"]):
         raise DoesNotFit("neither a window nor sinks where tokens see those after them")
     if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
@@ -135,15 +155,15 @@ def rotary_params(config: Config) -> dict[str, Shape]:
     shapes: dict[str, Shape] = {"sinks": (as_int(config["num_heads"]),)} if config["sinks"] else {}
     gates = asked if config["gated"] else 0
     for name, rows in (("q_proj", asked + gates), ("k_proj", kept), ("v_proj", kept)):
-        shapes |= _linear(name, rows, width, bias=bool(config["bias"]))
-    shapes |= _linear("o_proj", width, asked, bias=bool(config["out_bias"]))
+        shapes |= linear_params(name, rows, width, bias=bool(config["bias"]))
+    shapes |= linear_params("o_proj", width, asked, bias=bool(config["out_bias"]))
     norms = ("q_norm.weight", "k_norm.weight") if config["qk_norm"] else ()
     if distances := as_int(config["distances"]):
         shapes["distance.weight"] = (distances, as_int(config["num_heads"]))
     return shapes | dict.fromkeys(norms, (size,))
 
 
-def _linear(name: str, rows: int, columns: int, *, bias: bool) -> dict[str, Shape]:
+def linear_params(name: str, rows: int, columns: int, *, bias: bool) -> dict[str, Shape]:
     return {f"{name}.weight": (rows, columns)} | ({f"{name}.bias": (rows,)} if bias else {})
 
 
@@ -227,8 +247,10 @@ def gated_shape(config: Config, inputs: Shapes) -> Shape:
 
 def gated_params(config: Config) -> dict[str, Shape]:
     width, hidden, bias = as_int(config["in_features"]), as_int(config["hidden"]), config["bias"]
-    gate, up = (_linear(name, hidden, width, bias=bool(bias)) for name in ("gate_proj", "up_proj"))
-    return gate | up | _linear("down_proj", width, hidden, bias=bool(bias))
+    gate, up = (
+        linear_params(name, hidden, width, bias=bool(bias)) for name in ("gate_proj", "up_proj")
+    )
+    return gate | up | linear_params("down_proj", width, hidden, bias=bool(bias))
 
 
 def gated_flops(config: Config, inputs: Shapes, output: Shape) -> int:

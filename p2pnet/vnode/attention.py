@@ -195,10 +195,7 @@ class RotaryAttention(Joinable):
             query, key = self.q_norm(query), self.k_norm(key)
         query, key = query.transpose(1, 2), key.transpose(1, 2)
         if self.rope is not None:
-            begin = (0,) if caches is None else caches.begin
-            cos, sin = (it.to(x.device) for it in _angles(self.rope, begin, tokens))
-            both = _turned(torch.cat([query, key], dim=1), cos, sin)
-            query, key = both[:, : query.shape[1]], both[:, query.shape[1] :]
+            query, key = rotated(query, key, self.rope, caches)
         if caches is not None:
             output = caches.attend(query, key, value, self.window, sinks=self.sinks)
         elif self.ahead:
@@ -213,6 +210,14 @@ class RotaryAttention(Joinable):
         if gate is not None:
             output = output * gate.sigmoid()
         return adapted(self.o_proj, output.reshape(samples, tokens, -1), out)
+
+
+def rotated(query: Tensor, key: Tensor, rope: Rope, caches: Caches | None) -> tuple[Tensor, Tensor]:
+    """Both at their positions, [samples, heads, tokens, values]."""
+    begin = (0,) if caches is None else caches.begin
+    cos, sin = (it.to(query.device) for it in _angles(rope, begin, query.shape[2]))
+    both = _turned(torch.cat([query, key], dim=1), cos, sin)
+    return both[:, : query.shape[1]], both[:, query.shape[1] :]
 
 
 @lru_cache(maxsize=8)  # all layers of a model have the same
@@ -262,6 +267,8 @@ def frequencies(
         llama3   factor, low and high frequency factor, original length
         yarn     factor, original length, fast and slow beta, attention factor
         yarn_exact  the same, without rounding
+        proportional  the share of pairs that turn at all, factor
+        longrope  attention factor, then a factor for each pair
 
     `nearest`: with the same last bits on every CPU, instead of those that transformers has here.
     """
@@ -269,6 +276,12 @@ def frequencies(
     turns = 1.0 / (theta ** (exponents.double() if nearest else exponents)).float()
     if kind == "linear":
         return turns / scaling[0], 1.0
+    if kind == "proportional":
+        share, factor = scaling
+        turns[int(share * head_dim // 2) :] = 0
+        return turns / factor, 1.0
+    if kind == "longrope":  # Ding et al., "LongRoPE", ICML 2024
+        return turns / torch.tensor(scaling[1:], device="cpu"), scaling[0]
     if kind == "llama3":
         factor, low, high, length = scaling
         waves = 2 * math.pi / turns

@@ -23,9 +23,10 @@ from p2pnet.vnode.adapters import Joinable
 from p2pnet.vnode.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
 from p2pnet.vnode.caches import Cache, Caches
 from p2pnet.vnode.feedforward import Experts, GatedMLP, Router
-from p2pnet.vnode.modules import Add, Embedding
+from p2pnet.vnode.modules import Add, Embedding, SoftCap
 from p2pnet.vnode.packed_layers import PackedEmbedding, PackedLinear
 from p2pnet.vnode.recurrent import GatedDeltaNet
+from p2pnet.vnode.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.vnode.tapes import Call, Do, just_do
 
 # Computes a component of its inputs and caches; None: these are for its module. What it calls
@@ -39,6 +40,8 @@ def lean_form(module: nn.Module) -> Lean | None:
         return partial(_added, Sum())
     if isinstance(module, RotaryAttention | MultiheadAttention):
         return _attention(module) if module.head_dim <= SIZE_MAX else None
+    if isinstance(module, SharedKVAttention):
+        return _shared_attention(module) if module.head_dim <= SIZE_MAX else None
     if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
         recur = _Recurs(module)
         return lambda do, inputs, caches: (
@@ -107,7 +110,27 @@ def _calls(module: nn.Module) -> list[Call]:
         case GatedMLP():
             gate = Gate(module.activation, module.hidden)
             return [_side_by_side(module), gate, _linear(module.down_proj)]
+        case KVProjection():
+            keys = Norm(module.eps, module.k_norm.weight.numpy())
+            values = Norm(module.eps, np.ones(module.head_dim, np.float32))
+            return [_side_by_side(module), partial(_keys_and_values, module, keys, values)]
+        case SoftCap():
+            return [partial(_capped, module.cap)]
     return []
+
+
+def _capped(cap: float, x: Array) -> Array:
+    return (np.tanh(x.astype(np.float64) / cap) * cap).astype(np.float32)  # see `_turns`
+
+
+def _by_head(norm: Norm, size: int, x: Array) -> Array:
+    return norm(np.ascontiguousarray(x).reshape(-1, size)).reshape(x.shape)
+
+
+def _keys_and_values(module: KVProjection, keys: Norm, values: Norm, x: Array) -> Array:
+    size, width = module.head_dim, module.heads * module.head_dim
+    both = _by_head(keys, size, x[..., :width]), _by_head(values, size, x[..., -width:])
+    return np.concatenate(both, axis=-1)
 
 
 def _shares(router: Router, scores: Array) -> Array:
@@ -150,6 +173,23 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
         if caches is None or len(inputs) > 1:
             return None
         return do(out, do(attend, do(into, inputs[0]), caches=caches))
+
+    return attention
+
+
+def _shared_attention(module: SharedKVAttention) -> Lean:
+    size, into, out = module.head_dim, _linear(module.q_proj), _linear(module.o_proj)
+    heads = Heads(*module.heads, size, module.window, size if module.rope else 0)
+    attend = _Attends(Attention(heads), module.rope)
+    norm = Norm(module.eps, module.q_norm.weight.numpy() * size**0.5)  # which the kernel divides by
+
+    def joined(queries: Array, kv: Array) -> Array:
+        return np.concatenate([_by_head(norm, size, queries), kv], axis=-1)
+
+    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+        if caches is None or len(inputs) > 2:
+            return None
+        return do(out, do(attend, do(joined, do(into, inputs[0]), inputs[1]), caches=caches))
 
     return attention
 

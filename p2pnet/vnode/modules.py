@@ -36,6 +36,7 @@ from p2pnet.vnode.functions import (
     Weighted,
 )
 from p2pnet.vnode.recurrent import GRU, LSTM, GatedDeltaNet
+from p2pnet.vnode.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.vnode.state import Expected
 
 
@@ -79,6 +80,17 @@ class Scale(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         return x * self.factor
+
+
+class SoftCap(nn.Module):
+    """Keeps values between -cap and cap (Gemma Team, "Gemma 2", 2024)."""
+
+    def __init__(self, cap: float) -> None:
+        super().__init__()
+        self.cap = cap
+
+    def forward(self, x: Tensor) -> Tensor:
+        return torch.tanh(x / self.cap) * self.cap
 
 
 class Mean(nn.Module):
@@ -146,6 +158,18 @@ class Embedding(nn.Embedding):
     def scores(self, x: Tensor) -> Tensor:
         """The output of the TiedLinear: a Linear without bias that has this weight."""
         return F.linear(x, self.weight)
+
+
+class TokenEmbedding(nn.Module):
+    """Adds the embedding of each token, times a factor: Gemma 4's per-layer embeddings."""
+
+    def __init__(self, num_embeddings: int, embedding_dim: int, factor: float) -> None:
+        super().__init__()
+        self.table, self.factor = Embedding(num_embeddings, embedding_dim, -1), factor
+
+    def forward(self, x: Tensor, tokens: Tensor) -> Tensor:
+        found: Tensor = x + self.table(tokens.long()) * self.factor
+        return found
 
 
 class ClassLoss(nn.Module):
@@ -282,6 +306,7 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     "Mul": Mul,
     "Concat": Concat,
     "Scale": Scale,
+    "SoftCap": SoftCap,
     "Mean": Mean,
     "Transpose": Transpose,
     "Permute": Permute,
@@ -297,10 +322,13 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     "Upsample": Upsample,
     "Embedding": Embedding,
     "PositionalEmbedding": PositionalEmbedding,
+    "TokenEmbedding": TokenEmbedding,
     "MultiheadAttention": MultiheadAttention,
     "MaskedAttention": MaskedAttention,
     "ScaledDotProductAttention": ScaledDotProductAttention,
     "RotaryAttention": RotaryAttention,
+    "KVProjection": KVProjection,
+    "SharedKVAttention": SharedKVAttention,
     "LSTM": LSTM,
     "GRU": GRU,
     "GatedDeltaNet": GatedDeltaNet,
@@ -325,7 +353,8 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
 
 # Types whose inputs also have to have the right values.
 _OF_CLASSES = ("CrossEntropyLoss", "NLLLoss")
-_RANGED = ("Embedding", "Lookup", "PositionalEmbedding", *_OF_CLASSES, LOCAL_HEAD)
+_OF_TOKENS = ("Embedding", "Lookup", "TokenEmbedding")
+_RANGED = (*_OF_TOKENS, "PositionalEmbedding", *_OF_CLASSES, LOCAL_HEAD)
 
 
 class Inputs:
@@ -360,8 +389,8 @@ class Inputs:
         if given != expected and (expected or not {*given} <= {torch.float32, torch.int64}):
             raise self.misfit(inputs)
         config = self._config
-        if self.type in ("Embedding", "Lookup") and not entry:
-            self._check_range(first, as_int(config["num_embeddings"]), "tokens")
+        if self.type in _OF_TOKENS and not entry:
+            self._check_range(inputs[-1], as_int(config["num_embeddings"]), "tokens")
         elif self.type == LOCAL_HEAD and expected[1] == torch.int64:
             classes = inputs[1][inputs[1] != IGNORED]
             self._check_range(classes, as_int(config["out_features"]), "classes")

@@ -149,6 +149,7 @@ def test_classes_may_be_last() -> None:
 
 
 DELTA = {"embed_dim": 6, "num_heads": 4, "num_key_heads": 2, "key_dim": 3, "value_dim": 2}
+KV = {"embed_dim": 6, "num_kv_heads": 2, "head_dim": 4}
 OTHERS: list[tuple[str, dict[str, Any], list[Shape], Shape | None]] = [
     ("Adapter", {"rank": 2, "layers": [6, 4, 3, 5]}, [(7, 6)], (36,)),
     ("Adapter", {"rank": 2, "layers": [6, 4, 3]}, [(7, 6)], None),
@@ -192,6 +193,16 @@ OTHERS: list[tuple[str, dict[str, Any], list[Shape], Shape | None]] = [
     ("MaskedAttention", {"embed_dim": 6, "num_heads": 2}, [(4, 6), (3,)], None),
     ("GatedDeltaNet", DELTA, [(4, 6)], (4, 6)),
     ("GatedDeltaNet", {**DELTA, "num_key_heads": 3}, [(4, 6)], None),
+    ("KVProjection", KV, [(7, 6)], (7, 16)),
+    ("KVProjection", KV, [(7, 5)], None),
+    ("SharedKVAttention", {**KV, "num_heads": 4}, [(7, 6), (7, 16)], (7, 6)),
+    ("SharedKVAttention", {**KV, "num_heads": 4}, [(7, 6), (7, 16), (44,)], (7, 6)),
+    ("SharedKVAttention", {**KV, "num_heads": 4}, [(7, 6), (7, 8)], None),
+    ("SharedKVAttention", {**KV, "num_heads": 3}, [(7, 6), (7, 16)], None),
+    ("RotaryAttention", {**KV, "num_heads": 2, "rope": "longrope"}, [(7, 6)], None),
+    ("TokenEmbedding", {"num_embeddings": 9, "embedding_dim": 6}, [(7, 6), (7,)], (7, 6)),
+    ("TokenEmbedding", {"num_embeddings": 9, "embedding_dim": 6}, [(7, 6), (6,)], None),
+    ("SoftCap", {}, [(7, 6)], (7, 6)),
     ("Router", {"in_features": 6, "experts": 3, "top": 2}, [(4, 6)], (4, 3)),
     ("Router", {"in_features": 6, "experts": 3, "top": 4}, [(4, 6)], None),
     (

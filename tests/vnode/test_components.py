@@ -66,6 +66,9 @@ CONFIGS: dict[str, dict[str, object]] = {
         "embed_dim": 6, "num_heads": 2, "num_key_heads": 1, "key_dim": 3, "value_dim": 4,
         "kernel_size": 2,
     },
+    "KVProjection": {"embed_dim": 6, "num_kv_heads": 1, "head_dim": 4},
+    "SharedKVAttention": {"embed_dim": 6, "num_heads": 2, "num_kv_heads": 1, "head_dim": 4},
+    "TokenEmbedding": {"num_embeddings": 7, "embedding_dim": 6},
     "GatedMLP": {"in_features": 6, "hidden": 5},
     "Router": {"in_features": 6, "experts": 3, "top": 2},
     "Experts": {"in_features": 6, "hidden": 5, "first": 1, "count": 2, "top": 2},
@@ -262,6 +265,7 @@ MAKES: dict[str, Callable[[], Callable[..., Tensor]]] = {
     "Router": lambda: Chosen(6, 3, bias=False),
     "Experts": Mixed,
     "Softmax": lambda: nn.Softmax(-1),
+    "SoftCap": lambda: lambda x: (x / 30).tanh() * 30,
     "Scale": lambda: lambda x: x * -0.3,
     "Mean": lambda: lambda x: x.mean(-1),
     "Transpose": lambda: lambda x: x.transpose(1, 2),
@@ -321,6 +325,7 @@ def test_the_catalogue_and_torch_agree() -> None:
     assert set(MODULES) == {*COMPONENTS, *LOSSES} - {"TiedLinear"}
     assert set(MAKES) == set(COMPONENTS) - {
         "TiedLinear", "LocalHead", "HivemindExpert", "Adapter", "GatedDeltaNet",
+        "KVProjection", "SharedKVAttention", "TokenEmbedding",  # compared with transformers
     }  # fmt: skip
     for type, kind in COMPONENTS.items():
         if not kind.tied:
@@ -555,6 +560,11 @@ def test_a_sequence_in_parts_is_the_whole_sequence(type: str) -> None:
         return
     width = cache.size_bytes / (2 * 4 * 3 * 64)  # there is room for 64 tokens
     assert width == {"RotaryAttention": 4, "LSTM": 8, "GRU": 4}.get(type, 6)
+
+
+def test_added_embeddings_check_their_tokens() -> None:
+    with pytest.raises(MalformedError, match="got tokens 0 to 7, but it has 7"):
+        a_component("TokenEmbedding").infer([torch.zeros(1, 2, 6), torch.tensor([[0, 7]])])
 
 
 def test_places_go_on_in_the_next_part_until_there_are_none() -> None:
