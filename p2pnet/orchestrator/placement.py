@@ -16,6 +16,7 @@ from itertools import groupby
 
 from p2pnet.base.units import format_size
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.memory import headroom_bytes
 from p2pnet.orchestrator.costs import (
     OTHERS_NS,
     Forecast,
@@ -51,7 +52,7 @@ def place(
     `current` says where VNodes live now: only those whose host is missing move, if that is
     possible. It is on `hosts_min` hosts, if so many can take a part, and on `hosts_max` at most; 0:
     no limit. `adds_ns`: by host, how much longer a step takes if it takes part, such as for the way
-    to whoever feeds the network.
+    to whoever feeds the network. If possible, further hosts keep `headroom_bytes` free.
 
     Raises:
         SwarmTooSmallError: names the VNode, its need, the free memory, and how much memory and
@@ -59,14 +60,29 @@ def place(
     """
     hosts, current = sorted(hosts, key=lambda host: host.peer_id), current or {}
     many = hosts_min, hosts_max
-    search = _Search(graph, hosts, batch_size, current, many, adds_ns or {})
-    if not search.place_all() and search.kept:  # then all may move, to make room
+
+    def attempt(hosts: Sequence[HostView], current: Mapping[str, str]) -> _Search:
+        # Hosts of its VNodes have loaded the kernels, and count them as used.
+        headroom, begun = headroom_bytes(graph), set(current.values())
+        roomy = [
+            host
+            if host.peer_id in begun
+            else replace(host, memory_free_bytes=max(0, host.memory_free_bytes - headroom))
+            for host in hosts
+        ]
+        for offered in (roomy, hosts) if headroom else (hosts,):
+            search = _Search(graph, offered, batch_size, current, many, adds_ns or {})
+            if search.place_all():
+                break
+        return search
+
+    search = attempt(hosts, current)
+    if search.unplaced and search.kept:  # then all may move, to make room
         taken = memory_by_host(graph, current.items())
         freed = [
             replace(it, memory_free_bytes=it.memory_free_bytes + taken[it.peer_id]) for it in hosts
         ]
-        search = _Search(graph, freed, batch_size, {}, many, adds_ns or {})
-        search.place_all()
+        search = attempt(freed, {})
     if search.unplaced:
         raise too_small(graph, hosts, search.unplaced, current)
     return {vnode: search.assigned[vnode] for vnode in graph.vnodes()}

@@ -23,6 +23,7 @@ from p2pnet.log.history import History, manifest_grants
 from p2pnet.log.job_statements import NO_TERMS, TrainingTerms, open_terms
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
 from p2pnet.vnode.network import HostedNetwork
+from p2pnet.vnode.reservations import Reservations, Use
 
 LEASE_S_MAX = 3600
 _MISFIT = "the allocation's graph or VNodes do not match the network's manifest"
@@ -187,6 +188,19 @@ def examine_log(history: History, limits: Limits, wall_ms: int) -> Offer:
     )
     offer = examine_manifest(asked, history.orchestrator, limits, wall_ms)
     return replace(offer, epoch=history.epoch, terms=history.terms)
+
+
+def reserve_or_refuse(
+    memory: Reservations, use: Use, network_id: str, size_bytes: int, evict: Callable[[], None]
+) -> None:
+    """Reserves memory to serve a whole network or train it in rounds; raises RefusedError."""
+    if not memory.reserve(use, network_id, size_bytes, evict):
+        raise RefusedError(
+            f"this peer has no memory to {'serve' if use is Use.SERVED else 'train'} it: "
+            f"{format_size(size_bytes)} are needed, and "
+            f"{format_size(memory.room_bytes(use, network_id))} free",
+            code=NO_MEMORY,
+        )
 
 
 def check_room(offer: Offer, free_bytes: int, what: str, *, times: int = 1) -> int:

@@ -1,4 +1,4 @@
-"""Batches inference requests, checks their messages, and keeps session caches. No I/O.
+"""Batches inference requests, and keeps session caches. No I/O.
 
 A request waits for all inputs of a stage, then for the compute thread. When that is free, the
 request that has been complete longest runs, together with others for the same stage, up to the
@@ -12,20 +12,16 @@ soon after another.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
-from p2pnet.base.core import Tick, keep_latest
-from p2pnet.errors import SpecError
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.stages import Stage
+from p2pnet.base.core import Tick
 from p2pnet.hops.tensors import Array
-from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.network import refusal
-from p2pnet.vnode.step_events import misfit
+from p2pnet.vnode.reservations import Reservations, Use
 
 REQUESTS_MAX = 1024  # waiting
 INPUT_BYTES_MAX = 256 << 20  # of the waiting requests
@@ -288,7 +284,7 @@ class Gathering:
 
 SESSIONS_MAX = 64
 NETWORKS_MAX = 64
-SESSION_BYTES_MAX = 256 << 20
+SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
 IDLE_S = 120.0
 
 
@@ -297,6 +293,11 @@ class Session:
     """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
 
     Its next part begins at `earliest` or later, and at `tokens` at most.
+
+    Attributes:
+        id: the same in all stages.
+        owner: the VNodes that it runs on, a network in one epoch.
+        reserved_bytes: what the owner's reservation includes for all of its sessions.
     """
 
     caches: Mapping[str, Any] | None = None
@@ -304,19 +305,21 @@ class Session:
     earliest: int = 0
     size_bytes: int = 0
     used_at: float = 0.0
+    id: Hashable = None
+    owner: Hashable = None
+    reserved_bytes: int = 0
 
 
 class Sessions:
-    """The sessions of one host, least recently used first."""
+    """The sessions of one host, least recently used first.
 
-    def __init__(self) -> None:
+    A network's own reservation covers one sequence of the greatest length, so its latest session
+    is never evicted for memory. Further ones share that reservation, and use free memory.
+    """
+
+    def __init__(self, memory: Reservations) -> None:
+        self._memory = memory
         self._sessions: dict[Hashable, Session] = {}
-        self._reserved: dict[str, int] = {}  # by network
-
-    def reserve(self, network: str, size_bytes: int) -> None:
-        """Notes the memory that this host has set aside for a network's sessions."""
-        if size_bytes:
-            keep_latest(self._reserved, network, size_bytes, NETWORKS_MAX)
 
     def take(self, key: Hashable, position: int, now: float) -> Session | None:
         """Removes and returns the session for a part at `position`; None: it must start again.
@@ -336,17 +339,55 @@ class Sessions:
         self._sessions.pop(key, None)
         session.used_at = now
         self._sessions[key] = session
-        bytes_max = SESSION_BYTES_MAX + sum(self._reserved.values())
-        while len(self._sessions) > SESSIONS_MAX or self.size_bytes > bytes_max:
+        if len(self._sessions) > SESSIONS_MAX:
             del self._sessions[next(iter(self._sessions))]
+        self._fit()
 
     def expire(self, now: float) -> None:
         """Drops sessions that were idle for IDLE_S."""
-        while self._sessions:
-            key, oldest = next(iter(self._sessions.items()))
-            if oldest.used_at + IDLE_S > now:
-                return
-            del self._sessions[key]
+        self._drop(lambda session: session.used_at + IDLE_S <= now)
+
+    def drop_all_of(self, owner: Hashable) -> None:
+        """Drops the sessions of VNodes that are gone."""
+        self._drop(lambda session: session.owner == owner)
+
+    def _drop(self, unwanted: Callable[[Session], bool]) -> None:
+        if keys := [key for key, session in self._sessions.items() if unwanted(session)]:
+            for key in keys:
+                del self._sessions[key]
+            self._fit()
+
+    def _fit(self) -> None:
+        """Reserves what exceeds the owners' reservations; evicts sessions until there is room."""
+        room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
+        while sum((excess := self._excess()).values()) > room_bytes:
+            latest = self._latest()
+            del self._sessions[
+                next(
+                    key
+                    for key, session in self._sessions.items()
+                    if excess[session.owner] and session.id != latest[session.owner]
+                )
+            ]
+        self._memory.reserve(Use.KV_CACHES, "", sum(excess.values()), self._fit)
+
+    def _latest(self) -> dict[Hashable, Hashable]:
+        """The id of each owner's most recently used session."""
+        return {session.owner: session.id for session in self._sessions.values()}
+
+    def _excess(self) -> dict[Hashable, int]:
+        """By owner, the size of its sessions beyond what its own reservation covers."""
+        latest, reserved = self._latest(), dict[Hashable, int]()
+        total, of_latest = Counter[Hashable](), Counter[Hashable]()
+        for session in self._sessions.values():
+            reserved[session.owner] = session.reserved_bytes
+            total[session.owner] += session.size_bytes
+            if session.id == latest[session.owner]:
+                of_latest[session.owner] += session.size_bytes
+        return {
+            owner: max(0, size_bytes - max(reserved[owner], of_latest[owner]))
+            for owner, size_bytes in total.items()
+        }
 
     def deadline(self) -> float | None:
         """When the next session expires."""
@@ -424,87 +465,3 @@ def log_shares(values: Array) -> Array:
     chosen = (values <= LEFT_OUT).any(-1, keepdims=True)
     found: Array = np.where(chosen, values, values - top - np.log(total)).astype(np.float32)
     return found
-
-
-# Checking a request before its tensor is decoded
-
-ID_BYTES_MAX = 64
-BAD_REQUEST = common_pb2.REFUSAL_CODE_BAD_REQUEST
-
-
-@dataclass(frozen=True, slots=True)
-class Head:
-    """Which inputs of which stages a request is for, and what is known of its tensor."""
-
-    places: tuple[tuple[Stage, int], ...]
-    tokens: int  # of a part of a session; 0: no session
-    bytes_max: int  # of its tensor
-
-
-def head_of(
-    graph: CompiledGraph, stages: Sequence[Stage], request: vnode_pb2.ForwardRequest
-) -> Head | common_pb2.Refusal:
-    """Finds the stage inputs that a request is for; returns a refusal if it is invalid."""
-    if max(len(request.request_id), len(request.session)) > ID_BYTES_MAX:
-        return refusal(BAD_REQUEST, f"a request or session id is longer than {ID_BYTES_MAX} bytes")
-    found = []
-    for vnode, slot in (
-        (request.vnode, request.slot),
-        *((it.vnode, it.slot) for it in request.also),
-    ):
-        if (place := _place_of(stages, vnode, slot, request.source)) is None:
-            detail = f"{request.source} is not input {slot} of {vnode}, or both live on this host"
-            return refusal(BAD_REQUEST, detail)
-        found.append(place)
-    tokens = 0
-    if request.session:
-        shape = request.tensor.shape  # samples first, then tokens
-        tokens = int(shape[1]) if len(shape) > 1 else 0
-        try:
-            graph = _at_length(graph, request.position, tokens)
-        except SpecError as error:
-            return refusal(BAD_REQUEST, str(error))
-    if no := misfit(graph, request.source, request.vnode, request.tensor):
-        return no
-    bytes_max = graph.batch_max * graph.tensor(request.source).size_bytes
-    return Head(tuple(found), tokens, bytes_max)
-
-
-def answering(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
-    """Whether one of these stages computes the network's output."""
-    return any(graph.output in stage.nodes for stage in stages)
-
-
-def is_whole(graph: CompiledGraph, stage: Stage) -> bool:
-    """Whether a stage makes the network's output of its inputs, and needs no other for that."""
-    alone = all(edge.source in graph.inputs for edge in stage.inputs) and not stage.outputs
-    return alone and graph.output in stage.nodes
-
-
-def wanted(graph: CompiledGraph, stage: Stage) -> tuple[str, ...]:
-    """The nodes of a stage whose outputs are used outside it."""
-    found = dict.fromkeys(edge.node for edge in stage.outputs)
-    if graph.output in stage.nodes:
-        found[graph.output] = None
-    return tuple(found)
-
-
-def _place_of(
-    stages: Sequence[Stage], vnode: str, slot: int, source: str
-) -> tuple[Stage, int] | None:
-    for stage in stages:
-        for place, edge in enumerate(stage.inputs):
-            if (edge.node, edge.slot, edge.source) == (vnode, slot, source):
-                return stage, place
-    return None
-
-
-def _at_length(graph: CompiledGraph, position: int, tokens: int) -> CompiledGraph:
-    """The graph for `tokens` tokens; raises SpecError if the sequence becomes too long."""
-    longest = graph.context_tokens
-    if not 0 < tokens <= longest - position:
-        raise SpecError(
-            f"network {graph.name} takes sequences of up to {longest} tokens, but this part has "
-            f"{tokens} after the first {position}"
-        )
-    return graph.at_length(tokens)

@@ -35,6 +35,7 @@ class Cache:
         keys, values: of an attention, [samples, heads, room for tokens, values]; None before the
             first part.
         earliest: the first position at which another part may come.
+        tokens_max: the length that the sequence cannot exceed; 0: unknown.
         beside: the caches with which it shares the tensors, of which `keys` and `values` are rows.
     """
 
@@ -42,6 +43,7 @@ class Cache:
     keys: Tensor | None = None
     values: Tensor | None = None
     earliest: int = 0
+    tokens_max: int = 0
     beside: _Rows | None = None
 
     @property
@@ -67,8 +69,8 @@ class Cache:
         before, self.tokens = self.tokens, self.tokens + key[-2]
         if self.beside is not None and not self.beside.lasts(self.tokens):
             self.beside.part()
-        self.keys = _with_room(self.keys, key, before, device)
-        self.values = _with_room(self.values, value, before, device)
+        self.keys = self._with_room(self.keys, key, before, device)
+        self.values = self._with_room(self.values, value, before, device)
         return self.keys, self.values
 
     def last(self) -> tuple[Tensor, Tensor] | None:
@@ -77,19 +79,18 @@ class Cache:
             return None
         return self.keys[..., self.tokens - 1, :], self.values[..., self.tokens - 1, :]
 
-
-def _with_room(
-    kept: Tensor | None, part: Sequence[int], before: int, device: torch.device | None
-) -> Tensor:
-    end = before + part[-2]
-    if kept is not None and end <= kept.shape[-2]:
-        return kept
-    # Twice the room each time: a sequence is copied only a few times as it grows.
-    room = -(-(end if kept is None else 2 * end) // BLOCK) * BLOCK
-    grown = torch.empty(*part[:-2], room, part[-1], device=device)
-    if kept is not None:
-        grown[..., : kept.shape[-2], :] = kept
-    return grown
+    def _with_room(
+        self, kept: Tensor | None, part: Sequence[int], before: int, device: torch.device | None
+    ) -> Tensor:
+        end = before + part[-2]
+        if kept is not None and end <= kept.shape[-2]:
+            return kept
+        # Twice the room each time: a sequence is copied only a few times as it grows.
+        wanted = end if kept is None else max(end, min(2 * end, self.tokens_max or 2 * end))
+        grown = torch.empty(*part[:-2], -(-wanted // BLOCK) * BLOCK, part[-1], device=device)
+        if kept is not None:
+            grown[..., : kept.shape[-2], :] = kept
+        return grown
 
 
 class _Rows:

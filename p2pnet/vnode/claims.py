@@ -366,11 +366,9 @@ def check_newest(net: Known, offer: Offer) -> None:
         raise net.log.unknown(offer.epoch)  # the log has another entry in that slot
 
 
-def check_capacity(memory_bytes: int, others: Iterable[Known], offer: Offer) -> None:
+def check_capacity(free_bytes: int, others: Iterable[Known], offer: Offer) -> None:
     """Refuses an offer that does not fit beside the other networks."""
-    nets = list(others)
-    tenants = [net.tenant for net in nets if net.tenant is not None]
-    free_bytes = memory_bytes - sum(it.size_bytes for it in tenants)
+    tenants = [net.tenant for net in others if net.tenant is not None]
     hosted = sum(len(it.sizes) + len(it.following) for it in tenants)
     if (
         offer.size_bytes > free_bytes
@@ -379,7 +377,7 @@ def check_capacity(memory_bytes: int, others: Iterable[Known], offer: Offer) -> 
     ):
         raise RefusedError(
             f"this peer has no capacity: {offer.size_bytes} bytes are needed, "
-            f"{max(0, free_bytes)} are free, and it hosts {hosted} VNodes",
+            f"{free_bytes} are free, and it hosts {hosted} VNodes",
             code=refusals.NO_MEMORY,
         )
 

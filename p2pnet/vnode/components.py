@@ -35,6 +35,7 @@ from p2pnet.vnode.frozen_weights import filled, unfilled
 from p2pnet.vnode.modules import MODULES, Embedding, Inputs, LocalHead, form_of
 from p2pnet.vnode.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.packed_layers import PackedEmbedding, has_kernels
+from p2pnet.vnode.quantized_layers import QuantizedEmbedding
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.step_events import Metrics
 from p2pnet.vnode.tapes import Do
@@ -99,6 +100,7 @@ class Component:
 
         frozen: its weights are never trained, and it has no state but them.
         seed: None: a frozen component has no weights until `load`, which may keep them packed.
+        kernels: on a CPU it may use `p2pnet.kernels`.
 
     Attributes:
         is_loss: it takes "y" and returns one number, from which the backward pass starts.
@@ -124,6 +126,7 @@ class Component:
         stash: int = 0,
         spread: int = 0,
         frozen: bool = False,
+        kernels: bool = True,
     ) -> None:
         kind = None if type in LOSSES else find_component(vnode, type)
         keys = LOSSES[type].keys if kind is None else kind.keys
@@ -147,6 +150,7 @@ class Component:
                 made = MODULES[type](**self._config)
             self._module = made if seed is None else made.to(self._device)
         self._frozen = frozen
+        self._kernels = kernels
         self._module.requires_grad_(not frozen)
         # Its forward pass differs between training and inference.
         self._buffers = Buffers(self._module, 0 if frozen else spread)
@@ -428,7 +432,7 @@ class Component:
         self.forget()
 
     def _has_kernels(self) -> bool:
-        return self._device.type == "cpu" and has_kernels()
+        return self._kernels and self._device.type == "cpu" and has_kernels()
 
     def _kept(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
         """The optimizer's state tensors: parameter, key, name in a state, shape."""
@@ -448,7 +452,7 @@ class Component:
     ) -> Tensor:
         output: Tensor
         if entry:
-            assert isinstance(self._module, Embedding | PackedEmbedding)
+            assert isinstance(self._module, Embedding | PackedEmbedding | QuantizedEmbedding)
             output = self._module.scores(*inputs)
         elif caches is not None:
             output = self._module(*inputs, caches=caches)

@@ -24,6 +24,7 @@ from p2pnet.vnode.gateway_calls import AttachedGateways
 from p2pnet.vnode.inference import Inference
 from p2pnet.vnode.loading import HostContext, LoadedVNodes
 from p2pnet.vnode.network import FetchState, HostedNetwork, raise_refusal
+from p2pnet.vnode.reservations import Reservations
 from p2pnet.vnode.step_events import PartsArrived, bytes_max, misfit, tensor_ref
 from p2pnet.vnode.step_shell import TrainingVNodes
 
@@ -160,6 +161,7 @@ class Engine:
         swarm: Peers,
         compute: ComputeThread,
         faults: Breakpoints,
+        memory: Reservations,
         *,
         fetch: FetchState,
         forward: Callable[
@@ -169,8 +171,8 @@ class Engine:
         traffic: Traffic,
     ) -> None:
         courier = Courier(swarm, traffic)
-        self.inference = Inference(swarm.keypair.peer_id, compute, courier, forward)
-        self._around = HostContext(swarm, compute, courier, faults, fetch, neighbours)
+        self.inference = Inference(swarm.keypair.peer_id, compute, courier, memory, forward)
+        self._around = HostContext(swarm, compute, courier, faults, fetch, memory, neighbours)
 
     def begin(
         self,

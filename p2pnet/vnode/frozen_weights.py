@@ -16,6 +16,7 @@ from p2pnet.kernels.packing import parts_of, unpack
 from p2pnet.vnode.adapters import Joinable
 from p2pnet.vnode.modules import Embedding
 from p2pnet.vnode.packed_layers import PackedEmbedding, PackedLinear
+from p2pnet.vnode.quantized_layers import QuantizedEmbedding, QuantizedLinear
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
 
@@ -42,12 +43,12 @@ def filled(
     tensors: Mapping[str, Array],
     expected: Mapping[str, Expected],
     device: torch.device,
-    stay: Callable[[], bool],
+    kernels: Callable[[], bool],
 ) -> nn.Module:
     """The module with these weights, or another one that computes the same with packed ones.
 
-    `expected`: the weights' names and forms, if not packed. `stay`: whether packed weights stay
-    so; asked only if there are some.
+    `expected`: the weights' names and forms, if not packed. `kernels`: whether
+    `p2pnet.kernels` multiply with packed weights, rather than torch; asked only if there are some.
 
     Raises:
         MalformedError: a wrong name, shape or dtype; nothing has changed.
@@ -60,12 +61,14 @@ def filled(
     taken = {f"{name}:{suffix}" for name, parts in packed.items() for suffix in parts}
     whole = {name: array for name, array in tensors.items() if name not in taken}
     check_state(whole, {name: it for name, it in expected.items() if name not in packed})
-    if packed and stay():
+    use_kernels = bool(packed) and kernels()
+    if use_kernels:
         _join(module, packed, whole)
     for name, parts in packed.items():
         path, _, last = name.removeprefix(PARAM).rpartition(".")
-        if last == "weight" and stay():
-            layer = _packed(module.get_submodule(path), path, parts, whole)
+        if last == "weight":
+            on = None if use_kernels else device
+            layer = _packed(module.get_submodule(path), path, parts, whole, on)
             module = _with(module, path, layer)
         else:
             whole[name] = unpack(parts)
@@ -99,12 +102,21 @@ def _join(
 
 
 def _packed(
-    layer: nn.Module, path: str, parts: Mapping[str, Array], whole: dict[str, Array]
+    layer: nn.Module,
+    path: str,
+    parts: Mapping[str, Array],
+    whole: dict[str, Array],
+    device: torch.device | None,
 ) -> nn.Module:
-    """What computes like the layer, with a packed weight; its bias is taken from `whole`."""
+    """What computes like the layer, with a packed weight; its bias is taken from `whole`.
+
+    `device`: where torch computes it; None: the kernels do.
+    """
     if isinstance(layer, Embedding):
-        return PackedEmbedding(parts)
+        return PackedEmbedding(parts) if device is None else QuantizedEmbedding(parts, device)
     bias = whole.pop(f"{PARAM}{path}{'.' * bool(path)}bias", None)
+    if device is not None:
+        return QuantizedLinear(parts, bias, device)
     taken = None if bias is None else np.array(bias)
     return PackedLinear(parts, taken, scores=not path)  # a part of a layer gives none
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,6 +32,7 @@ from p2pnet.vnode.gateway_calls import AttachedGateways
 from p2pnet.vnode.hop_answers import HopAnswers
 from p2pnet.vnode.hosting import Hosting, Usage
 from p2pnet.vnode.network import FetchState, HostedNetwork, refused
+from p2pnet.vnode.reservations import Use
 from p2pnet.vnode.serving import Serving
 from p2pnet.vnode.tenancy_shell import TenancyFiles
 
@@ -99,14 +101,14 @@ class Host:
         self._hosted = hosted = Hosting(swarm, self._start_network, limits, files, self._ended)
         self.claims, self.forget_locations = hosted.claims, hosted.forget_locations
         self.drain, self.drop_all = hosted.drain, hosted.drop_all
-        self._serving = Serving(
-            swarm, blobs, limits, lambda: self._hosted.usage.memory_bytes, self._load_whole
-        )
+        self._memory = hosted.memory
+        self._serving = Serving(swarm, blobs, limits, self._memory, self._load_whole, self._dropped)
 
         def make_trainer() -> Trainer:
             from p2pnet.vnode.trainer import Trainer  # and numpy, without which nodes are light
 
-            return Trainer(swarm, blobs, limits, compute, self._hosted.room_bytes, faults)
+            room_bytes = partial(self._memory.room_bytes, Use.ROUNDS)
+            return Trainer(swarm, blobs, limits, compute, room_bytes, faults)
 
         self._make_trainer = make_trainer
         self._trainer: Trainer | None = None  # once it trains in rounds
@@ -206,7 +208,7 @@ class Host:
             vnodes=self._hosted.rows(""),
             state_url=self._state_url,
             service=self._service(),
-            room_bytes=self._hosted.room_bytes(request.network_id),
+            room_bytes=self._memory.room_bytes(Use.HOSTED, request.network_id),
         )
 
     async def _heartbeat(
@@ -245,7 +247,6 @@ class Host:
             raise
         if request.HasField("access"):
             net.access_changed(request.access)
-        self._serving.make_room()
         for vnode in request.vnodes:
             self._tasks.spawn(self._provide(vnode_key(net.network_id, vnode)))
         if self._warming is None:
@@ -429,10 +430,13 @@ class Host:
     def _start_network(self, net: HostedNetwork, vnodes: Sequence[str]) -> TrainingVNodes:
         return self._tensors().begin(net, vnodes)
 
-    def _ended(self, net: HostedNetwork) -> None:
-        """The VNodes here were dropped, if only to begin again in a newer epoch."""
+    def _dropped(self, net: HostedNetwork) -> None:
         if self._engine is not None:
             self._engine.inference.dropped(net)
+
+    def _ended(self, net: HostedNetwork) -> None:
+        """The VNodes here were dropped, if only to begin again in a newer epoch."""
+        self._dropped(net)
 
         def look() -> None:
             output = net.graph.output and net.graph.home(net.graph.output)
@@ -453,6 +457,7 @@ class Host:
                 self._swarm,
                 self.compute,
                 self.faults,
+                self._memory,
                 fetch=self._fetch,
                 forward=self._deliver,
                 neighbours=self._neighbours,

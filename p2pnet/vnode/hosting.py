@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The number of hosted VNodes, and the memory reserved for them."""
+    """The number of hosted VNodes, and the memory that is not free for further ones."""
 
     vnodes: int
     memory_bytes: int
@@ -37,10 +37,9 @@ class Hosting:
     """The networks with VNodes on this host.
 
     Attributes:
-        usage: how much is hosted.
-        claimants: the peer ids of the networks' orchestrators.
-
-    Other threads read both, so they are replaced, never modified.
+        memory: the node's reservation table.
+        claimants: the peer ids of the networks' orchestrators. Other threads read it, so it is
+            replaced, never modified.
     """
 
     def __init__(
@@ -52,13 +51,14 @@ class Hosting:
         ended: Callable[[HostedNetwork], None] = lambda net: None,
     ) -> None:
         """`begin` starts VNodes of a network; `ended` is told of one whose VNodes were dropped."""
-        self.usage = Usage(0, 0)
+        self._vnodes = 0
         self.claimants: tuple[str, ...] = ()
         self._swarm = swarm
         self._begin_with = begin
         self._present: dict[str, TrainingVNodes] = {}
         self._states: dict[tuple[str, str], common_pb2.BlobRef] = {}
         self._tenancy = TenancyShell(swarm, limits, files, self._carry_out)
+        self.memory = self._tenancy.core.memory
         self._ended = ended
         self._closing = TaskSet("dropped VNodes")
 
@@ -105,6 +105,11 @@ class Hosting:
         self._tenancy.feed(m.DropAll())
 
     # Queries: those for a call raise RefusedError
+
+    @property
+    def usage(self) -> Usage:
+        """How much is hosted; may be read from any thread."""
+        return Usage(self._vnodes, self.memory.pinned_bytes)
 
     @property
     def draining(self) -> bool:
@@ -247,14 +252,9 @@ class Hosting:
             peer=net.claimant,
         )
 
-    def room_bytes(self, network_id: str) -> int:
-        """The memory that a network may use here: all but what others use."""
-        return self._tenancy.core.room_bytes(network_id)
-
     def _note_usage(self) -> None:
         tenants = self._tenancy.core.tenants()
-        used_bytes = sum(tenant.size_bytes for tenant in tenants)
-        self.usage = Usage(sum(len(tenant.sizes) for tenant in tenants), used_bytes)
+        self._vnodes = sum(len(tenant.sizes) for tenant in tenants)
         self.claimants = tuple(sorted(dict.fromkeys(tenant.claimant for tenant in tenants)))
 
 

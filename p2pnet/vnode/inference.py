@@ -41,15 +41,13 @@ from p2pnet.vnode.batching import (
     Part,
     Run,
     Sessions,
-    answering,
-    head_of,
-    is_whole,
-    wanted,
 )
 from p2pnet.vnode.courier import Courier, EpochOver, HopFailed
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.network import HostedNetwork, answer, clip, refusal
 from p2pnet.vnode.outputs import Outputs
+from p2pnet.vnode.request_heads import answering, head_of, is_whole, wanted
+from p2pnet.vnode.reservations import Reservations
 
 if TYPE_CHECKING:
     from p2pnet.vnode.loading import LoadedVNodes
@@ -91,14 +89,21 @@ class Inference:
         deliver: passes a request to a VNode on this host.
     """
 
-    def __init__(self, me: str, compute: ComputeThread, courier: Courier, deliver: Deliver) -> None:
+    def __init__(
+        self,
+        me: str,
+        compute: ComputeThread,
+        courier: Courier,
+        memory: Reservations,
+        deliver: Deliver,
+    ) -> None:
         self._me = me
         self._compute = compute
         self._courier = courier
         self._deliver = deliver
         self._gathering = Gathering()
         self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
-        self._sessions = Sessions()
+        self._sessions = Sessions(memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
         self._outputs = Outputs()
         self._loading = 0
@@ -133,6 +138,7 @@ class Inference:
 
     def dropped(self, net: HostedNetwork) -> None:
         """Fails requests of which only some inputs had reached VNodes that are gone."""
+        self._sessions.drop_all_of((net.network_id, net.epoch))
         self._driver.feed(Dropped((net.network_id, net.epoch)))
 
     def output_moved(self, network_id: str) -> None:
@@ -294,9 +300,10 @@ class Inference:
             if session is None:
                 results[part.request] = evicted(here.stage, position)
             else:
+                session.id, session.owner = part.session, (here.net.network_id, here.net.epoch)
+                session.reserved_bytes = here.crew.session_bytes
                 taken.append(Turn(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
-        self._sessions.reserve(first.net.network_id, first.crew.session_bytes)
         if taken:
             last = all(_pass_of(it.part).asked.last for it in taken)
             now = asyncio.get_running_loop().time  # the compute thread has no loop
@@ -306,9 +313,11 @@ class Inference:
                 others = self._gathering.is_wanted or self._compute.is_wanted
                 return not others and now() < until
 
-            found = await self._compute.run(
-                do_continue, hosted, first.stage, nodes, taken, last, first.asked.hidden, has_time
-            )
+            hidden = first.asked.hidden
+            with first.crew.capturing():
+                found = await self._compute.run(
+                    do_continue, hosted, first.stage, nodes, taken, last, hidden, has_time
+                )
             for turn, result in zip(taken, found, strict=True):
                 results[turn.part.request] = result
                 written = turn.answer.tokens[:-1] if turn.answer else ()

@@ -5,6 +5,7 @@ The `do_...` methods run in the compute thread, the only one that imports torch.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -45,7 +46,12 @@ class _Asked:
 
 
 class InferenceRunner:
-    """Some VNodes of a network, of which `StageRunner` makes the components."""
+    """Some VNodes of a network, of which `StageRunner` makes the components.
+
+    Attributes:
+        kernels: components that are made from now on may use `p2pnet.kernels`.
+        captured_bytes, captured_bytes_max: the memory of its captured graphs, and their limit.
+    """
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> None:
         self.graph = graph
@@ -57,7 +63,11 @@ class InferenceRunner:
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
-        self._tapes: dict[object, Tape | None] = {}  # by what was asked; None: only once
+        # By what was asked: its captured graph, or else the bytes that one needs (0: unknown).
+        self._tapes: dict[object, Tape | int] = {}
+        self.kernels = True
+        self.captured_bytes = 0
+        self.captured_bytes_max = sys.maxsize
 
     def do_infer(
         self,
@@ -90,21 +100,29 @@ class InferenceRunner:
     def _next_token(
         self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
     ) -> list[Array]:
-        """Records a tape when it is asked the same a second time, and then plays that."""
+        """Captures a graph when it is asked the same a second time, and then replays that."""
         form = asked, tuple((it.shape, it.dtype) for it in inputs)
-        if (tape := self._tapes.get(form)) is not None:
-            found = _numbers(
-                dict(zip(asked.outputs, tape.play(inputs, caches), strict=True)), asked
-            )
-        elif form in self._tapes:
+        tapes, room_bytes = self._tapes, self.captured_bytes_max - self.captured_bytes
+        known = tapes.get(form)
+        if isinstance(known, Tape):
+            outputs = known.play(inputs, caches)
+            found = _numbers(dict(zip(asked.outputs, outputs, strict=True)), asked)
+        elif known is not None and known <= room_bytes:
             inputs = [it.view() for it in inputs]  # which may be one array now, and not later
             recorder = Recorder(inputs, caches)
             found = self._compute(recorder, asked, inputs, caches)
             tape = recorder.tape(found)
+            known = tape if tape.size_bytes <= room_bytes else tape.size_bytes
         else:
             found = self._compute(just_do, asked, inputs, caches)
-        keep_latest(self._tapes, form, tape, _TAPES_KEPT * len(self.stages))
+        keep_latest(tapes, form, known or 0, _TAPES_KEPT * len(self.stages))
+        kept = self._tapes.values()
+        self.captured_bytes = sum(tape.size_bytes for tape in kept if isinstance(tape, Tape))
         return found
+
+    def drop_captured(self) -> None:
+        """Frees the captured graphs. May be called outside the compute thread."""
+        self._tapes, self.captured_bytes = {}, 0
 
     def _compute(
         self, do: Do, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
@@ -142,6 +160,8 @@ class InferenceRunner:
     def do_cache(self, nodes: Sequence[str]) -> dict[str, Cache]:
         """New session caches for the nodes that need one."""
         made = {node: self._components[self._op_of[node].vnode].new_cache() for node in nodes}
+        for cache in filter(None, made.values()):
+            cache.tokens_max = self.graph.context_tokens
         return {node: cache for node, cache in made.items() if cache is not None}
 
     def do_part(self, part: GraphPart, inputs: Sequence[Array]) -> list[Array]:

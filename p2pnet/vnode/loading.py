@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from p2pnet.base.keys import STEP
+from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, P2PNetError
 from p2pnet.graph.draft import OFF
+from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.graph.statements import norms_name, pack_norms, pack_result, result_name
 from p2pnet.hops.peers import Peers
@@ -21,8 +24,9 @@ from p2pnet.vnode.breakpoints import Breakpoints
 from p2pnet.vnode.courier import Courier
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.gateway_calls import AttachedGateways
-from p2pnet.vnode.network import FetchState, HostedNetwork, clip
+from p2pnet.vnode.network import SERVED_EPOCH, FetchState, HostedNetwork, clip
 from p2pnet.vnode.remote_stages import RemoteStages
+from p2pnet.vnode.reservations import Reservations, Use
 from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.statements import Statements
 from p2pnet.vnode.step_events import Report, keeps_states
@@ -41,6 +45,7 @@ class HostContext:
     courier: Courier
     faults: Breakpoints
     fetch: FetchState
+    memory: Reservations
     neighbours: AttachedGateways = field(default_factory=AttachedGateways)
 
 
@@ -70,10 +75,12 @@ class LoadedVNodes:
         make = around.compute.make_runner or around.faults.make_runner or StageRunner
         self._hosted: StageRunner = make(net.graph, vnodes, around.compute.device)
         self._hosted.terms = net.terms
+        self._hosted.kernels = self._reserve_kernels()
         self.elsewhere = RemoteStages(
             net.graph, self._hosted.stages, around.compute, around.neighbours
         )
         self._made = False
+        self._released = False
         self._loading = asyncio.Lock()
 
     @property
@@ -102,6 +109,44 @@ class LoadedVNodes:
     async def settled(self, step: int) -> bool:
         """Waits briefly until `step`, and all known decisions, are applied; False: not in time."""
         return True
+
+    @contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Lets the computation within capture graphs, as far as there is free memory."""
+        memory, runner, use = self._around.memory, self._hosted, Use.CAPTURED_GRAPHS
+        runner.captured_bytes_max = memory.room_bytes(use, self)
+        try:
+            yield
+        finally:
+            size_bytes = runner.captured_bytes
+            if self._released or not memory.reserve(use, self, size_bytes, runner.drop_captured):
+                runner.drop_captured()
+                memory.release(use, self)
+
+    def release(self) -> None:
+        """Gives back what these VNodes have reserved while they answered: they are dropped."""
+        self._released = True
+        self._around.memory.release(Use.CAPTURED_GRAPHS, self)
+
+    def _reserve_kernels(self) -> bool:
+        """Whether these VNodes compute with `p2pnet.kernels`, whose memory is then reserved."""
+        memory, graph = self._around.memory, self.net.graph
+        if self._around.compute.device != CPU or not uses_kernels(graph):
+            return False
+        if memory.size_bytes(Use.KERNELS):
+            return True
+        # For a served network they evict only what it could evict itself.
+        priority = Use.SERVED if self.net.epoch == SERVED_EPOCH else Use.KERNELS
+        room_bytes = memory.room_bytes(priority)
+        if room_bytes >= KERNEL_BYTES:
+            return memory.reserve(Use.KERNELS, "", KERNEL_BYTES)
+        logger.warning(
+            "this node has no memory left for its compiled kernels, so it computes %s with torch, "
+            "many times slower: lend %s more with --memory",
+            graph.name,
+            format_size(KERNEL_BYTES - room_bytes),
+        )
+        return False
 
     async def _make(self, vnode: str) -> None:
         expected = 0 if self.net.graph.is_frozen(vnode) else self.net.base_step

@@ -68,8 +68,8 @@ def has_kernels() -> bool:
         code.this_cpu()
     except (ImportError, OSError) as error:
         logger.warning(
-            "this node cannot run code that llvmlite compiles, so language models are slower and "
-            "need the memory of float32: install it, or allow that (%s)",
+            "this node cannot run code that llvmlite compiles, so language models are many times "
+            "slower: install it, or allow that (%s)",
             error,
         )
         return False

@@ -2,8 +2,8 @@
 
 Callers ask for a network again and again, and each time for a while. This host reads the
 network's log itself, so callers decide which networks it serves, but not with which weights. The
-last commit answers until the next one is loaded beside it. Only memory that VNodes leave is used:
-if they need it, the network goes.
+last commit answers until the next one is loaded beside it. Only memory that VNodes and rounds
+leave is used: if they need it, the network goes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pnet.base.clock import wall_ms
@@ -23,9 +24,10 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED
 from p2pnet.log.network_log import Log, open_log
 from p2pnet.v1 import common_pb2, pnode_pb2
-from p2pnet.vnode.admission import Limits, check_room, examine_log
+from p2pnet.vnode.admission import Limits, examine_log, reserve_or_refuse
 from p2pnet.vnode.blobs import BlobKeeper
 from p2pnet.vnode.network import SERVED_EPOCH, FetchState, HostedNetwork, clip, refused
+from p2pnet.vnode.reservations import Reservations, Use
 
 if TYPE_CHECKING:
     from p2pnet.vnode.loading import LoadedVNodes
@@ -84,7 +86,6 @@ class _Served:
     update: asyncio.Task[None] | None = None
     running: LoadedVNodes | None = None  # what answers; None: nothing yet
     commit: tuple[int, int] = (0, 0)  # its epoch and step
-    size_bytes: int = 0
     problem: RefusedError | None = None  # why it cannot be served
 
 
@@ -92,8 +93,8 @@ class Serving:
     """The networks that this host serves. Lives on the gRPC thread.
 
     Args:
-        used_bytes: the memory that VNodes use here.
         load: makes a network that only answers inference, from the states that are fetched.
+        dropped: is told of a network that has answered, and is no longer served.
 
     Attributes:
         networks: the ids of those that answer. Other threads read it, so it is replaced, never
@@ -105,15 +106,17 @@ class Serving:
         swarm: Peers,
         blobs: BlobKeeper,
         limits: Limits,
-        used_bytes: Callable[[], int],
+        memory: Reservations,
         load: Callable[[HostedNetwork, FetchState], LoadedVNodes],
+        dropped: Callable[[HostedNetwork], None],
     ) -> None:
         self.networks: tuple[str, ...] = ()
         self._swarm = swarm
         self._blobs = blobs
         self._limits = limits
-        self._used_bytes = used_bytes
+        self._memory = memory
         self._load = load
+        self._dropped = dropped
         self._leases = Leases()
         self._served: dict[str, _Served] = {}
         self._alarm = Alarm(self._expire)
@@ -173,19 +176,10 @@ class Serving:
         """The networks that answer, as of their `base_step`."""
         return [served.running.net for served in self._served.values() if served.running]
 
-    def make_room(self) -> None:
-        """Ends the newest networks, as many as have no room beside the VNodes here."""
-        while self._served and self._free_bytes() < 0:
-            self._end(next(reversed(self._served)), "VNodes need its memory")
-
     def end_all(self, reason: str) -> None:
         """Serves nothing any more, until it is asked to again."""
         for network_id in list(self._served):
             self._end(network_id, reason)
-
-    def _free_bytes(self) -> int:
-        used = sum(served.size_bytes for served in self._served.values())
-        return self._limits.memory_bytes - self._used_bytes() - used
 
     def _expire(self) -> float:
         for network_id in self._leases.expire(loop_time()):
@@ -194,12 +188,15 @@ class Serving:
 
     def _end(self, network_id: str, reason: str) -> None:
         self._leases.forget(network_id)
+        self._memory.release(Use.SERVED, network_id)
         served = self._served.pop(network_id, None)
         if served is None:
             return
         if served.update is not None:
             served.update.cancel()
         if served.running is not None:
+            served.running.release()
+            self._dropped(served.running.net)
             self._note()
             self._swarm.emit(
                 "serving_over",
@@ -239,9 +236,9 @@ class Serving:
             return
         states = dict(commit.states if commit else genesis.states)
         offer = examine_log(history, self._limits, wall_ms())
-        free_bytes = self._free_bytes() + served.size_bytes
         commits = 1 + offer.graph.trainable  # one more, while it takes over from the other
-        served.size_bytes = check_room(offer, free_bytes, "serve", times=commits)
+        evict = partial(self._end, network_id, "VNodes need its memory")
+        reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)
         me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
         net = replace(offer, epoch=SERVED_EPOCH, copies=me).network(newest[1])
         if history.access is not None:

@@ -101,7 +101,9 @@ class StageRunner(InferenceRunner):
         """
         frozen = self.graph.is_frozen(vnode)
         empty = frozen and state is not None
-        component = make_component(self.graph, vnode, self._device, empty=empty)
+        component = make_component(
+            self.graph, vnode, self._device, empty=empty, kernels=self.kernels
+        )
         step = 0
         if state is not None:
             tensors, step = decode_state(state)
@@ -492,7 +494,12 @@ class StageRunner(InferenceRunner):
 
 
 def make_component(
-    graph: CompiledGraph, vnode: str, device: str = "cpu", *, empty: bool = False
+    graph: CompiledGraph,
+    vnode: str,
+    device: str = "cpu",
+    *,
+    empty: bool = False,
+    kernels: bool = True,
 ) -> Component:
     """Creates a VNode's component from the seed; raises SpecError, ResourceError.
 
@@ -512,6 +519,7 @@ def make_component(
         stash=graph.staleness,
         spread=graph.micro_batches if graph.copied else 0,
         frozen=graph.is_frozen(vnode),
+        kernels=kernels,
     )
 
 

@@ -124,6 +124,7 @@ class TrainingVNodes(LoadedVNodes):
     async def close(self) -> None:
         """Stops, because the epoch has ended or the VNodes have moved."""
         self._closed = True
+        self.release()
         self._saved.end(self._over())
         self._progress.set()
         await self._tasks.close()

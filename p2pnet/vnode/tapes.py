@@ -75,6 +75,9 @@ class Tape:
 
     A call with a method `plan(output, *inputs)` is one of kernels. One that takes caches has
     `plan_for_caches` instead, which also gives what points the plan at those of each run.
+
+    Attributes:
+        size_bytes: of its arrays.
     """
 
     def __init__(
@@ -83,6 +86,7 @@ class Tape:
         given = len(values) - len(noted)
         self._caches: dict[str, Caches] = {}
         arrays = _places(noted, values, outputs)
+        self.size_bytes = sum({id(array): array.nbytes for array in arrays}.values())
         self._inputs, self._outputs = arrays[:given], [arrays[it] for it in outputs]
         self._steps = _steps(noted, arrays, self._caches)
 

@@ -38,6 +38,7 @@ from p2pnet.vnode.claims import (
     leaving,
     unseal_position,
 )
+from p2pnet.vnode.reservations import Reservations, Use
 
 logger = logging.getLogger(__name__)
 
@@ -54,9 +55,14 @@ ORPHANED_S = 600.0  # how long VNodes are kept after their lease, in case the or
 
 
 class Tenancy:
-    """The networks that this PNode hosts, or has hosted, by network id."""
+    """The networks that this PNode hosts, or has hosted, by network id.
+
+    Attributes:
+        memory: the node's reservation table, in which it keeps the networks' VNodes.
+    """
 
     def __init__(self, limits: Limits) -> None:
+        self.memory = Reservations(limits.memory_bytes)
         self._limits = limits
         self._networks: dict[str, Known] = {}  # least recently changed first
         self._draining = False
@@ -110,9 +116,10 @@ class Tenancy:
         """Raises AssertionError if an invariant does not hold."""
         tenants = self.tenants()
         assert len(tenants) <= NETWORKS_MAX
-        held = sum(tenant.size_bytes for tenant in tenants)
-        assert held <= self._limits.memory_bytes
+        self.memory.check()
         for network_id, net in self._networks.items():
+            reserved_bytes = self.memory.size_bytes(Use.HOSTED, network_id)
+            assert reserved_bytes == (net.tenant.size_bytes if net.tenant else 0)
             assert net.position.network_id == network_id
             net.log.check()
             assert net.spent <= net.position.epoch
@@ -165,11 +172,6 @@ class Tenancy:
         """The VNodes of a network here, or None."""
         net = self._networks.get(network_id)
         return None if net is None else net.tenant
-
-    def room_bytes(self, network_id: str) -> int:
-        """The memory that a network may use here: all but what others use."""
-        others = (it for it in self.tenants() if it.network_id != network_id)
-        return max(0, self._limits.memory_bytes - sum(it.size_bytes for it in others))
 
     def claims(self) -> list[tuple[common_pb2.Signed, bool]]:
         """The newest known claim of each network, and whether the network is closed.
@@ -253,7 +255,7 @@ class Tenancy:
             return [m.Reply(ask)]
         if request.live_step:
             raise cannot_go_on(request.live_step, offer)
-        net.tenant = offer
+        self._set_tenant(net, offer)
         net.lease_until = now + request.lease_s
         net.look_at = now + QUIET_S
         begin = m.Begin(offer, request)
@@ -263,7 +265,7 @@ class Tenancy:
         if self._draining and self.tenant(offer.network_id) is None:
             raise leaving()
         others = [net for key, net in self._networks.items() if key != offer.network_id]
-        check_capacity(self._limits.memory_bytes, others, offer)
+        check_capacity(self.memory.room_bytes(Use.HOSTED, offer.network_id), others, offer)
 
     def _prepare(self, call: Call, final: bool) -> list[m.Effect]:
         """Checks capacity, after reading the log, so that a later claim need not wait for that."""
@@ -393,6 +395,14 @@ class Tenancy:
 
     # Helpers
 
+    def _set_tenant(self, net: Known, tenant: Offer | None) -> None:
+        """Changes what is hosted of a network, and its reservation; the capacity is checked."""
+        net.tenant = tenant
+        if tenant is None:
+            self.memory.release(Use.HOSTED, net.position.network_id)
+        else:
+            self.memory.reserve(Use.HOSTED, tenant.network_id, tenant.size_bytes)
+
     def _persist(self, net: Known) -> list[m.Effect]:
         if net.kept == net.position:
             return []
@@ -419,7 +429,7 @@ class Tenancy:
             for sizes in (tenant.sizes, tenant.following)
         )
         some = left or followed
-        net.tenant = replace(tenant, sizes=left, following=followed) if some else None
+        self._set_tenant(net, replace(tenant, sizes=left, following=followed) if some else None)
         if not some:
             net.spent = tenant.epoch
         return [m.End(tenant.network_id, tuple(gone))] if gone else []

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pnet.vnode import batching
-from p2pnet.vnode.batching import Sessions
+from p2pnet.vnode.batching import Session, Sessions
+from p2pnet.vnode.reservations import Reservations, Use
 
 
 def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0) -> bool:
@@ -13,14 +14,14 @@ def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0)
     session = table.take(key, position, now)
     if session is None:
         return False
-    session.tokens = position + tokens
+    session.id, session.tokens = key, position + tokens
     session.size_bytes = 10 * session.tokens
     table.put(key, session, now)
     return True
 
 
 def test_a_part_begins_where_the_cache_ends() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     assert not fed(table, "a", 3, 1)
     assert fed(table, "a", 0, 4)
     assert fed(table, "a", 4, 1)
@@ -29,14 +30,14 @@ def test_a_part_begins_where_the_cache_ends() -> None:
 
 
 def test_a_part_can_replace_the_end() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert fed(table, "a", 2, 1)
     assert not fed(table, "a", 4, 1)
 
 
 def test_what_cannot_go_back_goes_on_or_ends() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     for position in (4, 3):
         fed(table, "a", 0, 4)
         session = table.take("a", 4, 0)
@@ -47,7 +48,7 @@ def test_what_cannot_go_back_goes_on_or_ends() -> None:
 
 
 def test_a_part_from_elsewhere_ends_the_session() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert not fed(table, "a", 5, 1)
     assert not fed(table, "a", 4, 1)
@@ -56,15 +57,15 @@ def test_a_part_from_elsewhere_ends_the_session() -> None:
 
 
 def test_a_part_that_fails_ends_the_session() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     assert table.take("a", 4, 0) is not None  # and nothing is put back
     assert not fed(table, "a", 4, 1)
 
 
 def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batching, "SESSION_BYTES_MAX", 100)
-    table = Sessions()
+    monkeypatch.setattr(batching, "SESSION_BYTES_MAX", 60)
+    table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     fed(table, "b", 0, 4)
     assert fed(table, "a", 4, 1)
@@ -77,7 +78,7 @@ def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_nobody_uses_is_let_go() -> None:
-    table = Sessions()
+    table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4, now=10)
     fed(table, "b", 0, 4, now=20)
     assert table.deadline() == 10 + batching.IDLE_S
@@ -85,3 +86,29 @@ def test_what_nobody_uses_is_let_go() -> None:
     assert len(table) == 1
     assert not fed(table, "a", 4, 1, now=131)
     assert fed(table, "b", 4, 1, now=131)
+
+
+def test_sessions_beyond_the_latest_use_free_memory_and_give_it_back() -> None:
+    memory = Reservations(100)
+    table = Sessions(memory)
+    for key in "abcd":
+        fed(table, key, 0, 4)
+    assert (len(table), memory.used_bytes) == (3, 80)
+    assert memory.reserve(Use.HOSTED, "network", 50)
+    assert (len(table), memory.used_bytes) == (2, 90)
+    assert memory.reserve(Use.HOSTED, "network", 100)
+    assert not fed(table, "c", 4, 1)
+    assert fed(table, "d", 4, 1), "a full host still continues one sequence"
+    memory.check()
+
+
+def test_sessions_share_the_reservation_of_their_own_network_only() -> None:
+    memory = Reservations(0)
+    table = Sessions(memory)
+    for owner, reserved_bytes in (("roomy", 100), ("tight", 50)):
+        for key in "ab":
+            session = Session(size_bytes=40, id=key, owner=owner, reserved_bytes=reserved_bytes)
+            table.put((owner, key), session, 0)
+    assert table.size_bytes == 120
+    table.drop_all_of("roomy")
+    assert table.size_bytes == 40

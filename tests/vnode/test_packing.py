@@ -129,4 +129,4 @@ def test_who_cannot_run_the_kernels_is_told(
 ) -> None:
     monkeypatch.setattr(code, "this_cpu", Mock(side_effect=PermissionError("SELinux")))
     assert not packed_layers.has_kernels.__wrapped__()
-    assert "need the memory of float32: install it, or allow that (SELinux)" in caplog.text
+    assert "many times slower: install it, or allow that (SELinux)" in caplog.text

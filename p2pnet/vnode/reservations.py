@@ -1,0 +1,118 @@
+"""The reservation table: everything that uses the memory that a node lends. No I/O.
+
+Hosted VNodes and compiled kernels are never evicted. Their sum is what a node advertises as used,
+so a host accepts whatever an orchestrator finds to fit. All else runs in the memory that they
+leave, and is evicted when something of higher priority needs it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+
+
+class Use(IntEnum):
+    """What memory is reserved for, highest priority first."""
+
+    HOSTED = 1  # the VNodes of a network
+    KERNELS = 2
+    ROUNDS = 3  # the inner loop of a network that is trained in rounds
+    SERVED = 4  # a whole network that answers with its last commit
+    REPLAY = 5  # a second inner loop, which verifies another peer's
+    KV_CACHES = 6  # beyond what their networks have reserved
+    CAPTURED_GRAPHS = 7
+
+
+_Key = tuple[Use, Hashable]
+
+
+@dataclass(frozen=True, slots=True)
+class _Reservation:
+    size_bytes: int
+    evict: Callable[[], None] | None
+
+
+class Reservations:
+    """Reservations by use and name, which together never exceed `limit_bytes`.
+
+    The hosted VNodes of a network in rounds compute no training steps, so its HOSTED and ROUNDS
+    reservations are the same memory if they have the same name: the larger one counts.
+
+    Attributes:
+        pinned_bytes: the sum of those that cannot be evicted. Any thread may read it.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self.pinned_bytes = 0
+        self._table: dict[_Key, _Reservation] = {}  # oldest first
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert self.pinned_bytes <= self.used_bytes <= self.limit_bytes
+
+    @property
+    def used_bytes(self) -> int:
+        """The sum of all reservations."""
+        return self._total(self._table)
+
+    def size_bytes(self, use: Use, name: Hashable = "") -> int:
+        """The size of a reservation; 0 if there is none."""
+        found = self._table.get((use, name))
+        return 0 if found is None else found.size_bytes
+
+    def room_bytes(self, use: Use, name: Hashable = "") -> int:
+        """The largest size that `reserve` would grant."""
+        own = _region((use, name))
+        staying = (key for key in self._table if not self._yields(key, use))
+        return self.limit_bytes - self._total(key for key in staying if _region(key) != own)
+
+    def reserve(
+        self, use: Use, name: Hashable, size_bytes: int, evict: Callable[[], None] | None = None
+    ) -> bool:
+        """Makes or resizes a reservation; returns False, and changes nothing, if there is no room.
+
+        As far as needed it evicts others: the lowest priority first, and of these the newest.
+
+        Args:
+            evict: frees the memory, after the reservation was removed; it may reserve a smaller
+                size. None: this reservation is never evicted.
+        """
+        if size_bytes > self.room_bytes(use, name):
+            return False
+        self._table[use, name] = _Reservation(size_bytes, evict)
+        self._count_pinned()
+        lower = [key for key in reversed(self._table) if self._yields(key, use)]
+        for key in sorted(lower, key=lambda key: -key[0]):
+            if (used_bytes := self.used_bytes) <= self.limit_bytes:
+                break
+            if self._total(other for other in self._table if other != key) < used_bytes:
+                evicted = self._table.pop(key)
+                assert evicted.evict is not None
+                evicted.evict()
+        return True
+
+    def release(self, use: Use, name: Hashable = "") -> None:
+        """Removes a reservation, if there is one."""
+        self._table.pop((use, name), None)
+        self._count_pinned()
+
+    def _yields(self, key: _Key, to: Use) -> bool:
+        return key[0] > to and self._table[key].evict is not None
+
+    def _total(self, keys: Iterable[_Key]) -> int:
+        sizes: dict[_Key, int] = {}
+        for key in keys:
+            region = _region(key)
+            sizes[region] = max(sizes.get(region, 0), self._table[key].size_bytes)
+        return sum(sizes.values())
+
+    def _count_pinned(self) -> None:
+        self.pinned_bytes = self._total(k for k, v in self._table.items() if v.evict is None)
+
+
+def _region(key: _Key) -> _Key:
+    """Equal for reservations that share their memory."""
+    use, name = key
+    return (Use.HOSTED, name) if use is Use.ROUNDS else key
