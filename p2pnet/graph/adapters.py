@@ -77,7 +77,7 @@ def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
     for node in graph.nodes:
         frozen = not node.tied and not neighbour_of(node.type)
         draft = dataclasses.replace(draft_of(node), frozen=frozen)
-        if COMPONENTS[node.type].adapted and node.id != graph.output:
+        if COMPONENTS[node.type].adapted and node.id != graph.head:
             group = node.group or node.id  # both need the same host
             sizes = [size for layer in matrices(node.param_shapes).values() for size in layer]
             config = {"rank": how.rank, "alpha": how.alpha or 2.0 * how.rank, "layers": sizes}

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 # Components whose forward takes caches: causal attention, positions, and what has a state.
 CACHED = (
     "PositionalEmbedding", "MultiheadAttention", "ScaledDotProductAttention", "RotaryAttention",
-    "GatedDeltaNet", "LSTM", "GRU",
+    "SharedKVAttention", "GatedDeltaNet", "LSTM", "GRU",
 )  # fmt: skip
 _CPU = torch.device("cpu")
 _TORCH_ERRORS = (RuntimeError, MemoryError, IndexError, ValueError, TypeError)

@@ -131,7 +131,7 @@ class InferenceRunner:
         values = dict(zip(sources, inputs, strict=True))
         done = {} if self.graph.trainable else self._last_uses(asked.nodes, asked.outputs)
         for node in asked.nodes:
-            op, is_end = self._op_of[node], node == self.graph.output
+            op, is_end = self._op_of[node], node in (self.graph.head, self.graph.output)
             taken = [values[source] for source in op.sources]
             if is_end and asked.last and self.graph.node(node).type in BY_TOKEN:
                 taken = [_of_last_token(do, array) for array in taken]
