@@ -71,8 +71,9 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
     """
     import numpy as np
 
-    from p2pnet.client.batches import fitted, named
+    from p2pnet.client.batches import named
     from p2pnet.client.inference import Missing
+    from p2pnet.data.fitting import fit_input
 
     as_table = output.suffix.lower() in TABLES
     if not as_table and output.suffix.lower() not in ("", ".npy"):
@@ -88,7 +89,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
         x = _fetched(x, network)
         if as_table:
             _check_table(graph, output)
-        given = {ref: fitted(graph, ref, array) for ref, array in named(graph, x).items()}
+        given = {ref: fit_input(graph, ref, array) for ref, array in named(graph, x).items()}
         samples = len(next(iter(given.values())))
         spec = graph.tensor(graph.output)
         result = np.full((samples, *spec.shape), np.nan, spec.dtype)

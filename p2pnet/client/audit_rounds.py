@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from contextlib import closing
 from itertools import pairwise
 
-import numpy as np
-
 from p2pnet.base.keys import sha256, short
 from p2pnet.client import kept_datasets
 from p2pnet.client.audit import Audit, Commit, commits_between, difference, first_states, states_of
@@ -23,8 +21,9 @@ from p2pnet.log.history import History
 from p2pnet.log.job_statements import TrainingTerms
 from p2pnet.v1 import orchestrator_pb2, pnode_pb2
 from p2pnet.vnode import rounds, updates
-from p2pnet.vnode.apart import DATA_BYTES_MAX, Data, Start, TrainsAlone, parts_of
+from p2pnet.vnode.apart import Start, TrainsAlone
 from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.round_data import SHARD_BYTES_MAX, Data, select_shard
 
 OTHER_DATA = "no update follows from this data, so it was trained with something else"
 
@@ -62,7 +61,7 @@ async def audit_rounds(
                     continue
                 terms, dataset = known_starts[unit.base]
                 begin = Start(graph, before.step, states, terms)
-                mine = await _part(session, dataset, data, peer)
+                mine = await _shard(session, graph, dataset, data, peer)
                 update, _ = await alone.train(begin, peer, mine, unit.steps, unit.samples)
                 made[peer] = unit.samples * unit.steps, update
             wrong = [it for it in made if sha256(made[it][1]) != units[it].update.digest]
@@ -121,12 +120,11 @@ async def _units(
     return dict(rounds.open_unit(it, network.network_id, starts) for it in journal.units)
 
 
-async def _part(session: Session, dataset_id: str, data: Data, peer: str) -> Data:
+async def _shard(
+    session: Session, graph: CompiledGraph, dataset_id: str, data: Data, peer: str
+) -> Data:
     """What a peer has trained on, if these are all samples and targets."""
-    if sum(it.nbytes for it in data) <= DATA_BYTES_MAX:
+    if sum(array.nbytes for array in data) <= SHARD_BYTES_MAX:
         return data
     dataset, _ = await kept_datasets.existing(session, dataset_id)
-    size = dataset.about.part_samples
-    rows = [slice(it * size, (it + 1) * size) for it in parts_of(dataset, peer)]
-    x, y = (np.concatenate([it[row] for row in rows]) for it in data)
-    return x, y
+    return select_shard(graph, dataset, peer, data)

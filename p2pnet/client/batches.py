@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pnet.data.fitting import check_has_input, fitted
 from p2pnet.data.labels import listed, tidy
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -107,7 +108,7 @@ def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
             )
         given = {name: as_array(value) for name, value in zip(names, values, strict=True)}
     for name in given:
-        _check_known(graph, name)
+        check_has_input(graph, name)
     for name in names:
         if name not in given:
             raise UsageError(f"network {graph.name} also needs the input {name!r}")
@@ -187,33 +188,6 @@ def digests(graph: CompiledGraph, content: StepBatch) -> dict[str, bytes]:
     return found
 
 
-def fitted(graph: CompiledGraph, name: str, array: Array) -> Array:
-    """Checks an input's or the target's batch, and converts it to the graph's dtype.
-
-    Raises:
-        UsageError: says what was expected.
-    """
-    _check_known(graph, name)
-    spec = graph.tensor(name)
-    array = np.asarray(array)
-    same_kind = np.dtype(spec.dtype).kind == array.dtype.kind
-    if not (same_kind or np.can_cast(array.dtype, spec.dtype)) or array.ndim == 0:
-        raise UsageError(
-            f"{name} must be {spec.dtype}, samples first, not {array.dtype.name}{list(array.shape)}"
-        )
-    if array.shape[1:] != spec.shape:
-        raise UsageError(
-            f"{name} must be {list(spec.shape)} per sample, not {list(array.shape[1:])}"
-        )
-    try:
-        with np.errstate(over="raise"):
-            return np.ascontiguousarray(array, dtype=spec.dtype)
-    except FloatingPointError:
-        raise UsageError(
-            f"{name} has values beyond the range of {spec.dtype}: scale them down"
-        ) from None
-
-
 def fitted_all(graph: CompiledGraph, refs: Sequence[str], tensors: Sequence[Array]) -> list[Array]:
     """Checks a batch of the outputs `refs`, or of their gradients; returns contiguous arrays.
 
@@ -236,10 +210,3 @@ def fitted_all(graph: CompiledGraph, refs: Sequence[str], tensors: Sequence[Arra
             f"tensor, but these have {sizes}"
         )
     return [np.ascontiguousarray(tensor) for tensor in tensors]
-
-
-def _check_known(graph: CompiledGraph, name: str) -> None:
-    if name != TARGET and name not in graph.inputs:
-        raise UsageError(
-            f"network {graph.name} has no input {name!r}, but {', '.join(graph.inputs)}"
-        )

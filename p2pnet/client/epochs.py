@@ -16,6 +16,7 @@ from p2pnet.client.training_data import Data, TrainingData
 from p2pnet.client.training_jobs import usual_batch
 from p2pnet.data.arrays import read_samples
 from p2pnet.data.datasets import batches, sample_order, steps_of
+from p2pnet.data.fitting import check_learnable
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
 
@@ -64,6 +65,7 @@ async def epochs_of(
     smallest = graph.micro_batches
     if is_data(given):
         x, y = await network.samples(given)
+        check_learnable(y)
         number, order = size or usual_batch(graph), seed or 0
         return EpochBatches(
             lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
@@ -83,11 +85,16 @@ async def epochs_of(
     return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)
 
 
-async def all_samples(network: OpenNetwork, given: Any) -> tuple[Any, Array]:
-    """All samples and targets of what a program gives to `train`, in their order."""
+async def all_samples(
+    network: OpenNetwork, given: Any, *, held_out: bool = True
+) -> tuple[Any, Array]:
+    """All samples and targets of what a program gives to `train`, in their order.
+
+    `held_out`: see `OpenNetwork.samples`.
+    """
     given = await _opened(given)
     if is_data(given):
-        return await network.samples(given)
+        return await network.samples(given, held_out=held_out)
     if isinstance(given, AsyncIterable):
         found = [batch async for batch in given]
     else:

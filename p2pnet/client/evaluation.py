@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.client.batches import as_array, named
+from p2pnet.client.batches import named
 from p2pnet.client.connection import Patience
 from p2pnet.client.passes import NotReached, Passes
 from p2pnet.client.training_shell import CLASSIFIES
+from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
@@ -57,8 +58,9 @@ async def evaluate(
         sources = [edge.source for edge in runner.stages[0].inputs]
         for number, first in enumerate(range(0, len(y), graph.batch_max)):
             part = slice(first, first + graph.batch_max)
-            output = await _output(passes, {name: it[part] for name, it in inputs.items()}, step)
-            target = as_array(y[part])
+            batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
+            target = fitted(graph, TARGET, y[part])
+            output = await _output(passes, batch, step)
             arrays = [target if it == TARGET else output for it in sources]
             _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
             assert metrics is not None

@@ -26,9 +26,9 @@ from p2pnet.client.network import fetch_weights
 from p2pnet.client.passes import Passes
 from p2pnet.client.runs import Course
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_data import fit
 from p2pnet.client.training_shell import STREAM_TIMEOUT_S, QueuedBatch, TrainingRun, in_flight
 from p2pnet.data.datasets import batches
+from p2pnet.data.fitting import fit
 from p2pnet.data.parts import Assembled
 from p2pnet.dht.manifest import open_manifest
 from p2pnet.errors import (
@@ -41,6 +41,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.hops.tensors import Array
 from p2pnet.log.job_statements import DONE, FAILED, STOPPED, Job, OpenJob, sign_job
 from p2pnet.net.bridge import AsyncioThread
@@ -207,6 +208,8 @@ async def _in_rounds(
         await stream.write(orchestrator_pb2.TrainCommand(begin=begin))
         await stream.write(orchestrator_pb2.TrainCommand(end=end))
         while (event := await stream.read()) is not None:
+            if event.refused.code == BAD_REQUEST:
+                raise BatchError(event.refused.detail)
             if event.HasField("refused"):
                 raise RefusedError(event.refused.detail, code=event.refused.code)
             if event.HasField("done"):

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pnet.client.batches import fitted
 from p2pnet.client.connection import Patience
 from p2pnet.client.passes import NotReached, Passes
+from p2pnet.data.fitting import fitted
 from p2pnet.errors import NotFoundError, RefusedError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array

@@ -17,7 +17,7 @@ from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import Names, numbering
 from p2pnet.dht.dataset_statements import OpenDataset
-from p2pnet.errors import P2PNetError, UnreachableError
+from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.access import TRAIN
 from p2pnet.graph.compiled import CompiledGraph
 
@@ -82,6 +82,25 @@ async def settle(
     except UnreachableError as error:
         logger.warning("later files need the same labels and columns, in this order: %s", error)
     return wanted
+
+
+def for_held_out(network: str, known: Names, names: Names) -> Names:
+    """The numbering of validation or test data, which changes nothing about a network.
+
+    Raises:
+        UsageError: the data has one class, whose number nobody knows.
+    """
+    if names.classes and not known.classes:
+        if len(names.classes) == 1:
+            raise UsageError(
+                f"{network} knows its classes by number only, so {names.classes[0]!r} may be any "
+                "of them: write the labels as numbers"
+            )
+        logger.warning(
+            "%s knows its classes by number only: the labels are taken as %s",
+            network, numbering(names.classes),
+        )  # fmt: skip
+    return _merged(known, names)
 
 
 def _merged(known: Names, more: Names) -> Names:

@@ -18,7 +18,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training_data import Data, TrainingData, opened
 from p2pnet.client.training_events import StepResult
 from p2pnet.client.training_shell import QueuedBatch, TrainingRun
-from p2pnet.data.arrays import fit_inputs
+from p2pnet.data.fitting import fit_input
 from p2pnet.data.labels import NAMELESS, Names, listed, ordered
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -72,24 +72,25 @@ class OpenNetwork:
         """The name that it was submitted with."""
         return self.info.name
 
-    async def samples(self, data: Data) -> tuple[Any, Array]:
+    async def samples(self, data: Data, *, held_out: bool = False) -> tuple[Any, Array]:
         """Samples and targets as this network takes them; `data` as for `begin_job`.
 
         Labels that are text become the numbers of its `classes`, and the columns of a table come in
         the order of the first one that it was trained with. Several inputs are a dict by name.
+
+        Args:
+            held_out: it is for validation or a test, so it does not decide the network's names.
 
         Raises:
             UsageError: they do not fit, or a label is none of its classes.
         """
         session, graph = self._client.session, await self.graph()
         if len(graph.inputs) == 1 or not isinstance(data, tuple | list):
-            return await (await self._named(data)).samples(session, graph)
-        x = {
-            name: fit_inputs(it, graph.inputs[name].shape, graph.inputs[name].dtype)
-            for name, it in named(graph, data[0]).items()
-        }
+            return await (await self._named(data, held_out=held_out)).samples(session, graph)
+        x = {name: fit_input(graph, name, array) for name, array in named(graph, data[0]).items()}
         numbers = np.arange(len(data[1]))  # what is known of labels does not depend on the inputs
-        _, y = await (await self._named((numbers, data[1]))).samples(session, graph)
+        labels = await self._named((numbers, data[1]), held_out=held_out)
+        _, y = await labels.samples(session, graph)
         if sizes := {name: len(it) for name, it in x.items() if len(it) != len(y)}:
             raise UsageError(f"there are {len(y)} targets, but other numbers of samples: {sizes}")
         return x, y
@@ -130,8 +131,8 @@ class OpenNetwork:
             return found
         return await asyncio.to_thread(found.with_columns, (await self._names()).columns)
 
-    async def _named(self, data: Data) -> TrainingData:
-        """Data with the numbers that the network knows."""
+    async def _named(self, data: Data, *, held_out: bool = False) -> TrainingData:
+        """Data with the numbers that the network knows; see `samples`."""
         session, graph, found = self._client.session, await self.graph(), await self._opened(data)
         if (given := await found.find_names(session)) == NAMELESS:
             return found
@@ -139,8 +140,11 @@ class OpenNetwork:
             raise UsageError(
                 f"{self.name} learns numbers, but the labels are text: {listed(given.classes)}"
             )
-        owner = self._client.owner()
-        known = await limited(names.settle(session, self.info, graph, owner, given))
+        if held_out:
+            known = names.for_held_out(self.name, await self._names(), given)
+        else:
+            owner = self._client.owner()
+            known = await limited(names.settle(session, self.info, graph, owner, given))
         return await found.by(session, known, self.name)
 
     async def status(self) -> orchestrator_pb2.StatusReply:

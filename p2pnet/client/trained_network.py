@@ -146,7 +146,7 @@ class TrainedNetwork(OpenNetwork):
                 f"{self.name} trains in rounds, for which peers choose their samples themselves: "
                 "pass all samples and targets, (x, y), and no function"
             )
-        return given if is_data(given) else await all_samples(self, given)
+        return given if is_data(given) else await all_samples(self, given, held_out=False)
 
     async def _end_job(self) -> None:
         """Ends the job, if it goes on; what it has trained stays."""
@@ -195,7 +195,8 @@ class TrainedNetwork(OpenNetwork):
             terms.batch_size = training_jobs.usual_batch(graph)
         terms.dataset, samples = await (await self._named(data)).kept(session, owner, graph)
         if (unseen := options.get("validation", options.get("validate"))) is not None:
-            terms.validation, _ = await (await self._named(unseen)).kept(session, owner, graph)
+            validation = await self._named(unseen, held_out=True)
+            terms.validation, _ = await validation.kept(session, owner, graph, held_out=True)
         return await limited(training_jobs.begin(session, self.info, owner, terms, samples))
 
     async def job(self) -> dict[str, Any] | None:

@@ -16,13 +16,19 @@ from p2pnet.client.batches import as_array, table_of
 from p2pnet.client.checkpoints import tokenizer_of
 from p2pnet.client.session import Session
 from p2pnet.data import corpora
-from p2pnet.data.arrays import Samples, as_numbers, fit_inputs
+from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.choice import ALL, ColumnsError
 from p2pnet.data.corpora import TEXT, is_text, open_text
 from p2pnet.data.datasets import is_local, open_samples
 from p2pnet.data.downloads import URLS, downloaded, name_in
-from p2pnet.data.fitting import check_reads_tokens, holds_text
-from p2pnet.data.fitting import fit as fit
+from p2pnet.data.fitting import (
+    check_learnable,
+    fit,
+    fit_input,
+    holds_text,
+    sequence_length,
+    sequences,
+)
 from p2pnet.data.fitting import reads_tokens as reads_tokens
 from p2pnet.data.labels import NAMELESS, Names, ordered, read_labels, renumbered
 from p2pnet.data.parts import Assembled
@@ -99,13 +105,8 @@ class TrainingData:
 
     async def inputs(self, session: Session, graph: CompiledGraph, name: str) -> Array:
         """The samples alone, for an input of a network; raises as `samples`."""
-        if self.arrays is None:
-            await self._choose(session, graph)
-        assert self.arrays is not None
-        x, spec = self.arrays[0], graph.inputs[name]
-        if holds_text(str(x.dtype), x.shape[1:]):
-            return (await self.samples(session, graph))[0]
-        return fit_inputs(x, spec.shape, spec.dtype)
+        x, _ = await self._rows_for(session, graph)
+        return fit_input(graph, name, x)
 
     def about(self) -> dict[str, Any] | None:
         """What `p2pnet data show` says of it; None: peers keep it, and must be asked."""
@@ -128,17 +129,28 @@ class TrainingData:
             UsageError: they do not fit.
             NotFoundError: no peer keeps a dataset of that name.
         """
+        x, y = await self._rows_for(session, graph)
+        return (x, y) if graph is None else fit(graph, x, y)
+
+    async def _rows_for(self, session: Session, graph: CompiledGraph | None) -> tuple[Array, Array]:
+        """The chosen samples and targets; for a network, a text as sequences of its tokens."""
         rows = await self._choose(session, graph)
         assert self.arrays is not None
         x, y = self.arrays
-        if graph is None:
+        if graph is None or not holds_text(str(x.dtype), x.shape[1:]):
             return x, y
-        if graph.tokenizer and holds_text(str(x.dtype), x.shape[1:]):
-            tokenizer = await tokenizer_of(session, graph)
-            tokens = await asyncio.to_thread(_tokens, np.append(x, y[-1:]), tokenizer)
-            x, y = corpora.samples(tokens, next(iter(graph.inputs.values())).shape[0])
-            return x[rows], y[rows]
-        return fit(graph, x, y)
+        if not graph.tokenizer:
+            return sequences(graph, x, y)
+        tokenizer = await tokenizer_of(session, graph)
+        tokens = await asyncio.to_thread(_tokens, np.append(x, y[-1:]), tokenizer)
+        x, y = corpora.samples(tokens, sequence_length(graph))
+        return self._some(x, y, rows)
+
+    def _some(self, x: Array, y: Array, rows: slice) -> tuple[Array, Array]:
+        """Raises UsageError if a slice leaves no samples."""
+        if not len(x[rows]):
+            raise UsageError(f"{self._given} selects no samples: choose another [START:STOP]")
+        return x[rows], y[rows]
 
     async def _choose(self, session: Session, graph: CompiledGraph | None) -> slice:
         """Has `arrays` be what is wanted, and returns what is left to choose of the samples.
@@ -153,7 +165,7 @@ class TrainingData:
             elif graph.tokenizer:
                 rows, later = later, rows
             else:
-                length = next(iter(graph.inputs.values())).shape[0]
+                length = sequence_length(graph)
                 ends = (rows.start, rows.stop)
                 rows = slice(*(None if end is None else end * length for end in ends))
         if self.arrays is None:
@@ -161,8 +173,8 @@ class TrainingData:
             self._kept, part = await kept_datasets.fetch_rows(session, name, rows)
             self.arrays = self._kept.x[part], self._kept.y[part]
             self.names = self._kept.names
-        else:
-            self.arrays = self.arrays[0][rows], self.arrays[1][rows]
+        elif rows != slice(None):
+            self.arrays = self._some(*self.arrays, rows)
         self._rows = later if later != slice(None) else None
         return later
 
@@ -176,9 +188,8 @@ class TrainingData:
         elif raw is not None:
             if graph is None:
                 raise _needs_network(self.ref)
-            check_reads_tokens(graph)
+            length = sequence_length(graph)
             tokenizer = await tokenizer_of(session, graph)
-            length = next(iter(graph.inputs.values())).shape[0]
             self._use(Samples(*await asyncio.to_thread(raw.samples, tokenizer, length)))
 
     def _use(self, samples: Samples) -> None:
@@ -238,25 +249,31 @@ class TrainingData:
         x, y = self.arrays
         return await kept_datasets.register(session, owner, name, x, y, self.ref, self.names)
 
-    async def kept(self, session: Session, owner: KeyPair, graph: CompiledGraph) -> tuple[str, int]:
-        """The id of a dataset that peers keep, and how many samples a network gets from it."""
+    async def kept(
+        self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
+    ) -> tuple[str, int]:
+        """The id of a dataset that peers keep, and how many samples a network gets from it.
+
+        What the network cannot take is refused now, and not by a job. `held_out`: it is not trained
+        on, so it may have one class.
+        """
         await self._make(session, graph)
-        if graph.tokenizer:  # whoever feeds the job has no tokenizer
-            arrays = await self.samples(session, graph)
-            ready = await kept_datasets.register(session, owner, "", *arrays, self.ref)
-            return ready.dataset_id, len(arrays[0])
-        if self._rows is not None:
-            await self._choose(session, graph)
-        if self.arrays is None:
-            dataset = await kept_datasets.find(session, self.ref.removeprefix(KEPT))
-            if dataset is None:
-                raise kept_datasets.unknown(self.ref)
+        if self.arrays is None and self._rows is None and not graph.tokenizer:
+            dataset, holders = await kept_datasets.existing(session, self.ref.removeprefix(KEPT))
+            first = await kept_datasets.download(session, dataset, holders, range(1))
+            _, y = fit(graph, first.x, first.y)
+            if not held_out and len(dataset.about.parts) == 1:  # the first may be sorted by class
+                check_learnable(y)
         else:
-            fit(graph, *self.arrays)  # an error is said now, and not by a job
-            dataset = await self.register(session, owner, "")
-        x = dataset.about.columns[0]
-        in_pieces = holds_text(x.dtype, tuple(x.shape))
-        length = next(iter(graph.inputs.values())).shape[0] if in_pieces else 1
+            x, y = await self.samples(session, graph)
+            if not held_out:
+                check_learnable(y)
+            if graph.tokenizer:  # whoever feeds the job has no tokenizer
+                dataset = await kept_datasets.register(session, owner, "", x, y, self.ref)
+            else:
+                dataset = await self.register(session, owner, "")
+        column = dataset.about.columns[0]
+        length = sequence_length(graph) if holds_text(column.dtype, tuple(column.shape)) else 1
         return dataset.dataset_id, int(dataset.about.samples) // length
 
 

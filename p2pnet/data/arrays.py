@@ -187,8 +187,11 @@ def _is_one_hot(y: Array) -> bool:
     return bool(((y == 0) | (y == 1)).all() and (y.sum(-1) == 1).all())
 
 
-def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str = "") -> Array:
-    """Converts samples to what a network takes, where there is no doubt how; see `fit_samples`."""
+def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str) -> Array:
+    """Converts samples to that shape and dtype, where there is no doubt how.
+
+    Images are flattened, and rows become images.
+    """
     if x.shape[1:] != taken and np.prod(x.shape[1:]) == np.prod(taken):
         log.warning("samples of %s are taken as %s", list(x.shape[1:]), list(taken))
         x = x.reshape(len(x), *taken)
@@ -197,16 +200,8 @@ def fit_inputs(x: Array, taken: tuple[int, ...], dtype: str = "") -> Array:
     return x.astype(np.float32) if dtype == "float32" and x.dtype.kind in "iub" else x
 
 
-def fit_samples(
-    x: Array, y: Array, taken: tuple[int, ...], wanted: tuple[int, ...], dtype: str
-) -> tuple[Array, Array]:
-    """Converts samples and labels to what a network takes, where there is no doubt how.
-
-    Args:
-        taken: the shape of one sample; pictures are flattened for it, and rows become pictures.
-        wanted: the shape of one target, of type `dtype`.
-    """
-    x = fit_inputs(x, taken)
+def fit_targets(y: Array, wanted: tuple[int, ...], dtype: str) -> Array:
+    """Converts labels to targets of that shape and dtype, where there is no doubt how."""
     if y.shape[1:] == (*wanted, 1):
         y = y[..., 0]
     elif (*y.shape[1:], 1) == wanted:
@@ -217,8 +212,4 @@ def fit_samples(
         y = y.argmax(-1)
     if classes and y.dtype.kind == "f" and (y == np.round(y)).all():
         y = y.astype(np.int64)
-    if not classes and y.dtype.kind == "i":
-        y = y.astype(np.float32)
-    if classes and len(y) > 1 and y.min() == y.max():
-        raise UsageError(f"all {len(y)} labels are {y.flat[0]}: there is nothing to learn")
-    return x, y
+    return y.astype(np.float32) if not classes and y.dtype.kind in "iub" else y

@@ -67,9 +67,9 @@ class Pictures:
         folders = _folders(self.folder) if self.folder.is_dir() else []
         found = {tidy(it.name): _pictures(it) for it in folders}
         self.classes = tuple(sorted(name for name, files in found.items() if files))
-        if len(self.classes) < 2:
+        if not self.classes:
             raise UsageError(
-                f"{self.folder} has pictures in one folder only: each class needs a folder of its "
+                f"{self.folder} has no folders of pictures: each class needs a folder of its "
                 "own, such as cats and dogs"
             )
         if {name.lower() for name in self.classes} <= _SPLITS:

@@ -18,13 +18,15 @@ from typing import cast
 from p2pnet.base.core import Tick, keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
-from p2pnet.hops.refusals import BUSY
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import conductor_events as m
 from p2pnet.orchestrator.checked_rounds import CheckedRounds, Found, Made
 from p2pnet.orchestrator.committing import Commits
 from p2pnet.orchestrator.conductor_state import ConductorState, by_host
 from p2pnet.orchestrator.cuts import States
+from p2pnet.orchestrator.failures import RepeatedFailures
+from p2pnet.orchestrator.feeder import refused
 from p2pnet.orchestrator.ledger import Decide
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 from p2pnet.vnode import rounds
@@ -43,6 +45,7 @@ LOAD_TIMEOUT_S = 10.0
 SAID_MAX = 3  # peers, in a sentence
 FASTER_MAX = 4.0  # what a peer says of its speed, beside what is seen of it
 SPEEDS_MAX = 1024
+_UNABLE = (NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE)  # refusals of peers that will not train later
 
 
 @dataclass(slots=True)
@@ -57,6 +60,8 @@ class _Trainer:
     heard_at: float = 0.0
     states: States | None = None
     why: str = ""  # it takes no part
+    code: int = 0  # of that refusal
+    has_failed: bool = False  # to train, since its last update
 
 
 class TrainingRounds:
@@ -84,6 +89,8 @@ class TrainingRounds:
         self._made: dict[str, common_pb2.Signed] = {}  # units, by peer
         self._units: tuple[common_pb2.Signed, ...] = ()  # those that count, once it has ended
         self._job = b""
+        self._failures = RepeatedFailures()
+        self._given_up = ""  # why the last round had no result
         self._gather_until: float | None = None
         self._waits_until = self._began = 0.0
 
@@ -121,6 +128,8 @@ class TrainingRounds:
         if not self._wanted:
             return ""
         if self._round is None or not self._is_under_way:
+            if self._given_up:
+                return f"the last round had no result: {self._given_up}"
             why = next((it.why for it in self._trainers.values() if it.why), "")
             if self._round is not None and not why:
                 return "the next round begins"
@@ -163,7 +172,7 @@ class TrainingRounds:
         network, now = self._network, self._network.now
         assert network.job is not None
         if network.job.signed.payload != self._job:
-            self._job, self._round, self._gather_until = network.job.signed.payload, None, None
+            self._job_begins(network.job.signed.payload)
         if self._is_under_way and self._after != network.committed_step:
             self._round = None  # the network has gone back
         if self._is_under_way:
@@ -214,14 +223,17 @@ class TrainingRounds:
                 it.at = now + EVERY_S
             else:
                 it.at, it.ready, it.why = now + REFUSED_S, False, event.reason
-                it.invited = False
+                it.invited, it.code = False, event.code
+                if event.code == BAD_REQUEST:
+                    self._training_failed(host, it, int(asked.after_step))
                 if is_now:
                     self._tell(rounds.Failed(host, event.reason))
+                self._end_if_hopeless()
             self.tick()
             return
         reply: pnode_pb2.RoundReply = event.reply
         it.heard_at, it.ready, it.why = now, reply.ready or it.ready, ""
-        it.kind, it.invited = reply.fingerprint, True
+        it.kind, it.invited, it.code = reply.fingerprint, True, 0
         if reply.HasField("repeated"):
             self._has_repeated(host, asked, reply)
         takes_part = self._round is not None and host in self._round.peers
@@ -234,6 +246,33 @@ class TrainingRounds:
         elif reply.ready:
             it.at = now + IDLE_EVERY_S
         self.tick()
+
+    def _job_begins(self, job: bytes) -> None:
+        """What failed in the job before may succeed in this one."""
+        self._job, self._round, self._gather_until, self._given_up = job, None, None, ""
+        self._failures.forget()
+        for trainer in self._trainers.values():
+            if trainer.has_failed:
+                trainer.at, trainer.why, trainer.has_failed = self._network.now, "", False
+
+    def _training_failed(self, peer: str, trainer: _Trainer, after_step: int) -> None:
+        """A peer cannot compute the round after a step. The first time it is retried at once."""
+        self._failures.failed(peer, after_step, trainer.why)
+        if not trainer.has_failed:
+            trainer.at, trainer.has_failed = self._network.now + EVERY_S, True
+
+    def _end_if_hopeless(self) -> None:
+        """Ends the job once nobody is still trying, and `RepeatedFailures` says so."""
+        network, step, here = self._network, self._network.committed_step, self._here()
+        for peer, trainer in here.items():
+            is_trying = trainer.ready or trainer.invited or trainer.code == BAD_REQUEST
+            if is_trying and not self._failures.keeps_failing(peer, step):
+                return
+        unable = {peer for peer, trainer in here.items() if trainer.code in _UNABLE}
+        known = (*network.hosts.alive, *self._speeds)  # who has trained before may come back
+        candidates = (p for p in known if p not in unable and p not in network.hosts.condemned)
+        if error := self._failures.final_error(step, candidates):
+            network.tell_feeder(refused(BAD_REQUEST, error))
 
     @property
     def _is_under_way(self) -> bool:
@@ -341,6 +380,7 @@ class TrainingRounds:
                 self._tell(rounds.Failed(host, "it shows something else than its part"))
                 return
             self._made[host], count = reply.unit, int(unit.samples * unit.steps)
+            it.has_failed = False
             # Who says to be far faster than it was here would get the others' work, too.
             elapsed_s = max(1e-3, network.now - self._began)
             seconds = min(max(elapsed_s / FASTER_MAX, reply.seconds), elapsed_s)
@@ -473,6 +513,7 @@ class TrainingRounds:
         """Notes how a round has ended."""
         done = self._round
         assert done is not None
+        self._given_up = why
         left_out = {peer: part.why for peer, part in done.parts.items() if part.why}
         for peer, reason in left_out.items():
             self._network.note("left_out", step=self._after, host=peer, reason=reason)

@@ -7,9 +7,8 @@ see whether it is true to the bit.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -17,24 +16,22 @@ import numpy as np
 
 from p2pnet.base import clock
 from p2pnet.data.datasets import sample_order
-from p2pnet.dht.dataset_statements import OpenDataset
-from p2pnet.errors import RefusedError, UsageError
+from p2pnet.data.fitting import fitted
+from p2pnet.errors import MalformedError, RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.hops.tensors import Array
+from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.log.job_statements import NO_TERMS, TrainingTerms
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode import updates
 from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.network import clip
+from p2pnet.vnode.round_data import Data as Data
 from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 from p2pnet.vnode.step_events import Metrics
 
 if TYPE_CHECKING:
     from p2pnet.vnode.replay import Replay
-
-DATA_BYTES_MAX = 256 << 20  # of a dataset: each peer takes other parts
-
-Data = tuple[Array, Array]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +80,12 @@ class TrainsAlone:
         """What a peer has to make of its part: the update, and a unit that lacks only that.
 
         Args:
-            data: the peer's, see `parts_of`.
+            data: the peer's, see `load_shard`.
             samples: in each step.
             told: called after each step with how many were done.
 
         Raises:
-            RefusedError: the weights are not finite any more.
+            RefusedError: a step fails, or the weights are not finite any more (code BAD_REQUEST).
         """
         from p2pnet.vnode.replay import Replay  # torch
 
@@ -97,7 +94,6 @@ class TrainsAlone:
         x, y = data
         order = await asyncio.to_thread(sample_order, len(x), graph.seed, 0)
         chosen = np.resize(order, (steps, max(samples, graph.micro_batches)))
-        name = next(iter(graph.inputs))
         states = _without_optimizer(graph, start.states)
         replay = await run(
             Replay, graph, states, start.step, device, self._make_runner, self._frozen
@@ -105,10 +101,8 @@ class TrainsAlone:
         self._frozen = replay if any(map(graph.is_frozen, graph.vnodes())) else None
         done: list[Metrics] = []
         for row in chosen:
-            inputs, targets = (np.array_split(all_[row], graph.micro_batches) for all_ in (x, y))
-            batch = [{name: a, TARGET: b} for a, b in zip(inputs, targets, strict=True)]
             share = updates.share_of(start.graph.round_warmup, len(done))
-            await run(replay.step, batch, replace(start.terms, share=share))
+            await run(_step, graph, replay, (x[row], y[row]), replace(start.terms, share=share))
             done.append(replay.metrics)
             told(len(done))
         after = await run(replay.states, updates.trained(graph))
@@ -117,9 +111,8 @@ class TrainsAlone:
                 updates.encode_update, graph, start.states, after, start.step
             )
         except UsageError:
-            raise RefusedError(
-                "the weights are not finite any more: a lower learning rate may help"
-            ) from None
+            why = "the weights are not finite any more: a lower learning rate may help"
+            raise RefusedError(why, code=BAD_REQUEST) from None
         return update, pnode_pb2.Unit(
             steps=steps,
             samples=chosen.shape[1],
@@ -128,6 +121,19 @@ class TrainsAlone:
             answers=sum(each.samples for each in done),
             fingerprint=self._compute.fingerprint,
         )
+
+
+def _step(graph: CompiledGraph, replay: Replay, batch: Data, terms: TrainingTerms) -> None:
+    """Trains one step; raises RefusedError (code BAD_REQUEST) if the batch makes it fail."""
+    names = (next(iter(graph.inputs)), TARGET)
+    try:
+        x, y = (
+            np.array_split(fitted(graph, name, array), graph.micro_batches)
+            for name, array in zip(names, batch, strict=True)
+        )
+        replay.step([dict(zip(names, pair, strict=True)) for pair in zip(x, y, strict=True)], terms)
+    except (MalformedError, UsageError) as error:
+        raise RefusedError(clip(str(error)), code=BAD_REQUEST) from None
 
 
 def measured_s(graph: CompiledGraph, batch_size: int) -> float:
@@ -143,17 +149,6 @@ def measured_s(graph: CompiledGraph, batch_size: int) -> float:
     began = clock.now()
     replay.step(batch)
     return clock.now() - began
-
-
-def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
-    """The parts of a dataset that a peer trains on: all if it is small, else some of its own."""
-    parts, size_bytes = range(len(dataset.about.parts)), int(dataset.about.size_bytes)
-    count = max(1, DATA_BYTES_MAX * len(parts) // max(1, size_bytes))
-    if count >= len(parts):
-        return parts
-    return sorted(
-        parts, key=lambda it: hashlib.sha256(dataset.about.parts[it] + peer.encode()).digest()
-    )[:count]
 
 
 def _without_optimizer(graph: CompiledGraph, states: Mapping[str, bytes]) -> dict[str, bytes]:

@@ -13,14 +13,10 @@ import math
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-import numpy as np
-
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.base.keys import short
-from p2pnet.data.fitting import fit
-from p2pnet.data.parts import Assembled
 from p2pnet.dht.dataset_statements import open_dataset
 from p2pnet.dht.keyspace import dataset_key
 from p2pnet.dht.manifest import network_id_of
@@ -40,12 +36,13 @@ from p2pnet.log.network_log import open_log
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode import rounds, updates
 from p2pnet.vnode.admission import Limits, check_room, examine_log
-from p2pnet.vnode.apart import Data, Start, TrainsAlone, parts_of
+from p2pnet.vnode.apart import Start, TrainsAlone
 from p2pnet.vnode.blobs import BlobKeeper
 from p2pnet.vnode.breakpoints import Breakpoints
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.network import HostedNetwork, clip, refused
 from p2pnet.vnode.own_rounds import FETCHED_AT_ONCE, Begun, Part, Trained
+from p2pnet.vnode.round_data import Data, load_shard, parts_of
 
 logger = logging.getLogger(__name__)
 
@@ -205,6 +202,11 @@ class Trainer:
                     part.problem = refused(error)
                 else:  # the caller asks somebody else
                     logger.info("cannot repeat what a peer has trained: %s", error)
+            except Exception as error:  # from torch, probably
+                logger.exception("a round failed here")
+                if part is not None:
+                    why = clip(f"{type(error).__name__}: {error}")
+                    part.problem = RefusedError(why, code=BAD_REQUEST)
 
         return self._tasks.spawn(run())
 
@@ -294,22 +296,13 @@ class Trainer:
         dataset = open_dataset(common_pb2.Signed.FromString(found[0].body))
         if dataset.dataset_id != dataset_id:
             raise ForgedError("a peer says that it keeps a dataset, but shows another")
-        about = dataset.about
-        arrays: list[Data] = []
-        for number in parts_of(dataset, peer):
+
+        async def fetch(number: int) -> bytes:
             turned = [*holders[number % len(holders) :], *holders[: number % len(holders)]]
-            ref = common_pb2.BlobRef(digest=about.parts[number], holders=turned)
-            data = await self._blobs.fetch(ref, dataset_id, "")
-            size = min(about.part_samples, about.samples - number * about.part_samples)
-            columns = [(column.dtype, tuple(map(int, column.shape))) for column in about.columns]
-            part = await asyncio.to_thread(Assembled, int(size), columns)
-            await asyncio.to_thread(part.put, 0, int(size), data)
-            try:
-                arrays.append(await asyncio.to_thread(fit, graph, part.x, part.y))
-            except UsageError as error:
-                raise RefusedError(str(error)) from None
-        x, y = zip(*arrays, strict=True)
-        made = arrays[0] if len(arrays) == 1 else (np.concatenate(x), np.concatenate(y))
+            ref = common_pb2.BlobRef(digest=dataset.about.parts[number], holders=turned)
+            return await self._blobs.fetch(ref, dataset_id, "")
+
+        made = await load_shard(graph, dataset, peer, fetch)
         if peer == me:
             it.dataset, it.data = dataset, made
         return made

@@ -12,7 +12,7 @@ import pytest
 from pyarrow import parquet
 from safetensors.numpy import save_file
 
-from p2pnet.data.arrays import fit_samples, read_samples
+from p2pnet.data.arrays import fit_inputs, fit_targets, read_samples
 from p2pnet.data.datasets import open_data, open_samples
 from p2pnet.data.labels import ordered, places
 from p2pnet.errors import UsageError
@@ -24,7 +24,8 @@ Y = np.arange(12) % 3
 
 def fitted(path: Path, **arrays: object) -> tuple[np.ndarray, np.ndarray]:
     np.savez(path / "a.npz", **arrays)  # type: ignore[arg-type]
-    return fit_samples(*open_data(str(path / "a.npz")), (6,), (), "int64")
+    x, y = open_data(str(path / "a.npz"))
+    return fit_inputs(x, (6,), "float32"), fit_targets(y, (), "int64")
 
 
 @pytest.mark.parametrize(
@@ -63,9 +64,9 @@ def test_what_is_not_plain_is_said(tmp_path: Path, caplog: pytest.LogCaptureFixt
 
 
 def test_targets_of_a_regression() -> None:
-    y = fit_samples(X, Y, (6,), (1,), "float32")[1]
+    y = fit_targets(Y, (1,), "float32")
     assert (y.shape, y.dtype) == ((12, 1), np.float32)
-    assert fit_samples(X, Y[:, None], (6,), (), "float32")[1].shape == (12,)
+    assert fit_targets(Y[:, None], (), "float32").shape == (12,)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,6 @@ def test_targets_of_a_regression() -> None:
         ({"x": X, "y": Y[:5]}, "12 samples in x and 5 in y"),
         ({"x": X[:0], "y": Y[:0]}, "at least one"),
         ({"x": np.where(X > 0.9, np.nan, X), "y": Y}, "x in .* is not a number .* in sample"),
-        ({"x": X, "y": Y * 0}, "all 12 labels are 0"),
         ({"inputs": X, "data": X, "y": Y}, "needs the arrays x"),
     ],
 )

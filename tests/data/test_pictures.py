@@ -60,8 +60,9 @@ def test_classes_keep_the_numbers_that_they_have(tmp_path: Path) -> None:
 
 def test_what_is_no_picture_is_named(tmp_path: Path) -> None:
     saved(tmp_path / "a/1.png", 0, mode="L")
+    assert Pictures(str(tmp_path)).classes == ("a",)  # enough to validate with
     with pytest.raises(UsageError, match="each class needs a folder of its own"):
-        Pictures(str(tmp_path))
+        Pictures(str(tmp_path / "a"))
     (tmp_path / "b").mkdir()
     (tmp_path / "b/2.png").write_bytes(b"no picture")
     Image.effect_noise((64, 64), 50).save(tmp_path / "b/3.png")

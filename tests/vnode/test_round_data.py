@@ -1,0 +1,79 @@
+"""Trainers and audits of rounds get the same samples of a dataset, however it is divided."""
+
+from __future__ import annotations
+
+import asyncio
+
+import numpy as np
+import pytest
+from memory_wire import keypair_of
+from small_network import small_graph
+from tiny_language import CONTEXT, language_graph
+
+from p2pnet.base.keys import sha256
+from p2pnet.data.fitting import fit
+from p2pnet.data.parts import divide
+from p2pnet.dht.dataset_statements import OpenDataset, sign_dataset
+from p2pnet.errors import RefusedError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.v1 import records_pb2
+from p2pnet.vnode import round_data
+from p2pnet.vnode.round_data import Data, load_shard, parts_of, select_shard
+
+IN_PART = 50  # no multiple of CONTEXT; the last part of TEXT is shorter than a sequence
+BYTES = np.arange(204, dtype=np.uint8)
+TEXT = BYTES[:-1], BYTES[1:]
+SORTED = np.arange(900, dtype=np.float32).reshape(150, 6), np.arange(150) // IN_PART
+
+
+def loaded(graph: CompiledGraph, data: Data, peer: str) -> tuple[OpenDataset, Data]:
+    parts = list(divide(*data, IN_PART))
+    dataset = sign_dataset(
+        keypair_of("owner"),
+        name="",
+        samples=len(data[0]),
+        part_samples=IN_PART,
+        parts=[sha256(part) for part in parts],
+        size_bytes=sum(map(len, parts)),
+        columns=[records_pb2.Column(dtype=str(a.dtype), shape=a.shape[1:]) for a in data],
+        source="",
+        now_ms=1,
+        expires_at_ms=2,
+    )
+
+    async def fetch(number: int) -> bytes:
+        return parts[number]
+
+    return dataset, asyncio.run(load_shard(graph, dataset, peer, fetch))
+
+
+def test_small_dataset_gives_the_samples_of_attached_training() -> None:
+    for graph, data in ((language_graph(), TEXT), (small_graph(), SORTED)):
+        np.testing.assert_equal(loaded(graph, data, "a")[1], fit(graph, *data))
+
+
+@pytest.mark.parametrize("peer", "abcdef")
+def test_audit_selects_the_shard_of_a_large_text(
+    monkeypatch: pytest.MonkeyPatch, peer: str
+) -> None:
+    monkeypatch.setattr(round_data, "SHARD_BYTES_MAX", 500)
+    graph = language_graph()
+    dataset, (x, y) = loaded(graph, TEXT, peer)
+    assert 0 < len(x) < len(BYTES) // CONTEXT
+    assert (x[:, 0] % CONTEXT == 0).all()
+    assert (np.diff(x) == 1).all()
+    np.testing.assert_equal((x, y), select_shard(graph, dataset, peer, fit(graph, *TEXT)))
+
+
+def test_shard_has_its_parts_in_order_also_of_one_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(round_data, "SHARD_BYTES_MAX", 3000)
+    dataset, (_, y) = loaded(small_graph(), SORTED, "a")
+    assert len(parts_of(dataset, "a")) == 2
+    assert y.tolist() == np.repeat(parts_of(dataset, "a"), IN_PART).tolist()
+
+
+def test_data_that_does_not_fit_is_a_bad_request() -> None:
+    with pytest.raises(RefusedError, match="small is not a language model") as raised:
+        loaded(small_graph(), TEXT, "a")
+    assert raised.value.code == BAD_REQUEST
