@@ -102,10 +102,10 @@ class OpenNetwork:
         """
         session, graph = self._client.session, await self.graph()
         found = await self._opened(data)
-        x = await found.inputs(session, graph, name or next(iter(graph.inputs)))
-        if not found.names.columns:
-            return x
-        return ordered(x, found.names.columns, (await self._names()).columns, self.name)
+        x = await found.inputs(session, graph)
+        if found.names.columns:
+            x = ordered(x, found.names.columns, (await self._names()).columns, self.name)
+        return fit_input(graph, name or next(iter(graph.inputs)), x)
 
     async def _inputs(self, x: Any) -> dict[str, Array]:
         """The inputs by name; the columns of a DataFrame come in the order that the network has."""

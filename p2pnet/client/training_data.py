@@ -24,7 +24,6 @@ from p2pnet.data.downloads import URLS, downloaded, name_in
 from p2pnet.data.fitting import (
     check_learnable,
     fit,
-    fit_input,
     holds_text,
     sequence_length,
     sequences,
@@ -103,10 +102,9 @@ class TrainingData:
         ref = with_choice(self._given, columns=columns)
         return TrainingData(ref, needs_labels=self._needs_labels)
 
-    async def inputs(self, session: Session, graph: CompiledGraph, name: str) -> Array:
-        """The samples alone, for an input of a network; raises as `samples`."""
-        x, _ = await self._rows_for(session, graph)
-        return fit_input(graph, name, x)
+    async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
+        """The samples alone, for `fit_input` once columns are ordered; raises as `samples`."""
+        return (await self._rows_for(session, graph))[0]
 
     def about(self) -> dict[str, Any] | None:
         """What `p2pnet data show` says of it; None: peers keep it, and must be asked."""
