@@ -23,6 +23,7 @@ from p2pnet.orchestrator.checked_steps import CheckedSteps
 from p2pnet.orchestrator.checks import Checks
 from p2pnet.orchestrator.committing import Commits
 from p2pnet.orchestrator.conductor_state import ConductorState, Phase
+from p2pnet.orchestrator.failures import RepeatedFailures
 from p2pnet.orchestrator.feeder import decided, refused, why_busy
 from p2pnet.orchestrator.job_figures import JobFigures
 from p2pnet.orchestrator.journal import Journal
@@ -65,6 +66,7 @@ class Training:
         self._goes_back = False  # return to the last cut once no cut is on its way
         self._cut_again_at: float | None = None
         self._figures = JobFigures()
+        self._failures = RepeatedFailures()
         self.rounds: TrainingRounds | None = None
         if network.graph.rounds:
             checked = checks if isinstance(checks, CheckedRounds) else None
@@ -395,6 +397,9 @@ class Training:
             if self._checked is None or not self._checked.doubts(host, report):
                 self._refuse_data(reason)
             return
+        if trouble.repeatable and (error := self._final_error(host, report)):
+            self._refuse_data(error)
+            return
         culprit = trouble.host or host
         if trouble.state_lost:
             culprit = ""
@@ -406,8 +411,24 @@ class Training:
             network.hosts.blame(trouble.host, host, network.now)
         network.trouble(f"{report.vnode}: {reason}", culprit)
 
+    def _final_error(self, host: str, report: orchestrator_pb2.ReportRequest) -> str:
+        """Counts a host's own failure; returns the error if that ends the run."""
+        network, step, hosts = self._network, int(report.id.step), self._network.hosts
+        if report.vnode not in network.placement:
+            return ""
+        self._failures.failed(host, step, report.trouble.reason[:REASON_CHARS_MAX])
+        needed_bytes = network.graph.memory_bytes(report.vnode)
+        candidates = [
+            peer
+            for peer in hosts.alive
+            if peer not in hosts.condemned
+            and (peer not in hosts.members or hosts.members[peer].memory_bytes >= needed_bytes)
+        ]
+        return self._failures.final_error(step, candidates)
+
     def _refuse_data(self, reason: str) -> None:
-        """Ends the run because of invalid data: a retry would not help."""
+        """Ends the run, as a retry would not help."""
+        self._failures.forget()
         self.feeder.dirty = True
         self._network.tell_feeder(refused(BAD_REQUEST, reason))
 

@@ -18,7 +18,7 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError
-from p2pnet.hops.frames import Buffer
+from p2pnet.hops.frames import PAYLOAD_BYTES_MAX, Buffer
 from p2pnet.hops.peers import Peers, find_allocations
 from p2pnet.hops.refusals import LEASE_EXPIRED, NOT_HOSTED, Meaning, meaning
 from p2pnet.hops.tensors import CodecChooser
@@ -55,11 +55,15 @@ class EpochOver(Exception):
 
 
 class HopFailed(Exception):
-    """The message was not delivered; `host` is the peer that failed, or "" if unknown."""
+    """The message was not delivered; `host` is the peer that failed, or "" if unknown.
 
-    def __init__(self, host: str, reason: str) -> None:
+    `repeatable`: it cannot be sent to any peer, as it is too large.
+    """
+
+    def __init__(self, host: str, reason: str, *, repeatable: bool = False) -> None:
         super().__init__(reason)
         self.host = host
+        self.repeatable = repeatable
 
 
 class Courier:
@@ -261,7 +265,7 @@ class Courier:
         except RemoteError as error:
             raise HopFailed(host, str(error)) from None
         except P2PNetError as error:  # our own failure: do not blame the host
-            raise HopFailed("", str(error)) from None
+            raise HopFailed("", str(error), repeatable=size_bytes > PAYLOAD_BYTES_MAX) from None
         if reply.reads_also and host not in self._read_also:
             keep_latest(self._read_also, host, None, HOSTS_MAX)
         if reply.HasField("refusal"):

@@ -233,10 +233,15 @@ class Reporter:
         host: str = "",
         bad_input: bool = False,
         state_lost: bool = False,
+        repeatable: bool = False,
     ) -> None:
         """Reports what blocks a step; `host` is the peer that could not be reached, if any."""
         trouble = orchestrator_pb2.Trouble(
-            host=host, reason=clip(reason), bad_input=bad_input, state_lost=state_lost
+            host=host,
+            reason=clip(reason),
+            bad_input=bad_input,
+            state_lost=state_lost,
+            repeatable=repeatable,
         )
         await self._send(
             orchestrator_pb2.ReportRequest(id=self._id(step), vnode=vnode, trouble=trouble)

@@ -24,7 +24,8 @@ class StepSender:
         here: the VNodes on this host.
         in_lanes: whether copies share the steps, so that the lineup says who takes what.
         deliver: gives events to the VNodes here; raises RefusedError.
-        on_failed: is told the step, the sending VNode, why, and which host cannot be reached.
+        on_failed: is told the step, the sending VNode, why, which host cannot be reached, and
+            whether a retry would fail alike.
     """
 
     def __init__(
@@ -35,7 +36,7 @@ class StepSender:
         *,
         in_lanes: bool,
         deliver: Callable[[Sequence[m.Arrival]], Awaitable[None]],
-        on_failed: Callable[[int, str, str, str], Coroutine[Any, Any, None]],
+        on_failed: Callable[[int, str, str, str, bool], Coroutine[Any, Any, None]],
     ) -> None:
         self._net = net
         self._me = around.swarm.keypair.peer_id
@@ -116,7 +117,8 @@ class StepSender:
             return False
         except HopFailed as error:
             if not (error.host and error.host in net.lineup.gone):  # else its lane began elsewhere
-                await self._on_failed(event.step, sender, f"{to}: {error}", error.host)
+                why = f"{to}: {error}"
+                await self._on_failed(event.step, sender, why, error.host, error.repeatable)
             return False
         if place is not None:
             hop = place.below(to, ref, event.slot)

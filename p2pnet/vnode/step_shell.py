@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pnet.base.driver import TaskSet
-from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError
+from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.lanes import Span
@@ -349,16 +349,18 @@ class TrainingVNodes(LoadedVNodes):
             except P2PNetError as error:
                 problem = str(error)
                 self._lost_state |= getattr(error, "code", 0) == STATE_LOST
-                self._failed(effect, str(error), bad_input=isinstance(error, MalformedError))
+                bad_input = isinstance(error, MalformedError)
+                no_memory = self._made and isinstance(error, ResourceError)
+                self._failed(effect, problem, bad_input=bad_input, repeatable=no_memory)
             except Exception as error:  # from torch, probably; the step has failed in any case
                 problem = f"{type(error).__name__}: {error}"
                 logger.exception("network %s failed here", self.net.graph.name)
-                self._failed(effect, problem, bad_input=False)
+                self._failed(effect, problem, bad_input=False, repeatable=True)
             self._progressed()
             if isinstance(effect, m.RunForward | m.RunBackward | m.RunApply):
                 self._sender.computed(effect, self._hosted.stages, began_ns, problem)
 
-    def _failed(self, effect: Work, reason: str, *, bad_input: bool) -> None:
+    def _failed(self, effect: Work, reason: str, *, bad_input: bool, repeatable: bool) -> None:
         reason, vnode = clip(reason), self.vnodes[0]
         if isinstance(effect, m.RunForward | m.RunBackward):
             vnode = self.net.graph.home(self._hosted.stages[effect.stage].nodes[0])
@@ -370,7 +372,7 @@ class TrainingVNodes(LoadedVNodes):
         self.feed(m.ComputeFailed(reason))
         step = 0 if isinstance(effect, m.RunRestart) else effect.step
         sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
-        self._tell(self._trouble(step, vnode, reason, sender, bad_input=bad_input))
+        self._tell(self._trouble(step, vnode, reason, sender, repeatable, bad_input=bad_input))
 
     async def _compute(self, effect: Work) -> None:
         run, hosted = self._around.compute.run, self._hosted
@@ -491,8 +493,21 @@ class TrainingVNodes(LoadedVNodes):
                     raise
 
     async def _trouble(
-        self, step: int, vnode: str, reason: str, host: str = "", *, bad_input: bool = False
+        self,
+        step: int,
+        vnode: str,
+        reason: str,
+        host: str = "",
+        repeatable: bool = False,
+        *,
+        bad_input: bool = False,
     ) -> None:
         await self._reporter.report_trouble(
-            step, vnode, reason, host=host, bad_input=bad_input, state_lost=self._lost_state
+            step,
+            vnode,
+            reason,
+            host=host,
+            bad_input=bad_input,
+            state_lost=self._lost_state,
+            repeatable=repeatable,
         )

@@ -17,7 +17,7 @@ from p2pnet.vnode.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-MODES = ["rounds"]
+MODES = ["attached", "detached", "rounds"]
 
 
 class Broken(StageRunner):
