@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shlex
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DRAIN_TIMEOUT_S = 60.0
+VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
+MOVES_LISTED_MAX = 5
 
 
 @click.command()
@@ -120,6 +124,8 @@ def whereis(name: str, asked: Asked) -> None:
 def status(name: str, asked: Asked) -> None:
     """Show a network's state, progress and hosts.
 
+    Over 20 VNodes are summarized by host; --json and `p2pnet whereis` list each.
+
     \b
     JSON:
     network_id, name, orchestrator
@@ -176,14 +182,47 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
     if data := shown["data"]:
         yield f"  trained on {data['name'] or data['dataset_id']}, which is on"
         yield from (f"  {'':16} {peer}" for peer in data["keepers"])
-    for vnode in shown["vnodes"]:
+    vnodes = shown["vnodes"]
+    if len(vnodes) <= VNODES_LISTED_MAX:
+        yield from _vnode_lines(vnodes)
+    else:
+        yield from _host_lines(vnodes)
+        yield f"  `p2pnet whereis {shlex.quote(shown['name'])}` lists all {len(vnodes)} VNodes."
+    yield from _move_lines(shown["relocations"])
+
+
+def _vnode_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
+    for vnode in vnodes:
         lanes = {peer: _lanes(numbers) for peer, numbers in vnode["lanes"].items()}
         first = vnode["peer_id"]
         yield f"  {vnode['vnode']:16} {first}  step {vnode['step']}{lanes.get(first, '')}"
         for copy in vnode["standbys"]:
             yield f"  {'':16} {copy}  copy{lanes.get(copy, '')}"
-    for move in shown["relocations"]:
-        yield f"  moved: {move['vnode']} to {move['to']}: {move['reason']}"
+
+
+def _host_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
+    """One line per host, and one more if it has replicas. The step is that of its slowest VNode."""
+    primaries: dict[str, list[dict[str, Any]]] = {}
+    for vnode in vnodes:
+        primaries.setdefault(vnode["peer_id"], []).append(vnode)
+    for host, hosted in primaries.items():
+        step = min(vnode["step"] for vnode in hosted)
+        names = hosted[0]["vnode"] + (", …" if hosted[1:] else "")
+        yield f"  {counted(len(hosted), 'VNode'):16} {host}  step {step}: {names}"
+    for host, count in Counter(host for vnode in vnodes for host in vnode["standbys"]).items():
+        yield f"  {counted(count, 'VNode'):16} {host}  copy"
+
+
+def _move_lines(relocations: list[dict[str, Any]]) -> Iterator[str]:
+    """The last moves; VNodes that moved together share a line."""
+    moves: dict[tuple[int, str, str], list[str]] = {}
+    for move in relocations:
+        moves.setdefault((move["epoch"], move["to"], move["reason"]), []).append(move["vnode"])
+    if len(moves) > MOVES_LISTED_MAX:
+        yield f"  {counted(len(moves) - MOVES_LISTED_MAX, 'earlier move')}: see --json"
+    for (_, host, reason), vnodes in list(moves.items())[-MOVES_LISTED_MAX:]:
+        what = ", ".join(vnodes) if len(vnodes) <= 3 else f"{len(vnodes)} VNodes"
+        yield f"  moved: {what} to {host}: {reason}"
 
 
 def _data(client: Client, reply: StatusReply) -> dict[str, Any] | None:
