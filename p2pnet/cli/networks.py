@@ -32,6 +32,7 @@ may_export_option = click.option(
 
 @click.command()
 @click.argument("spec", type=AnyPath(path_type=Path))
+@click.option("--name", default=None, show_default="as in the spec", help="The network's name.")
 @click.option(
     "--orchestrator", default="", metavar="PEER",
     help="The first orchestrator. If it dies meanwhile, the next one is asked. Default: the local "
@@ -73,6 +74,7 @@ may_export_option = click.option(
 @client_options
 def submit(
     spec: Path,
+    name: str | None,
     orchestrator: str,
     allow: tuple[str, ...],
     may_train: tuple[str, ...],
@@ -111,6 +113,7 @@ def submit(
             graph = with_access(graph, access)
         network = client.submit(
             spec,
+            name=name,
             orchestrator=orchestrator,
             allow=allow,
             hosts_min=hosts_min or 0,
@@ -127,7 +130,7 @@ def submit(
     info = network.info
     row = {"network_id": info.network_id, "name": info.name, "vnodes": list(info.vnodes)}
     placed = f"{info.name} ({info.network_id}) is placed: {len(info.vnodes)} VNodes."
-    lines = [f"{placed} {_what_next(graph)}", *_who_may(graph.access.shown())]
+    lines = [f"{placed} {_what_next(made)}", *_who_may(graph.access.shown())]
     lines += explain(graph, made)
     chosen = {"micro_batches": made.micro_batches, "batch_max": made.batch_max}
     asked.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
@@ -299,7 +302,10 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
 def cancel(name: str, reason: str, asked: Asked) -> None:
     """End a network that you submitted, permanently.
 
-    Export its weights first. Its name is free again within a minute.
+    Export its weights first: members delete them, except those that another network uses, such as
+    an adapter or a release. Members that are off do so when they return. Its name is free again
+    within a minute.
+
     JSON: {"network_id", "name", "closed": true}.
     """
     with asked.connect() as client:

@@ -198,9 +198,9 @@ class AsyncClient:
 
         Args:
             model: the path of a spec, a spec as a dict, or a `torch.nn.Module` that can be traced;
-                its weights are sent too. The arguments up to `cut_every`, and `settings`, apply
-                only to modules.
-            name: by default the module's class, in lower case.
+                its weights are sent too. The arguments from `loss` to `cut_every`, and `settings`,
+                apply only to modules.
+            name: by default the spec's, or the module's class in lower case.
             loss: a type, a mapping with its `type` and torch's settings, or a loss of torch's.
             optimizer: likewise; by default Adam with a learning rate of 0.001.
             input_shape: of one sample, if the first layer does not imply it. For several inputs,
@@ -221,6 +221,7 @@ class AsyncClient:
             SpecError: the network is invalid; says where.
             UsageError: its name is taken, or the swarm is too small for it.
         """
+        from p2pnet.graph.draft import check_id
         from p2pnet.graph.groups import is_same, regrouped
         from p2pnet.graph.spec import load_spec, with_access
 
@@ -248,17 +249,20 @@ class AsyncClient:
             graph = load_spec(spec)
             states = models.states_of(model, graph)
 
+        name = graph.name if name is None else name
+        check_id("name", name)
+
         def finished(chosen: Mapping[str, int]) -> CompiledGraph:
             made = with_access(load_spec(spec, chosen), access or {})
-            made = replace(made, keep=keep or made.keep)
+            made = replace(made, name=name, keep=keep or made.keep)
             made.check()
             return regrouped(made)
 
-        if exist_ok and (known := await limited(self.session.look_up(graph.name))) is not None:
+        if exist_ok and (known := await limited(self.session.look_up(name))) is not None:
             network = AsyncNetwork(self, known)
             there = await network.graph()
             if not is_same(there, finished({key: getattr(there, key) for key in OPEN})):
-                raise UsageError(f"another network is named {graph.name!r}: use another name")
+                raise UsageError(f"another network is named {name!r}: use another name")
             return network
         graph, _ = await limited(choose(self.session, finished), SUBMIT_TIMEOUT_S)
         terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)

@@ -367,7 +367,7 @@ def check_names(
     name: str, inputs: Mapping[str, TensorSpec], nodes: Sequence[Draft], loss: Draft
 ) -> None:
     """Checks counts and ids of inputs and nodes, and their groups and codecs."""
-    _check_id("name", name)
+    check_id("name", name)
     if not 1 <= len(inputs) <= INPUTS_MAX:
         raise SpecError(f"a network must have 1 to {INPUTS_MAX} inputs, not {len(inputs)}")
     if not 1 <= len(nodes) <= NODES_MAX:
@@ -378,7 +378,7 @@ def check_names(
         *(("a node", draft.id) for draft in nodes),
         ("the loss", loss.id),
     ):
-        _check_id(f"the id of {what}", id)
+        check_id(f"the id of {what}", id)
         if id == TARGET:
             raise SpecError(
                 f"{what} is named y, which is reserved for the loss's target: rename it"
@@ -389,14 +389,15 @@ def check_names(
         taken[id] = what
     for draft in (*nodes, loss):
         if draft.group:
-            _check_id(f"the group of {draft.id}", draft.group)
+            check_id(f"the group of {draft.id}", draft.group)
         if draft.codec and draft.codec not in CODECS:
             raise SpecError(
                 f"the codec of {draft.id} must be one of {', '.join(CODECS)}, not {draft.codec!r}"
             )
 
 
-def _check_id(what: str, name: str) -> None:
+def check_id(what: str, name: str) -> None:
+    """Raises SpecError unless `name` is valid for a network, node or group."""
     if not _ID.fullmatch(name):
         raise SpecError(
             f"{what} must be 1 to 64 letters, digits, dashes, underscores and dots, and not begin "

@@ -77,6 +77,20 @@ async def test_a_network_from_submit_to_cancel(tmp_path: Path) -> None:
             await again.train(batches())
 
 
+async def test_spec_is_submitted_under_another_name(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        await client.submit(SMALL)
+        with pytest.raises(UsageError, match="--name"):
+            await client.submit(SMALL)
+        second = await client.submit(SMALL, name="second")
+        assert (await second.graph()).name == "second"
+        again = await client.submit(SMALL, name="second", exist_ok=True)
+        assert again.info.network_id == second.info.network_id
+        for invalid in ("", "a/b"):
+            with pytest.raises(UsageError, match="name must be 1 to 64"):
+                await client.submit(SMALL, name=invalid)
+
+
 async def test_training_and_asking_at_once_take_turns(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm, InMemory(swarm, tmp_path) as client:
         net = await client.submit(SMALL)
