@@ -8,8 +8,10 @@ control.path   the path of the control socket
 dashboard.url  the address of the node's dashboard, while it serves one
 peers          known members, as their own signed adverts, to rejoin through
 ports          the free ports that the node picked, to take them again
+join.json      the flags that `join` remembers from its last run
 records        the DHT's records, ranks of expired ones, and provider hints
 blobs/         states of VNodes, by digest
+blob_owners    which networks and datasets these belong to
 events.jsonl   events; older ones are in events.jsonl.1
 keeper/        votes and entries of networks' logs
 datasets/      training data that this node keeps for others; its parts are blobs

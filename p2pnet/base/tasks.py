@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import suppress
 from typing import Any, TypeVar
 
+from p2pnet.errors import RemoteError
+
 T = TypeVar("T")
+
+ASKED_AT_ONCE = 16
 
 
 async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
@@ -19,3 +24,18 @@ async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         return [task.result() for task in tasks]
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
+
+
+async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+    """What `ask` returns for each, some at a time; without those for which a peer fails."""
+    turns = asyncio.Semaphore(ASKED_AT_ONCE)
+    found: dict[str, T] = {}
+
+    async def one(key: str) -> None:
+        async with turns:
+            with suppress(RemoteError):
+                found[key] = await ask(key)
+
+    asked = list(keys)
+    await asyncio.gather(*map(one, asked))
+    return {key: found[key] for key in asked if key in found}

@@ -100,12 +100,13 @@ class Connection(Transfers):
 
     async def hosting_adverts(self) -> list[gossip_pb2.Advert]:
         """The adverts of those members."""
-        alive = []
-        for row in await self.members():
-            advert = gossip_pb2.Advert.FromString(row.advert.payload)
-            if row.state == "alive" and advert.grpc_targets and advert.capabilities.hosting:
-                alive.append(advert)
-        return alive
+        alive = await self.live_adverts()
+        return [advert for advert in alive if advert.grpc_targets and advert.capabilities.hosting]
+
+    async def live_adverts(self) -> list[gossip_pb2.Advert]:
+        """The adverts of all live members."""
+        rows = [row for row in await self.members() if row.state == "alive"]
+        return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
 
     async def contact(self, peer_id: str) -> PeerContact:
         """A peer's address and certificate; raises UnreachableError if it is unknown."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
@@ -56,6 +57,23 @@ async def register(
         UsageError: the name is taken, or the data is too large.
         UnreachableError: no peer keeps it.
     """
+    dataset, upload = await prepare(session, owner, name, x, y, source, names, anew=anew)
+    await upload()
+    return dataset
+
+
+async def prepare(
+    session: Session,
+    owner: KeyPair,
+    name: str,
+    x: Array,
+    y: Array,
+    source: str,
+    names: Names = NAMELESS,
+    *,
+    anew: bool = False,
+) -> tuple[OpenDataset, Callable[[], Awaitable[None]]]:
+    """`register` in two parts: the signed dataset, and the function that has peers keep it."""
     if name and not anew and await find(session, name) is not None:
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
     in_part = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
@@ -76,14 +94,19 @@ async def register(
         )
     except MalformedError as error:
         raise UsageError(str(error)) from None
+    return dataset, partial(_upload, session, dataset, partial(divide, x, y, in_part, names))
+
+
+async def _upload(
+    session: Session, dataset: OpenDataset, parts: Callable[[], Iterator[bytes]]
+) -> None:
     candidates = nearest(dataset.dataset_id, await session.hosting())
     keepers: list[str] = []
     why: RemoteError | None = None
     for peer_id in candidates[: 2 * COPIES]:
         try:
             if not keepers:  # the others fetch it from the first
-                parts = divide(x, y, in_part, names)
-                await _send_parts(session, peer_id, dataset, parts)
+                await _send_parts(session, peer_id, dataset, parts())
             await _ask_to_keep(session, peer_id, dataset, keepers)
             keepers.append(peer_id)
         except RemoteError as error:
@@ -93,7 +116,6 @@ async def register(
             break
     if not keepers:
         raise UnreachableError(f"no peer can keep the data: {why or 'none is here that hosts'}")
-    return dataset
 
 
 def _digests(x: Array, y: Array, in_part: int, names: Names = NAMELESS) -> tuple[list[bytes], int]:

@@ -6,44 +6,24 @@ of the log's keepers is back. Until then they say what they know, and whom they 
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from p2pnet.base.keys import short
+from p2pnet.base.tasks import ask_each
 from p2pnet.dht.keyspace import by_distance, name_key, network_key
-from p2pnet.errors import ForgedError, RemoteError, UnreachableError
 from p2pnet.log.history import History
-from p2pnet.log.keepers import add_decided, majority
-from p2pnet.v1 import gossip_pb2, log_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.log.keepers import majority
+from p2pnet.log.single_replica import read_from_any
+from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
 
 if TYPE_CHECKING:
     from p2pnet.client.connection import Connection
 
-T = TypeVar("T")
-
-ASKED_MAX, ASKED_AT_ONCE = 256, 16  # members
+ASKED_MAX = 256  # members
 NEAREST = 8  # those whose ids are closest to a network's name or id keep its log
 TIMEOUT_S = 3.0
 NEAREST_TIMEOUT_S = 1.0  # whoever submits a network waits for these if the name is free
-READ_TIMEOUT_S = 30.0  # a whole log
-
-
-async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """What `ask` returns for each, some at a time; without those for which a peer fails."""
-    turns = asyncio.Semaphore(ASKED_AT_ONCE)
-    found: dict[str, T] = {}
-
-    async def one(key: str) -> None:
-        async with turns:
-            with suppress(RemoteError):
-                found[key] = await ask(key)
-
-    asked = list(keys)
-    await asyncio.gather(*map(one, asked))
-    return {key: found[key] for key in asked if key in found}
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +53,7 @@ class KeptLog:
 
 async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog]:
     """The logs that members keep, by network id; `name`: only of networks with that name or id."""
-    adverts = [
-        gossip_pb2.Advert.FromString(row.advert.payload)
-        for row in await connection.members()
-        if row.state == "alive"
-    ]
+    adverts = await connection.live_adverts()
     alive = {advert.peer_id for advert in adverts}
     asked = dict.fromkeys(advert.peer_id for advert in adverts if advert.grpc_targets)
     if name:
@@ -114,31 +90,7 @@ async def read_kept_log(connection: Connection, log: KeptLog) -> History:
     Raises:
         RemoteError: none of them answers, or they lie.
     """
-    problem: RemoteError = UnreachableError(f"nobody here knows how {log.name} began")
-    for teller in log.tellers:
-        try:
-            async with asyncio.timeout(READ_TIMEOUT_S):
-                return await _read_from(connection, log.network_id, teller)
-        except RemoteError as error:
-            problem = error
-        except TimeoutError:
-            problem = UnreachableError(f"peer {short(teller)} did not send the whole log in time")
-    raise problem
-
-
-async def _read_from(connection: Connection, network_id: str, teller: str) -> History:
-    history = History(network_id)
-    while True:
-        asked = history.next_slot
-        request = log_pb2.ReadLogRequest(network_id=network_id, from_slot=asked)
-        reply = await connection.call(teller, request, timeout_s=TIMEOUT_S)
-        for signed, proof in zip(reply.entries, reply.proofs, strict=False):
-            add_decided(signed, proof, history)
-        if history.next_slot == asked:
-            break
-    if reply.entries or history.genesis is None:
-        raise ForgedError(f"peer {short(teller)} does not prove its log")
-    return history
+    return await read_from_any(connection, log.network_id, log.tellers)
 
 
 def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:

@@ -7,17 +7,20 @@ weights and training data go directly to peers. Everything here runs on an async
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import os
 import shlex
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.kept_logs import ASKED_MAX, ask_each, kept_logs
+from p2pnet.client.kept_logs import ASKED_MAX, kept_logs
 from p2pnet.client.networks import NetworkInfo, Networks
 from p2pnet.client.orchestrator_link import is_another
 from p2pnet.data.blobs import is_state_there, open_state
@@ -26,7 +29,15 @@ from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableErr
 from p2pnet.graph.access import ANYONE
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.keepers import first_keepers
-from p2pnet.v1 import common_pb2, data_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2
+from p2pnet.v1 import (
+    common_pb2,
+    control_pb2,
+    data_pb2,
+    gossip_pb2,
+    orchestrator_pb2,
+    pnode_pb2,
+    vnode_pb2,
+)
 from p2pnet.vnode.blobs import BLOBS_BYTES_MAX
 from p2pnet.vnode.transfers import CHUNK_BYTES, transfer_s
 
@@ -38,6 +49,9 @@ SUBMIT_TIMEOUT_S = 65.0
 DESCRIBE_TIMEOUT_S = 5.0
 ORCHESTRATORS_TRIED = 4
 CUT_TIMEOUT_S = 65.0
+PLAN_TIMEOUT_S = 60.0
+SHARE_TIMEOUT_S = 10.0
+RECLAIM_TIMEOUT_S = 5.0
 BLOB_COPIES = 3
 SMALL_BYTES = 4 << 20  # so large a network's states are sent to all who keep them at once
 
@@ -54,8 +68,12 @@ def name_taken(network: NetworkInfo) -> UsageError:
     return UsageError(
         f"a network named {name!r} exists already ({network.network_id}), or did within the last "
         f"minute: go on with it (`p2pnet train {shlex.quote(name)}`, in Python "
-        f"`client.network({name!r})`), or use another name"
+        f"`client.network({name!r})`), or use another name (--name, in Python `name=`)"
     )
+
+
+def _holders(states: Mapping[str, common_pb2.BlobRef]) -> list[str]:
+    return [holder for ref in states.values() for holder in ref.holders]
 
 
 class Session(Networks):
@@ -74,11 +92,13 @@ class Session(Networks):
         kept: Mapping[str, common_pb2.BlobRef] | None = None,
         kept_in: str = "",
         stored: Callable[[str], object] = lambda vnode: None,
+        after_upload: Callable[[], Awaitable[object]] | None = None,
     ) -> NetworkInfo:
         """Submits a network and waits until it is placed.
 
         If the orchestrator fails meanwhile, the next one gets the same manifest, so there is never
-        a second network.
+        a second network. No state is stored unless the network fits into the swarm. If it fails
+        nevertheless, peers delete the states: at once, or after an hour if a retry may succeed.
 
         Args:
             states: initial states of VNodes (safetensors); others are initialised from the seed.
@@ -89,6 +109,7 @@ class Session(Networks):
             kept: initial states that peers have already, as those of another network; `kept_in`:
                 where that one keeps them, if not on peers.
             stored: called with each VNode whose state is stored.
+            after_upload: stores what else the network needs, once its states are stored.
 
         Raises:
             UsageError: the name is taken, the terms are invalid, or the swarm is too small.
@@ -111,6 +132,8 @@ class Session(Networks):
                 f"peer {short(chosen)} does not keep states where the weights of this network are: "
                 f"do this on a node that was started with {need}"
             )
+        if states:
+            await self._check_fit(graph)
         # Two machines have one keeper: it is the orchestrator, so that the other one may die.
         first = terms.allow or ([chosen] if len(alive) == 2 else ())
         keepers = first_keepers(graph.name, alive, first, relayed)
@@ -131,6 +154,8 @@ class Session(Networks):
         size_bytes = sum(node.param_bytes for node in graph.nodes)
         if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
             later = await self._willing_to_copy(network_id, [it.peer_id for it in adverts[1:]])
+        if kept and not state_url:
+            await self._share(network_id, list(kept.values()), alive)
         shipped = await self._store_states(
             manifest,
             states,
@@ -140,6 +165,8 @@ class Session(Networks):
             copies=1 if later else BLOB_COPIES,
             stored=stored,
         )
+        if after_upload is not None:
+            await after_upload()
         info = NetworkInfo(
             network_id, graph.name, chosen, graph.vnodes(), 0, state_url, keepers, manifest
         )
@@ -154,6 +181,45 @@ class Session(Networks):
         if later:
             await self._copy_in_background(network_id, list(shipped.values()), later)
         return info
+
+    async def _check_fit(self, graph: CompiledGraph) -> None:
+        """Raises UsageError if the members have too little free memory for a network."""
+        request = control_pb2.PlanRequest(graph=graph.to_json(), batch_size=graph.batch_max)
+        plan = json.loads((await self.ask_node(request, PLAN_TIMEOUT_S)).json)
+        if "error" in plan:
+            raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
+
+    async def _share(
+        self, network_id: str, states: Sequence[common_pb2.BlobRef], alive: Sequence[str]
+    ) -> None:
+        """Tells holders that a new network needs these states, too: the old one may end soon."""
+
+        async def tell(holder: str) -> None:
+            for state in states:
+                if holder in state.holders:
+                    ref = common_pb2.BlobRef(digest=state.digest, size_bytes=state.size_bytes)
+                    await self.has_blob(holder, ref, network_id=network_id, provisional=True)
+
+        with suppress(TimeoutError):  # the others read it in the network's log
+            async with asyncio.timeout(SHARE_TIMEOUT_S):
+                await ask_each(alive, tell)
+
+    async def reclaim(self, network_id: str, first: Iterable[str] = ()) -> None:
+        """Has members delete the states of a network that is cancelled, or was not submitted.
+
+        In a large swarm it asks the `first` and the busiest. The others do so later, as do those
+        that are off.
+        """
+        adverts = [advert for advert in await self.live_adverts() if advert.grpc_targets]
+        adverts.sort(key=lambda advert: -advert.capabilities.vnodes)
+        asked = dict.fromkeys((*first, *(advert.peer_id for advert in adverts)))
+        request = vnode_pb2.ReclaimRequest(network_id=network_id)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RECLAIM_TIMEOUT_S):
+                await ask_each(
+                    [*asked][:ASKED_MAX],
+                    lambda peer: self.call(peer, request, timeout_s=RECLAIM_TIMEOUT_S),
+                )
 
     async def _submit(
         self, info: NetworkInfo, request: orchestrator_pb2.SubmitRequest, candidates: Sequence[str]
@@ -176,6 +242,8 @@ class Session(Networks):
                     status = await self.status(info)
                     return replace(info, orchestrator=status.orchestrator, epoch=status.epoch)
                 if not is_another(error.code):
+                    if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
+                        await self.reclaim(info.network_id, _holders(request.states))
                     raise UsageError(f"{info.name} cannot be placed: {error}") from None
                 problem = error
         assert problem is not None
@@ -279,7 +347,7 @@ class Session(Networks):
                 await asyncio.to_thread(store.put, data, ref.digest.hex())
                 stored(vnode)
                 continue
-            why = ""
+            why, is_full = "", False
             for holder in willing[: copies + BLOB_COPIES]:
                 try:
                     if guarded or not await self._has(holder, ref, manifest):
@@ -290,10 +358,12 @@ class Session(Networks):
                             timeout_s=transfer_s(len(data)),
                             digest=ref.digest,
                             guard=manifest if guarded else None,
+                            provisional=True,
                         )
                 except RemoteError as error:
                     why = f"peer {short(holder)}: {error}"
-                    if getattr(error, "code", 0) == common_pb2.REFUSAL_CODE_NO_MEMORY:
+                    is_full = getattr(error, "code", 0) == common_pb2.REFUSAL_CODE_NO_MEMORY
+                    if is_full:
                         why += "; members lend more with `p2pnet join --disk`"
                     willing.remove(holder)  # as if its disk is full: others take its place
                     continue
@@ -301,6 +371,8 @@ class Session(Networks):
                 if len(ref.holders) == copies:
                     break
             if not ref.holders:
+                if is_full and len(refs) > 1:  # it must not keep their disks full
+                    await self.reclaim(network_id_of(manifest), _holders(refs))
                 raise UnreachableError(f"no peer could store the weights of {vnode}: {why}")
             stored(vnode)
         return refs
@@ -309,7 +381,9 @@ class Session(Networks):
         """Whether a peer has a state already, as after an import that broke off."""
         if ref.size_bytes <= CHUNK_BYTES:  # which is sent as soon as asked
             return False
-        return await self.has_blob(holder, ref, network_id=network_id_of(manifest))
+        return await self.has_blob(
+            holder, ref, network_id=network_id_of(manifest), provisional=True
+        )
 
     async def _willing_to_copy(self, network_id: str, peers: Sequence[str]) -> list[str]:
         """The first peers that would fetch copies of its states by themselves; maybe none."""
@@ -342,6 +416,11 @@ class Session(Networks):
             timeout_s=DESCRIBE_TIMEOUT_S,
         )
         return not reply.HasField("refusal")
+
+    async def cancel(self, network: NetworkInfo, owner: KeyPair, reason: str = "") -> None:
+        """See `Networks.cancel`; then members delete the states that no other network needs."""
+        await super().cancel(network, owner, reason)
+        await self.reclaim(network.network_id)
 
     # States
 

@@ -24,7 +24,7 @@ class StoredNetwork:
     """A network whose log and states are in a store.
 
     `steps`: by VNode, the states that it may go on from, or that a job keeps, by their step.
-    `journals`: for audits.
+    `journals`: for audits. A closed network needs neither.
     """
 
     network_id: str
@@ -48,12 +48,19 @@ def stored_networks(url: str) -> list[StoredNetwork]:
 def _stored(network_id: str, entries: list[common_pb2.Signed]) -> StoredNetwork:
     history = History(network_id)
     history.extend(entries)
+    name = history.charter.name if history.charter else ""
+    if history.closing is not None:
+        return StoredNetwork(network_id, name, True, {})
+    return StoredNetwork(network_id, name, False, needed_states(history), history.journals)
+
+
+def needed_states(history: History) -> dict[int, Mapping[str, common_pb2.BlobRef]]:
+    """The states from which a network may continue, or that a job keeps, by step and VNode."""
+    steps: dict[int, Mapping[str, common_pb2.BlobRef]]
     steps = {step: commit.states for step, commit in history.restorable.items()}
     if history.genesis is not None and (history.before is None or history.commit is None):
         steps[int(history.genesis.step)] = history.genesis.states
-    name = history.charter.name if history.charter else ""
-    closed, steps = history.closing is not None, dict(sorted(steps.items()))
-    return StoredNetwork(network_id, name, closed, steps, history.journals)
+    return dict(sorted(steps.items()))
 
 
 def clean(url: str, *, now: float | None = None, grace_s: float = GRACE_S) -> int:

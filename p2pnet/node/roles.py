@@ -34,7 +34,7 @@ class Roles:
         self.faults = (config.faults or no_faults)(events.emit)
         self.gateways = AttachedGateways(node.gateways_changed)
         self.store = BlobStore(directory / "blobs", config.disk_bytes)
-        self.blobs = BlobKeeper(self.store, peers, directory / "guards")
+        self.blobs = BlobKeeper(self.store, peers, directory / "guards", directory / "blob_owners")
         self.host = Host(
             peers,
             node.compute,
@@ -76,6 +76,7 @@ class Roles:
         """Looks for peers and records from now on, so membership and DHT have to run."""
         self.orchestrator.start()
         self.datasets.start()
+        self.blobs.reclaimer.start()
         self.orchestrator.feeds(jobs_changed)
 
     def orchestrators(self) -> Iterator[str]:
@@ -87,3 +88,4 @@ class Roles:
         await self.datasets.close()
         await self.orchestrator.close()
         await self.host.close()
+        await self.blobs.reclaimer.close()

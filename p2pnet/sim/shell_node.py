@@ -264,7 +264,7 @@ class ShellNode(Process):
     def _boot(self) -> None:
         disk, machine = self._disk, self.machine
         self.store = disk.blobs()
-        self.blobs = BlobKeeper(self.store, self, disk.guards)
+        self.blobs = BlobKeeper(self.store, self, disk.guards, disk.blob_owners)
         self.host = _Host(
             self,
             self._compute(),
@@ -365,6 +365,7 @@ class Disk:
 
     guards: Path | None = None
     hosts: Path | None = None
+    blob_owners: Path | None = None
 
     def __init__(self, files: dict[str, Any]) -> None:
         self._files = files
@@ -393,6 +394,7 @@ class Folder(Disk):
     def __init__(self, path: Path) -> None:
         self._path = path
         self.guards, self.hosts = path / "guards", path / "hosts"
+        self.blob_owners = path / "blob_owners"
 
     def blobs(self) -> BlobStore:
         """See `Disk`."""

@@ -12,6 +12,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from p2pnet.base import clock
 from p2pnet.base.core import keep_latest
@@ -34,6 +35,7 @@ from p2pnet.net.server import Caller, Method, served
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.blob_ages import BlobAges
 from p2pnet.vnode.guards import Guards
+from p2pnet.vnode.reclaimer import Reclaimer
 from p2pnet.vnode.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.vnode.transfers import (
     CHUNK_BYTES,
@@ -64,23 +66,32 @@ class BlobKeeper:
 
     Args:
         guards: a directory for what is known of states that not everybody may have.
+        owners: a file for which networks the blobs belong to.
 
     Attributes:
         check_claimant: checks who may say which states of a network to keep; unset: nobody may.
+        frozen_states: a frozen network's states by its log, known after `check_claimant`. No
+            orchestrator can have them deleted.
+        reclaimer: deletes the blobs of networks that have ended, once it is started.
     """
 
-    def __init__(self, store: BlobStore, swarm: Peers, guards: Path | None = None) -> None:
+    def __init__(
+        self, store: BlobStore, swarm: Peers, guards: Path | None = None, owners: Path | None = None
+    ) -> None:
         self._store = store
         self._swarm = swarm
         self._shared: dict[str, StateStore] = {}  # where networks keep their states, by URL
         self.check_claimant: CheckClaimant | None = None
+        self.frozen_states: Callable[[str], Mapping[str, common_pb2.BlobRef]] = lambda _: {}
         self._say_again_at = -math.inf
+        self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         store.tidy()
         # File times are wall clock; everything else uses the node's clock.
         ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
         ages = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
         self._ages = BlobAges(ages, swarm.now())
         self._guards = Guards(swarm, guards, found)
+        self.reclaimer = Reclaimer(swarm, self._ages, self._delete, owners)
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
@@ -88,6 +99,7 @@ class BlobKeeper:
             "Blob": {
                 **served(self._put, self._get, timeout_s=300),
                 **served(self._retain),
+                **self.reclaimer.methods(),
             }
         }
 
@@ -192,10 +204,11 @@ class BlobKeeper:
         network_id: str,
         state_url: str,
         guard: common_pb2.Signed | None = None,
+        uploader: str = "",
     ) -> bytes:
         """Reads a state from this disk, a holder or `state_url`, and checks its digest.
 
-        `guard`: as for `store`.
+        `guard`: as for `store`. `uploader`: see `Owner`.
 
         Raises:
             RefusedError: with code STATE_LOST: the state is missing or damaged in the store at
@@ -215,6 +228,7 @@ class BlobKeeper:
         denied: RemoteError | None = None
         try:
             if self._guards.is_for(ref.digest, network_id):
+                self._ages.adopt(network_id, ref.digest)
                 return await asyncio.to_thread(self._store.get, ref.digest.hex())
         except NotFoundError:
             pass
@@ -239,7 +253,7 @@ class BlobKeeper:
                 unsure += holder in here and not _has_not(error)
                 continue
             try:
-                await self._keep(network_id, data, ref.digest, guard)
+                await self._keep(network_id, data, ref.digest, guard, uploader)
             except ResourceError as error:  # a full disk does not stop the VNode
                 self._log_not_kept(error)
             return data
@@ -314,33 +328,47 @@ class BlobKeeper:
             await self._delete(digest)
 
     async def _delete(self, digest: bytes) -> None:
-        await asyncio.to_thread(self._store.drop, digest.hex())
-        await self._guards.drop(digest)
+        async with self._lock(digest):
+            if digest not in self._ages:  # else another network has stored it meanwhile
+                await asyncio.to_thread(self._store.drop, digest.hex())
+                await self._guards.drop(digest)
+
+    def _lock(self, digest: bytes) -> asyncio.Lock:
+        """Keeps a blob from being deleted for one network while it is stored for another."""
+        return self._locks.setdefault(digest, asyncio.Lock())
 
     async def _keep(
-        self, network_id: str, data: bytes, digest: bytes, guard: common_pb2.Signed | None = None
+        self,
+        network_id: str,
+        data: bytes,
+        digest: bytes,
+        guard: common_pb2.Signed | None = None,
+        uploader: str = "",
     ) -> None:
         """Stores a blob; if space is short, first deletes those that are needed least.
 
-        What somebody has stored for everybody stays so.
+        What somebody has stored for everybody stays so. `uploader`: see `Owner`.
         """
+        while True:
+            try:
+                async with self._lock(digest):
+                    await self._guard(digest, guard)
+                    await asyncio.to_thread(self._store.put, data, digest.hex())
+                    self._ages.put(network_id, digest, self._swarm.now(), uploader)
+                return
+            except NoRoomError:
+                old = self._ages.least_needed(self._swarm.now(), network_id)
+                if old is None:
+                    raise
+                await self._delete(old)
+
+    async def _guard(self, digest: bytes, guard: common_pb2.Signed | None) -> None:
         if guard is None:
             await self._guards.drop(digest)
         elif self._guards.covers(digest) or not await asyncio.to_thread(
             self._store.has, digest.hex()
         ):
             await self._guards.put(digest, guard)
-        while True:
-            try:
-                await asyncio.to_thread(self._store.put, data, digest.hex())
-            except NoRoomError:
-                old = self._ages.least_needed(self._swarm.now())
-                if old is None:
-                    raise
-                await self._delete(old)
-            else:
-                self._ages.put(network_id, digest, self._swarm.now())
-                return
 
     def _log_not_kept(self, error: ResourceError) -> None:
         """Logs a warning at most every SAY_AGAIN_S, and otherwise at level INFO."""
@@ -362,8 +390,9 @@ class BlobKeeper:
             data += chunk.data
             if first.size_bytes > BLOB_BYTES_MAX or len(data) > first.size_bytes:
                 raise RefusedError("received more bytes than announced", code=BAD_REQUEST)
+        uploader = caller.peer_id if first is not None and first.provisional else ""
         if first is not None and first.size_bytes and not data:
-            return await self._take_up(first)
+            return await self._take_up(first, uploader)
         whole, digest = await asyncio.to_thread(finished, data)
         if first is None or digest != first.digest:
             raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
@@ -371,20 +400,21 @@ class BlobKeeper:
             guard = first.guard if first.HasField("guard") else None
             if guard is not None:
                 open_charter(first.network_id, guard)
-            await self._keep(first.network_id, whole, first.digest, guard)
+            await self._keep(first.network_id, whole, first.digest, guard, uploader)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         return vnode_pb2.BlobPutReply()
 
-    async def _take_up(self, asked: vnode_pb2.BlobChunk) -> vnode_pb2.BlobPutReply:
+    async def _take_up(self, asked: vnode_pb2.BlobChunk, uploader: str) -> vnode_pb2.BlobPutReply:
         """Keeps a state for one more network, if it is here and everybody may have it.
 
         Else it is fetched from `holders`, if the caller names some.
         """
-        known = await asyncio.to_thread(self._store.has, asked.digest.hex())
-        if known and not self._guards.covers(asked.digest):
-            self._ages.put(asked.network_id, asked.digest, self._swarm.now())
-            return vnode_pb2.BlobPutReply()
+        async with self._lock(asked.digest):
+            known = await asyncio.to_thread(self._store.has, asked.digest.hex())
+            if known and not self._guards.covers(asked.digest):
+                self._ages.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
+                return vnode_pb2.BlobPutReply()
         if not asked.holders:
             raise _lost("this state is not here: send it")
         guard = asked.guard if asked.HasField("guard") else None
@@ -392,7 +422,7 @@ class BlobKeeper:
             open_charter(asked.network_id, guard)
         holders = asked.holders[:HOLDERS_MAX]
         ref = common_pb2.BlobRef(digest=asked.digest, size_bytes=asked.size_bytes, holders=holders)
-        await self.fetch(ref, asked.network_id, "", guard)
+        await self.fetch(ref, asked.network_id, "", guard, uploader)
         if not await asyncio.to_thread(self._store.has, asked.digest.hex()):
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()
@@ -417,8 +447,9 @@ class BlobKeeper:
                 "this peer cannot check who orchestrates the network", code=NOT_GRANTED
             )
         await self.check_claimant(request.network_id, caller.peer_id, request.claim)
-        now, spare = self._swarm.now(), request.spare
-        for digest in self._ages.retain(request.network_id, request.digests, now, spare):
+        frozen = {ref.digest: None for ref in self.frozen_states(request.network_id).values()}
+        named, spare = [*request.digests, *frozen], [it for it in request.spare if it not in frozen]
+        for digest in self._ages.retain(request.network_id, named, self._swarm.now(), spare):
             await self._delete(digest)
         return vnode_pb2.RetainReply()
 

@@ -31,7 +31,12 @@ def transfer_s(size_bytes: int) -> float:
 
 
 def chunks_of(
-    data: bytes, digest: bytes, network_id: str, guard: common_pb2.Signed | None = None
+    data: bytes,
+    digest: bytes,
+    network_id: str,
+    guard: common_pb2.Signed | None = None,
+    *,
+    provisional: bool = False,
 ) -> Iterator[vnode_pb2.BlobChunk]:
     """Splits a blob into messages; the first one, always present, has its digest and size."""
     yield vnode_pb2.BlobChunk(
@@ -40,6 +45,7 @@ def chunks_of(
         data=data[:CHUNK_BYTES],
         network_id=network_id,
         guard=guard,
+        provisional=provisional,
     )
     for at in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
         yield vnode_pb2.BlobChunk(data=data[at : at + CHUNK_BYTES])
@@ -89,11 +95,13 @@ class Transfers(ABC):
         digest: bytes = b"",
         guard: common_pb2.Signed | None = None,
         holders: Sequence[str] = (),
+        provisional: bool = False,
     ) -> None:
         """Stores a copy of `data` on a peer; its SHA-256 is computed if not given.
 
         `guard`: the network's manifest, if its owner says who may fetch its states. `holders`: who
-        has a copy already; the peer gets it from them if it can.
+        has a copy already; the peer gets it from them if it can. `provisional`: the network is yet
+        to be submitted; if it never is, the peer deletes the copy.
 
         Raises:
             UnreachableError: no connection, or timeout.
@@ -102,7 +110,8 @@ class Transfers(ABC):
         digest = digest or await asyncio.to_thread(sha256, data)
         ref = common_pb2.BlobRef(digest=digest, size_bytes=len(data), holders=holders)
         if not (holders and await self.has_blob(peer_id, ref, network_id=network_id, guard=guard)):
-            await self._put_chunks(peer_id, chunks_of(data, digest, network_id, guard), timeout_s)
+            chunks = chunks_of(data, digest, network_id, guard, provisional=provisional)
+            await self._put_chunks(peer_id, chunks, timeout_s)
 
     async def has_blob(
         self,
@@ -111,6 +120,7 @@ class Transfers(ABC):
         *,
         network_id: str,
         guard: common_pb2.Signed | None = None,
+        provisional: bool = False,
     ) -> bool:
         """Whether a peer has a state, or gets it from its holders; it keeps it for this network.
 
@@ -126,6 +136,7 @@ class Transfers(ABC):
             network_id=network_id,
             guard=guard,
             holders=ref.holders,
+            provisional=provisional,
         )
         try:
             await self._put_chunks(peer_id, [asked], transfer_s(ref.size_bytes))

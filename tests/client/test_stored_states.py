@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
+from memory_wire import keypair_of
 from s3_server import serving
 from small_network import CUT_EVERY, plain, submit, train
 
@@ -56,6 +57,22 @@ async def test_what_no_network_needs_is_deleted_after_a_while(url: str, tmp_path
         assert (await train(session, first, 2 * STEPS, first=STEPS + 1)).digest == plain(2 * STEPS)[
             0
         ]
+
+
+async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path / "nodes", state_url=url) as swarm:
+        session = MemorySession(swarm)
+        networks = [await submit(session, swarm["a"].peer_id, name=name) for name in ("a", "b")]
+        for network in networks:  # to the same states
+            await train(session, network, CUT_EVERY)
+        later = time.time() + 2 * GRACE_S
+        await session.cancel(networks[0], keypair_of("owner"))
+        clean(url, now=later)
+        assert [damaged(url, network) for network in stored_networks(url)] == [[], []]
+        assert open_state(url, 1 << 30).written_at()
+        await session.cancel(networks[1], keypair_of("owner"))
+        clean(url, now=later)
+        assert not open_state(url, 1 << 30).written_at()
 
 
 async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten(
