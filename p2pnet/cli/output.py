@@ -50,8 +50,9 @@ def show_key(path: Path, whose: str, as_json: bool) -> None:
     from p2pnet.net import identity
 
     public = identity.load_or_create(path).peer_id
-    text = f"{public}\nThe private key is in {path}: keep it secret, and back it up."
-    print_result({whose: public, "file": str(path)}, as_json, text)
+    print_result({whose: public, "file": str(path)}, as_json, public)
+    if not as_json:
+        click.echo(f"The private key is in {path}: keep it secret, and back it up.", err=True)
 
 
 class ProgressBar:
