@@ -47,8 +47,8 @@ async def find_all(connection: Connection, lists: Lists, last: Service) -> list[
     return known
 
 
-async def released(connection: Connection, named: str) -> str:
-    """The id of the network that a charter has released last; "" if there is no such charter.
+async def released(connection: Connection, named: str) -> records_pb2.Release | None:
+    """What a charter has released last; None if there is no such charter.
 
     `named`: the charter's id; with @STEP after it, the release of that step.
 
@@ -57,14 +57,14 @@ async def released(connection: Connection, named: str) -> str:
     """
     charter_id, _, step = named.partition("@")
     if not is_network_id(charter_id):
-        return ""
+        return None
     lists = await find(connection, charter_id)
     last = lists.newest(charter_id).service
     if last is None or last.charter is None:
-        return ""
+        return None
     known = await find_all(connection, lists, last) if step else [last]
     releases = [it.charter.release for it in known if it.charter and it.charter.HasField("release")]
-    steps = {str(it.step): it.network_id for it in reversed(releases)}
+    steps = {str(it.step): it for it in reversed(releases)}
     if found := steps.get(step or next(reversed(steps), "")):
         return found
     raise NotFoundError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,19 +12,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.client import checkpoints, inference
+from p2pnet.client import checkpoints, inference, release_checks
 from p2pnet.client.adapters import AdapterFile, adapt, write_adapter
 from p2pnet.client.asked_network import AskedNetwork
-from p2pnet.client.explain import states_after
 from p2pnet.client.open_network import STEP_TIMEOUT_S, limited
 from p2pnet.client.owned_network import OwnedNetwork
+from p2pnet.client.passes import Passes
+from p2pnet.client.releases import copy_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.trained_network import TrainedNetwork
 from p2pnet.errors import ForgedError, RemoteError, ResourceError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.v1 import common_pb2
+from p2pnet.log.frozen import States
 from p2pnet.vnode.state import decode_state, encode_export, model_digest, weights_of
 
 if TYPE_CHECKING:
@@ -32,11 +33,10 @@ if TYPE_CHECKING:
 
 
 ONNX = ".onnx"
+WEIGHT_FILES = (".safetensors", ".npz", ".pt", ".pth")
 
 
-async def fetch_weights(
-    session: Session, network: NetworkInfo, states: Mapping[str, common_pb2.BlobRef]
-) -> dict[str, Array]:
+async def fetch_weights(session: Session, network: NetworkInfo, states: States) -> dict[str, Array]:
     """Fetches the parameters and buffers of a commit, by VNODE.PARAM.
 
     Frozen VNodes have the state that they began with, after step 0.
@@ -90,7 +90,7 @@ def check_weights_path(path: Path) -> None:
         UsageError: `write_weights` does not know the suffix.
         ResourceError: there is no such directory.
     """
-    if path.suffix.lower() not in ("", ".safetensors", ".npz", ".pt", ".pth", ONNX):
+    if path.suffix.lower() not in ("", *WEIGHT_FILES, ONNX):
         raise UsageError(
             f"{path} must end in .safetensors, .npz, .pt or {ONNX}, which decides the format"
         )
@@ -130,8 +130,6 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         Raises:
             UsageError: the name is taken, or the place cannot be used from here.
         """
-        from p2pnet.client.releases import copy_of
-
         await self.finish()
         session, owner = self._client.session, self._client.owner()
         copied, _ = await copy_of(session, owner, self.info, name, to=to)
@@ -141,28 +139,42 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         """The last commit's parameters and buffers as numpy arrays, by VNODE.PARAM.
 
         `step`: those of an earlier one; raises NotFoundError if its states are not kept.
-        """
-        return await self._weights(step)
 
-    async def _weights(
-        self, step: int | None, vnodes: Sequence[str] | None = None
-    ) -> dict[str, Array]:
+        Raises:
+            ForgedError: it is a release, and has other weights than were signed.
+        """
+        weights = await self._fetch(await self._states(step))
+        if release_checks.signed_digest(self.info):
+            release_checks.check_digest(self.info, await asyncio.to_thread(model_digest, weights))
+        return weights
+
+    async def _states(self, step: int | None) -> States:
         await self.finish()
-        session = self._client.session
-        states: Mapping[str, common_pb2.BlobRef]
-        if step is None:
-            states = await limited(session.cut(self.info))
-        else:
-            states = await limited(states_after(session, self.info, step))
-        states = {vnode: states[vnode] for vnode in vnodes or states}
-        return await limited(fetch_weights(session, self.info, states), STEP_TIMEOUT_S)
+        found = release_checks.committed(self._client.session, self.info, await self.graph(), step)
+        return (await limited(found))[1]
+
+    async def _verified_states(self, step: int | None) -> States:
+        """For who takes only some of them: the digest of a release is that of all."""
+        states = await self._states(step)
+        check = release_checks.check_states(self._client.session, self.info, states)
+        await limited(check, STEP_TIMEOUT_S)
+        return states
+
+    async def _fetch(self, states: States) -> dict[str, Array]:
+        return await limited(fetch_weights(self._client.session, self.info, states), STEP_TIMEOUT_S)
+
+    async def _open_passes(self) -> Passes:
+        if self._passes is None:
+            check = release_checks.check_hosted(self._client.session, self.info)
+            await limited(check, STEP_TIMEOUT_S)
+        return await super()._open_passes()
 
     async def export(self, directory: str | Path, step: int | None = None) -> dict[str, Array]:
         """Writes an imported model as a directory that transformers can load.
 
-        Of an adapter only its own weights, which `peft` can load. Any network can become a file
-        for other programs, whose name ends in .onnx. Returns what it has written, by the same
-        names as `weights`.
+        Of an adapter only its own weights, which `peft` can load. Any network can become a file:
+        of its weights if the name ends in .safetensors, .npz or .pt, or for programs that compute
+        it if in .onnx. Returns what it has written, by the same names as `weights`.
 
         Raises:
             UsageError: the network was not imported, or the directory has files; for ONNX a package
@@ -170,12 +182,18 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         """
         if Path(directory).suffix.lower() == ONNX:
             return await self._export_onnx(Path(directory), step)
+        if Path(directory).suffix.lower() in WEIGHT_FILES:
+            check_weights_path(Path(directory))
+            weights = await self.weights(step)
+            await asyncio.to_thread(write_weights, Path(directory), weights)
+            return weights
         checkpoints.check_directory(Path(directory))  # before anything is fetched
         graph = await self.graph()
         files = await checkpoints.files_of(self._client.session, graph)
         checkpoints.check_imported(graph, files)
         if adapters := [node.id for node in adapters_of(graph).values()]:
-            weights = await self._weights(step, adapters)
+            states = await self._verified_states(step)
+            weights = await self._fetch({vnode: states[vnode] for vnode in adapters})
             await asyncio.to_thread(write_adapter, Path(directory), graph, weights, files)
         else:
             weights = await self.weights(step)

@@ -15,13 +15,14 @@ from pathlib import Path
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
-from p2pnet.base.keys import KeyPair, short
+from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.client.connection import Connection, Patience, ReplyT, raise_refusal
 from p2pnet.client.kept_logs import KeptLog, kept_logs, read_kept_log, status_of
 from p2pnet.client.lists import released
 from p2pnet.client.orchestrator_link import is_another
-from p2pnet.dht.manifest import grants, is_network_id, open_manifest
+from p2pnet.dht.manifest import grants, open_manifest
 from p2pnet.errors import (
+    ForgedError,
     NotFoundError,
     P2PNetError,
     RefusedError,
@@ -54,7 +55,8 @@ _HINDERED = ("waiting", "uncommitted")  # states of a network, perhaps because o
 class NetworkInfo:
     """A network, from its newest record in the DHT.
 
-    `charter`: the id of the charter that has released it last, if it was found by that.
+    If it was found by a charter, `charter` is the name for that, ID or ID@STEP, and `release` what
+    the governors have signed.
     """
 
     network_id: str
@@ -66,6 +68,7 @@ class NetworkInfo:
     keepers: tuple[str, ...] = ()
     manifest: common_pb2.Signed | None = None
     charter: str = ""
+    release: records_pb2.Release | None = None
 
     def check_has(self, *vnodes: str) -> None:
         """Raises NotFoundError if one of these VNodes is not its own."""
@@ -95,9 +98,9 @@ class Networks(Connection):
         """
         found = await self.look_up(name)
         if found is None and (release := await released(self, name)):
-            found = await self.look_up(release)
-            if found is not None and is_network_id(name):
-                found = replace(found, charter=name)
+            found = await self.look_up(release.network_id)
+            if found is not None:
+                found = replace(found, charter=name, release=release)
         if found is None:
             # The DHT has names as keys, so that only these can be looked up.
             for near in dict.fromkeys((name.strip(), name.lower(), name.capitalize())):
@@ -285,8 +288,18 @@ class Networks(Connection):
     async def status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
         """The network's status from its orchestrator, or the log if that waits for its keepers.
 
-        Raises the same errors as `ask`.
+        Raises the same errors as `ask`, and ForgedError if its graph is not the owner's.
         """
+        reply = await self._status(network)
+        if network.manifest is not None:
+            signed = records_pb2.Manifest.FromString(network.manifest.payload).spec_digest
+            if sha256(reply.graph) != signed:
+                raise ForgedError(
+                    f"the orchestrator of {network.name} shows another graph than its owner signed"
+                )
+        return reply
+
+    async def _status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
         request = orchestrator_pb2.StatusRequest(network_id=network.network_id)
         peer_id, reply = self.newest(network).orchestrator, None
         with suppress(RemoteError):
@@ -403,4 +416,4 @@ def access_of(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> Acc
     """Who may use a network, by its orchestrator."""
     if not status.HasField("access"):
         return graph.access
-    return access_in(log_pb2.AccessTerms.FromString(status.access.payload))
+    return access_in(status.access)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.networks import NetworkInfo, Networks
-from p2pnet.errors import NotFoundError, RemoteError, UsageError
+from p2pnet.client.release_checks import check_hosted
+from p2pnet.client.session import Session
+from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 COPIES_MAX = 64
@@ -68,7 +69,7 @@ def choose(
 
 
 async def serve(
-    session: Networks, network: NetworkInfo, copies: int = 0
+    session: Session, network: NetworkInfo, copies: int = 0
 ) -> AsyncGenerator[Serving, None]:
     """Keeps a network served until it is closed; yields each change.
 
@@ -79,7 +80,9 @@ async def serve(
 
     Raises:
         UsageError: the network's owner has closed it, or the local node has stopped.
+        ForgedError: a release has other weights than its governors signed.
     """
+    await check_hosted(session, network)
     now = asyncio.get_running_loop().time
     asked: list[str] = []
     avoid: dict[str, float] = {}
@@ -88,12 +91,9 @@ async def serve(
     refused = ""
     try:
         while True:
-            if network.charter:
-                with suppress(RemoteError, NotFoundError):  # then it is as before
-                    released = await session.find(network.charter)
-                    if released.network_id != network.network_id:
-                        await _release(session, network, asked)
-                        network, asked, own = released, [], []
+            if network.charter and (released := await _next_release(session, network)):
+                await _release(session, network, asked)
+                network, asked, own = released, [], []
             try:
                 own = [row.peer_id for row in await session.where_is(network)] or own
             except RemoteError:
@@ -123,7 +123,7 @@ async def serve(
             }
             state = Serving(
                 tuple(sorted(ready)),
-                min(ready.values(), default=0),
+                min(ready.values(), default=0) if network.release is None else network.release.step,
                 refused if len(ready) < max(1, copies) else "",
                 network.name,
             )
@@ -134,6 +134,20 @@ async def serve(
             await asyncio.sleep(LOADING_S if loads else EVERY_S)
     finally:
         await _release(session, network, asked)
+
+
+async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo | None:
+    """What the network's charter has released since, verified; None: nothing, as far as known."""
+    try:
+        released = await session.find(network.charter)
+        if released.network_id == network.network_id:
+            return None
+        await check_hosted(session, released)
+    except ForgedError:
+        raise
+    except (RemoteError, NotFoundError):
+        return None
+    return released
 
 
 async def ask_to_serve(

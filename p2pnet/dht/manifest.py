@@ -110,6 +110,7 @@ class Terms:
         hosts_max: of the network; claims_max: over its lifetime; 0: no limit.
         expires_in_s: after this, hosts accept no new VNodes; 0: never.
         hosts_min: it begins on so many, and has them as long as they are there.
+        pin: the states that it must begin with (`p2pnet.log.frozen`), in place of a random nonce.
     """
 
     allow: tuple[str, ...] = ()
@@ -117,6 +118,7 @@ class Terms:
     claims_max: int = 0
     expires_in_s: float = 0.0
     hosts_min: int = 0
+    pin: bytes = b""
 
     def check(self) -> None:
         """Raises UsageError for invalid terms."""
@@ -178,7 +180,7 @@ def new_manifest(
         any_orchestrator=not terms.allow,
         orchestrators=sorted(dict.fromkeys(terms.allow)),
         created_at_ms=now_ms,
-        nonce=nonce,
+        nonce=terms.pin or nonce,
         micro_batches=graph.micro_batches,
         compute_threads=1,
         keepers=() if state_url else sorted(keepers),

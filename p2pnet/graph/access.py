@@ -30,12 +30,17 @@ class Access:
     Each is `anyone`, `owner`, or peer ids, sorted, with spaces between them.
 
     `revoked`: peer ids, with when the owner has revoked their tickets, in ms since 1970; sorted.
+
+    Under a charter: `governors` (peer ids) may do all that the owner may, and if there are
+    `datasets` (ids), only jobs on these train the network.
     """
 
     train: str = ANYONE
     infer: str = ANYONE
     export: str = ANYONE
     revoked: tuple[tuple[str, int], ...] = ()
+    governors: tuple[str, ...] = ()
+    datasets: tuple[str, ...] = ()
 
     def check(self) -> None:
         """Raises SpecError for anything else."""
@@ -93,11 +98,25 @@ class Access:
         who: str = getattr(self, use)
         if who == ANYONE or use in ticketed:
             return ""
-        allowed = (keys.peer_id_of(owner), *who.split(" "))
+        allowed = (keys.peer_id_of(owner), *self.governors, *who.split(" "))
         if any(peer_id in allowed for peer_id in proven):
             return ""
-        others = "" if who == OWNER else ", and peers that the owner named,"
-        return f"only the owner of {name}{others} may {_WORDS[use]}"
+        role = "governors" if self.governors else "owner"
+        others = "" if who == OWNER else f", and peers that the {role} named,"
+        return f"only the {role} of {name}{others} may {_WORDS[use]}"
+
+    def refuse_data(self, name: str, dataset_id: str = "") -> str:
+        """Why network `name` may not be trained on a dataset; "" if it may.
+
+        Without `dataset_id`: on batches that a caller sends, which nobody can verify.
+        """
+        if not self.datasets or dataset_id in self.datasets:
+            return ""
+        more = " (`p2pnet charter show` lists others)" if self.datasets[1:] else ""
+        return (
+            f"the charter of {name} allows training only on the datasets that it lists: use "
+            f"`p2pnet train {name} --data {self.datasets[0]}`{more}"
+        )
 
 
 def check_authorities(trusted: str) -> None:

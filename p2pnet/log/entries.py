@@ -7,6 +7,7 @@ contain are checked here, before anything else uses it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import lru_cache
 from math import isfinite
 
@@ -115,8 +116,7 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
         check_passed_on(signed, terms)
     else:
         _check_owner(keys.ACCESS, signed, terms.network_id, network_id, owner)
-        governed(signed)
-    access = access_in(terms)
+    access = access_in(signed)
     try:
         access.check()
     except SpecError as error:
@@ -124,10 +124,20 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
     return terms.issued_at_ms, access
 
 
-def access_in(terms: log_pb2.AccessTerms) -> Access:
-    """Who may use the network; terms of earlier versions do not say who may `export`."""
+def access_in(signed: common_pb2.Signed) -> Access:
+    """Who may use the network; terms of earlier versions do not say who may `export`.
+
+    Raises as `governed`.
+    """
+    terms = log_pb2.AccessTerms.FromString(signed.payload)
     revoked = tuple(sorted(terms.revoked.items()))
-    return Access(terms.train, terms.infer, terms.export or ANYONE, revoked)
+    access = Access(terms.train, terms.infer, terms.export or ANYONE, revoked)
+    by = governed(signed)
+    if by is None:
+        return access
+    assert by.newest.charter is not None
+    governors = tuple(map(keys.peer_id_of, by.newest.governors))
+    return replace(access, governors=governors, datasets=tuple(by.newest.charter.datasets))
 
 
 def _check_owner(

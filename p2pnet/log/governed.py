@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
@@ -47,9 +48,13 @@ def governed(signed: common_pb2.Signed | None) -> Governed | None:
     Raises:
         MalformedError, ForgedError: the lists do not follow each other, or say something else.
     """
-    if signed is None:
-        return None
-    terms = AccessTerms.FromString(signed.payload)
+    return None if signed is None else _governed(signed.payload)
+
+
+@lru_cache(maxsize=64)
+def _governed(payload: bytes) -> Governed | None:
+    # Cached, because each commit and heartbeat needs it, and a list has many signatures.
+    terms = AccessTerms.FromString(payload)
     lists = tuple(terms.charter)
     if terms.HasField("owners"):
         lists = (*AccessTerms.FromString(terms.owners.payload).charter, *lists)

@@ -58,6 +58,7 @@ from p2pnet.log.entries import (
     placement_of,
     standbys_of,
 )
+from p2pnet.log.frozen import States, frozen_states, matches_pin, with_frozen
 from p2pnet.log.governed import why_not_closed, why_void
 from p2pnet.log.job_statements import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
 from p2pnet.log.kept_commits import KeptCommits, kept_by_spec
@@ -105,6 +106,7 @@ class History:
         self._charter: records_pb2.Manifest | None = None
         self._placed: tuple[int, Mapping[str, str]] = (0, {})  # by the claim in that slot
         self.commits = KeptCommits()  # those that count and can be returned to
+        self._frozen: States = {}  # states that never change
         self.journals: tuple[common_pb2.BlobRef, ...] = ()  # of the last commits, for audits
         self.closing: log_pb2.Cancellation | None = None  # set if the owner has closed the network
         self.access: common_pb2.Signed | None = None  # the owner's last terms for users
@@ -135,6 +137,17 @@ class History:
     def before(self) -> log_pb2.Commit | None:
         """The one before it, for a rollback."""
         return self.commits.before
+
+    @property
+    def states(self) -> States:
+        """The states to go on from: the last commit's, or else the first claim's.
+
+        A frozen network keeps the first claim's, whatever a commit says.
+        """
+        genesis = self.genesis
+        if self.commit is None:
+            return {} if genesis is None else genesis.states
+        return with_frozen(self.commit.states, self._frozen)
 
     @property
     def placement(self) -> Mapping[str, str]:
@@ -209,6 +222,7 @@ class History:
             genesis = entry.claim.genesis
             if entry.claim.HasField("genesis"):
                 self.commits = KeptCommits(kept_by_spec(genesis.graph))
+                self._frozen = frozen_states(genesis)
             if genesis.step:
                 self.commits = self.commits.committed(_begun_with(genesis))
             if entry.claim.from_step:
@@ -541,6 +555,8 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return "only a network's first claim may have a genesis" if _begins(claim) else ""
     if not _begins(claim) or sha256(claim.genesis.graph) != charter.spec_digest:
         return "a network's first claim does not hold the graph that its manifest names"
+    if not matches_pin(charter, claim.genesis):
+        return "a network's first claim does not name the states that its manifest pins"
     return ""
 
 

@@ -50,6 +50,7 @@ from p2pnet.log.kept_logs import (
 )
 from p2pnet.log.kept_logs import to_ballot as to_ballot
 from p2pnet.log.kept_logs import to_key as to_key
+from p2pnet.log.restrictions import check_new_entry
 from p2pnet.v1 import common_pb2, log_pb2
 
 ROUND_AHEAD = 24 * 3600 * 1000  # ms: a round is at most the wall clock (ms since 1970) plus this
@@ -312,7 +313,9 @@ class Keeper:
         ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
         if log.promised is not None and ballot < log.promised:
             return [Reply(log_pb2.AcceptReply(ballot=to_ballot(log.promised)))]
-        entry = check_entry(request.entry, log.history)
+        # What it accepted under an earlier version may be decided already.
+        check = check_entry if request.entry == log.entry else check_new_entry
+        entry = check(request.entry, log.history)
         if not log.history.entries:
             self._check_granted(request.network_id, entry.claim.manifest, caller)
         self._check_named(keepers_of_next(log.history, request.entry))

@@ -85,6 +85,11 @@ class Log(ABC):
         """Adds what is decided to the known entries, up to that slot or later."""
 
     @property
+    def genesis(self) -> log_pb2.Genesis | None:
+        """What the network begins with; None until the first claim is read."""
+        return self._known.genesis
+
+    @property
     def size_bytes(self) -> int:
         """The size of the known entries, which stay in memory for the next call."""
         return self._known.size_bytes

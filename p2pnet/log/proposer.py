@@ -14,11 +14,12 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
-from p2pnet.errors import RemoteError
+from p2pnet.errors import ForgedError, RemoteError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, check_entry, keepers_of_next
 from p2pnet.log.keeper import BATCH_ENTRIES, ROUND_MAX, to_ballot, to_key
 from p2pnet.log.keepers import BallotKey, check_decided, check_vote, majority, prove, with_handovers
+from p2pnet.log.restrictions import why_refused
 from p2pnet.v1 import common_pb2, log_pb2
 
 ROUND_TIMEOUT_S = 2.0
@@ -103,11 +104,13 @@ class Proposer:
         round_timeout_s: float = ROUND_TIMEOUT_S,
         rounds_max: int = ROUNDS_MAX,
     ) -> None:
-        """Raises MalformedError or ForgedError if the entry could not count."""
+        """Raises MalformedError or ForgedError if the entry may not be added."""
         self._me = me
         self._history = history
         self._entry = entry
-        self._network_id = check_entry(entry, history).network_id
+        if why := why_refused(check_entry(entry, history), history):
+            raise ForgedError(why)
+        self._network_id = history.network_id
         self._slot = history.next_slot
         self._keepers = keepers_of_next(history, entry)
         if not self._keepers:
@@ -235,12 +238,12 @@ class Proposer:
             return self._on_no(keeper, "its accepted entry is invalid", now)
         self._no.pop(keeper, None)
         self._yes[keeper] = reply
-        if len(self._yes) < self._majority:
+        if not (quorum := self._quorum()):
             return []
         accepted = [
             (to_key(promise.accepted), promise.entry)
-            for promise in self._yes.values()
-            if isinstance(promise, log_pb2.PrepareReply) and promise.HasField("accepted")
+            for promise in quorum
+            if promise.HasField("accepted")
         ]
         self._value = max(accepted, key=lambda pair: pair[0])[1] if accepted else self._entry
         self._yes, self._no = {}, {}
@@ -251,6 +254,21 @@ class Proposer:
             entry=self._value,
         )
         return [Send(other, (proposal,)) for other in self._keepers]
+
+    def _quorum(self) -> list[log_pb2.PrepareReply]:
+        """A majority of promises to choose the entry by; empty while there is none.
+
+        Any majority is safe. Keepers of earlier versions accept entries that others refuse, and
+        proposing one of these again would block the slot, unless a majority has accepted it.
+        """
+        by_refusal: dict[bool, list[log_pb2.PrepareReply]] = {False: [], True: []}
+        for promise in self._yes.values():
+            assert isinstance(promise, log_pb2.PrepareReply)
+            is_refused = promise.HasField("accepted") and bool(
+                why_refused(parse_entry(promise.entry), self._history)
+            )
+            by_refusal[is_refused].append(promise)
+        return next((found for found in by_refusal.values() if len(found) >= self._majority), [])
 
     def _on_accept(
         self, keeper: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float

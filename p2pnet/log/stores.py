@@ -17,8 +17,9 @@ from p2pnet.base.datadir import create_whole, sync_folder
 from p2pnet.dht.manifest import check_network_id, is_network_id
 from p2pnet.errors import LocalError, ResourceError, UnreachableError
 from p2pnet.log.entries import SLOT_MAX, STORED_BYTES_MAX, name_of, open_stored, parse_entry
-from p2pnet.log.history import History, check_entry
+from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
+from p2pnet.log.restrictions import check_new_entry
 from p2pnet.v1 import common_pb2
 
 logger = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ class LogInStore(Log):
 
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
         """See `Log`."""
-        slot = int(check_entry(entry, history).slot)
+        slot = int(check_new_entry(entry, history).slot)
         decided = await asyncio.to_thread(self._append, entry, slot)
         first = parse_entry(history.entries[0]) if history.entries else None
         if parse_entry(decided).HasField("checkpoint") and first and first.slot > 1:

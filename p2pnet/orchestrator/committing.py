@@ -12,8 +12,8 @@ from p2pnet.errors import RemoteError
 from p2pnet.graph.access import ANYONE
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
-from p2pnet.log.history import check_entry
 from p2pnet.log.new_entries import new_commit
+from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import conductor_events as m
 from p2pnet.orchestrator.checked_steps import CheckedSteps
 from p2pnet.orchestrator.conductor_state import ConductorState
@@ -211,7 +211,7 @@ class Commits:
             journal=journal,
         )
         try:
-            check_entry(entry, network.history)
+            check_new_entry(entry, network.history)
         except RemoteError as error:  # it is in the log already, or can never be
             network.note("cut_dropped", step=cut.step, reason=str(error))
             self._cuts.forget_stored()

@@ -25,7 +25,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.lanes import copies_of
-from p2pnet.hops.refusals import CLOSED, DRAINING, FAILED, STALE_EPOCH
+from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_EPOCH
 from p2pnet.log.history import History, open_charter
 from p2pnet.orchestrator import conductor_events as m
 from p2pnet.orchestrator.checked_rounds import CheckedRounds
@@ -326,7 +326,7 @@ class Conductor:
 
     def _appended(self, winner: common_pb2.Signed) -> None:
         network, history = self.network, self.network.history
-        terms = history.terms
+        terms, access = history.terms, history.access
         written = self._log.was_appended(winner)
         if isinstance(written, str):
             self._not_appended(written)
@@ -348,12 +348,22 @@ class Conductor:
                 self._requests.stated()
                 if history.terms != terms:
                     self._training.terms_changed()
+            if history.access != access:
+                self._end_refused_training()
             if written.what is Entry.VERDICT and written.ours:
                 del network.verdicts[0]
             network.verdicts_changed()
             if history.revert_to:
                 self._recovery.reverted()
             self._write()
+
+    def _end_refused_training(self) -> None:
+        """Ends training on data that a charter now forbids; the log takes none of its steps."""
+        network = self.network
+        if why := network.why_data_is_refused:
+            network.tell_feeder(refused(BAD_REQUEST, why))
+            if network.feeder.here or self._training.undecided_work:
+                self._recovery.trouble("its charter lists other datasets now")
 
     def _not_appended(self, reason: str) -> None:
         what = self._log.was_not_appended()

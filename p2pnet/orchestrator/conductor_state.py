@@ -163,10 +163,7 @@ class ConductorState:
     @property
     def states(self) -> Mapping[str, common_pb2.BlobRef]:
         """The states of the last commit, or those that the network was submitted with."""
-        if self.history.commit is not None:
-            return self.history.commit.states
-        genesis = self.history.genesis
-        return self.submitted if genesis is None else genesis.states
+        return self.submitted if self.history.genesis is None else self.history.states
 
     @property
     def next_keepers(self) -> tuple[str, ...]:
@@ -233,6 +230,12 @@ class ConductorState:
         if terms is None:
             return self.graph.access
         return open_access(terms, self.network_id, self.charter.owner)[1]
+
+    @property
+    def why_data_is_refused(self) -> str:
+        """Why its charter forbids the data of the open job, or else of a feeder; "" if not."""
+        dataset = "" if self.job is None else self.job.begin.dataset
+        return self.access.refuse_data(self.graph.name, dataset)
 
     def locations(self) -> list[pnode_pb2.Location]:
         """The host of every VNode, then those of its other copies."""

@@ -163,6 +163,8 @@ class NetworkCalls:
         if begin.for_job:
             if state.job is None or self._swarm.keypair.peer_id not in caller.peer_ids:
                 raise RefusedError(f"no job trains {name}", code=NO_ACCESS)
+            if why := state.why_data_is_refused:  # the job began before the charter said so
+                raise RefusedError(why, code=BAD_REQUEST)
             return
         if state.job is not None:
             raise RefusedError(
@@ -170,6 +172,7 @@ class NetworkCalls:
                 code=BUSY,
             )
         why = state.graph.why_frozen(name) or _refuse_use(state, TRAIN, caller)
+        why = why or state.why_data_is_refused
         if state.graph.rounds:
             why = why or (
                 f"{name} trains in rounds, in which nobody feeds it step by step: name its data, "

@@ -10,9 +10,9 @@ from typing import TypeVar
 from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.graph.access import TRAIN
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NOT_GRANTED
-from p2pnet.log.history import check_entry
 from p2pnet.log.job_statements import open_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
+from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import conductor_events as m
 from p2pnet.orchestrator.conductor_state import ConductorState
 from p2pnet.orchestrator.feeder import why_busy
@@ -110,7 +110,7 @@ class PendingRequests:
         if (closing := self._first(m.CancelAsked)) is not None:
             try:
                 entry = new_closing(network.history, network.key, closing.cancellation)
-                check_entry(entry, network.history)
+                check_new_entry(entry, network.history)
                 return Entry.CLOSING, entry
             except RemoteError as error:
                 self.closed(NOT_GRANTED, str(error))
@@ -128,7 +128,7 @@ class PendingRequests:
         entry = new(network.history, network.key, asked.signed)
         if asked.what == "job":
             self._check_job(asked)
-        check_entry(entry, network.history)
+        check_new_entry(entry, network.history)
         return entry
 
     def _check_job(self, asked: m.StatementAsked) -> None:

@@ -38,6 +38,7 @@ class Hosting:
 
     Attributes:
         memory: the node's reservation table.
+        frozen_states: by a network's id, those that its log says never change.
         claimants: the peer ids of the networks' orchestrators. Other threads read it, so it is
             replaced, never modified.
     """
@@ -59,6 +60,7 @@ class Hosting:
         self._states: dict[tuple[str, str], common_pb2.BlobRef] = {}
         self._tenancy = TenancyShell(swarm, limits, files, self._carry_out)
         self.memory = self._tenancy.core.memory
+        self.frozen_states = self._tenancy.frozen_states
         self._ended = ended
         self._closing = TaskSet("dropped VNodes")
 
@@ -166,8 +168,14 @@ class Hosting:
                     no.host, no.epoch = elsewhere[0].host, elsewhere[0].epoch
 
     def state_of(self, network_id: str, vnode: str) -> common_pb2.BlobRef | None:
-        """The state that a VNode starts with; None: it is initialised from the seed."""
-        return self._states.get((network_id, vnode))
+        """The state that a VNode starts with; None: it is initialised from the seed.
+
+        That of a frozen network is the log's, whichever the orchestrator has named.
+        """
+        named = self._states.get((network_id, vnode))
+        frozen = self.frozen_states(network_id).get(vnode)
+        is_right = frozen is None or (named is not None and named.digest == frozen.digest)
+        return named if is_right else frozen
 
     def set_state(self, network_id: str, vnode: str, state: common_pb2.BlobRef) -> None:
         """Sets the state that a VNode starts with; no effect once it is loaded."""

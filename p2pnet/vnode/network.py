@@ -77,12 +77,17 @@ class HostedNetwork:
         Raises:
             RefusedError: it may not.
         """
-        if self.claimant in proven:
-            return
         name = self.graph.name
         why = self.graph.why_frozen(name) if use == TRAIN else ""
-        why = why or self.access.refuse(use, name, self.manifest.public_key, proven, ticketed)
+        if not why and self.claimant not in proven:
+            why = self.access.refuse(use, name, self.manifest.public_key, proven, ticketed)
+            why = why or (self.access.refuse_data(name) if use == TRAIN else "")
         if why:
+            raise RefusedError(why, code=NO_ACCESS)
+
+    def check_dataset(self, dataset_id: str) -> None:
+        """Refuses a job's dataset if the network's charter lists only others."""
+        if why := self.access.refuse_data(self.graph.name, dataset_id):
             raise RefusedError(why, code=NO_ACCESS)
 
     def check_input(

@@ -234,7 +234,7 @@ class Serving:
         newest = (commit.epoch, commit.step) if commit else (0, 0)
         if served.running is not None and served.commit == newest:
             return
-        states = dict(commit.states if commit else genesis.states)
+        states = dict(history.states)
         offer = examine_log(history, self._limits, wall_ms())
         commits = 1 + offer.graph.trainable  # one more, while it takes over from the other
         evict = partial(self._end, network_id, "VNodes need its memory")

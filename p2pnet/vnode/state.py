@@ -120,11 +120,16 @@ def model_digest(tensors: Mapping[str, Array]) -> str:
     "float32"; shape as its lengths with commas, "64,128", and "" for a scalar.
     """
     digest = hashlib.sha256()
+    hash_weights(digest, tensors)
+    return digest.hexdigest()
+
+
+def hash_weights(digest: hashlib._Hash, tensors: Mapping[str, Array]) -> None:
+    """Adds tensors to a `model_digest`; their names must follow those that it has."""
     for name in sorted(tensors):
         array = tensors[name]
         digest.update(f"{name}\0{array.dtype.name}\0{shape_text(array.shape)}\0".encode())
         digest.update(raw_bytes(array))
-    return digest.hexdigest()
 
 
 def shape_text(shape: Iterable[int]) -> str:

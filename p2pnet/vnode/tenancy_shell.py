@@ -15,6 +15,7 @@ from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableE
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.entries import parse_entry
+from p2pnet.log.frozen import States, frozen_states
 from p2pnet.log.network_log import Log, open_log
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode import tenancy_events as m
@@ -40,6 +41,11 @@ class Logs:
     def __init__(self, swarm: Peers) -> None:
         self._swarm = swarm
         self._idle: dict[str, Log] = {}  # by network id, least recently read first
+        self._frozen: dict[str, States] = {}  # by network id
+
+    def frozen_states(self, network_id: str) -> States:
+        """The states that a known network never changes, once its log has been read."""
+        return self._frozen.get(network_id, {})
 
     async def read(self, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
         """Reads a log from a slot on.
@@ -58,6 +64,8 @@ class Logs:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 entries = await _read(log, wanted)
             is_of_use = True
+            if log.genesis is not None and wanted.network_id not in self._frozen:
+                self._frozen[wanted.network_id] = frozen_states(log.genesis)
             return entries
         except TimeoutError:
             raise UnreachableError(
@@ -69,6 +77,7 @@ class Logs:
 
     def tidy(self, is_known: Callable[[str], bool]) -> None:
         """Forgets logs of unknown networks, and the least recently read ones over the limits."""
+        self._frozen = {key: states for key, states in self._frozen.items() if is_known(key)}
         room_bytes = BYTES_MAX
         for number, network_id in enumerate(reversed(list(self._idle)), start=1):
             room_bytes -= self._idle[network_id].size_bytes
@@ -143,6 +152,7 @@ class TenancyShell:
         self._carry_out = carry_out
         self.core = Tenancy.load(limits, files.read_all())
         self._logs = Logs(swarm)
+        self.frozen_states = self._logs.frozen_states
         self._decided: list[m.Effect] = []  # by the current event
         self._batches: asyncio.Queue[Sequence[m.Effect]] = asyncio.Queue()
         self._driver = Driver[m.Event, m.Effect, RefusedError | None](

@@ -49,7 +49,8 @@ def test_a_charter_means_its_last_release_or_the_one_of_a_step() -> None:
     ann = Person("ann", begun(("ann",), 1))
 
     def means(name: str) -> str:
-        return asyncio.run(released(Node(ann), name))  # type: ignore[arg-type]
+        release = asyncio.run(released(Node(ann), name))  # type: ignore[arg-type]
+        return "" if release is None else release.network_id
 
     assert means("digits") == means("digits@45") == means("a" * 32) == ""
     with pytest.raises(NotFoundError, match="nothing yet: `p2pnet propose --release"):

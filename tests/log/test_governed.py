@@ -15,7 +15,16 @@ from p2pnet.graph.access import OWNER, Access
 from p2pnet.log.entries import open_access
 from p2pnet.log.governed import pass_on
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.new_entries import new_access, new_access_entry, new_cancellation, new_closing
+from p2pnet.log.job_statements import STOPPED, sign_job
+from p2pnet.log.new_entries import (
+    new_access,
+    new_access_entry,
+    new_cancellation,
+    new_closing,
+    new_commit,
+    new_job_entry,
+)
+from p2pnet.log.restrictions import check_new_entry
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1.records_pb2 import SignedService
 
@@ -74,7 +83,8 @@ def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
     terms = pass_on(SOMEBODY, history.access, [new])  # whoever it is
     assert add(history, terms) == ""
     owner = given.OWNER.public_key
-    assert open_access(terms, given.NETWORK, owner) == (LATER_MS, Access(train=OWNER))
+    at_ms, access = open_access(terms, given.NETWORK, owner)
+    assert (at_ms, access.shown()) == (LATER_MS, Access(train=OWNER).shown())
     refused(history, owners(Access(), LATER_MS + 1, first), "decided something newer")
     kept = Access(train=OWNER, revoked=((A.peer_id, 9),))
     assert add(history, owners(kept, LATER_MS + 1, first, new)) == "", "the owner revokes tickets"
@@ -130,3 +140,53 @@ def test_a_list_that_too_few_signed_is_no_charter() -> None:
     history = given.claimed(A)
     terms = owners(Access(), 5, signed.SerializeToString(deterministic=True))
     refused(history, terms, "2 of the 2 governors")
+
+
+def test_governors_may_do_what_the_owner_may(people: tuple[Person, Person]) -> None:
+    history, owner = given.claimed(A), given.OWNER.public_key
+    add(history, owners(Access(), 5, held(people[0])))
+    assert history.access is not None
+    closed = decide(people, LATER_MS, access={"train": "owner", "export": [A.peer_id]})
+    replaced = decide(people, LATER_MS + 1, add=key_of("dora"), remove=key_of("bob"), threshold=1)
+
+    def admitted(use: str, *lists: bytes) -> list[str]:
+        assert history.access is not None
+        _, access = open_access(pass_on(SOMEBODY, history.access, lists), given.NETWORK, owner)
+        peers = {name: keys.peer_id_of(*key_of(name)) for name in ("ann", "bob", "dora", "eve")}
+        return [name for name, peer in peers.items() if not access.refuse(use, "", owner, [peer])]
+
+    assert admitted("train", closed) == admitted("export", closed) == ["ann", "bob"]
+    assert admitted("train", replaced) == ["ann", "dora"]
+
+
+LISTED, UNLISTED = "1" * 32, "2" * 32
+
+
+def job(history: History, dataset: str) -> common_pb2.Signed:
+    """The entry with which a job of 40 steps begins; without a dataset, a run."""
+    begin = log_pb2.JobBegin(dataset=dataset, epochs=1, batch_size=1, steps=40)
+    what: dict[str, Any] = {"begin" if dataset else "run": begin}
+    return new_job_entry(history, A, sign_job(SOMEBODY, given.NETWORK, 5, **what))
+
+
+def test_only_jobs_on_listed_datasets_are_added(people: tuple[Person, Person]) -> None:
+    history = given.claimed(A)
+    add(history, owners(Access(), 5, decide(people, LATER_MS, datasets=(LISTED,))))
+
+    def commit(step: int) -> common_pb2.Signed:
+        return new_commit(history, A, step, given.states())
+
+    def assert_refused(*entries: common_pb2.Signed) -> None:
+        for entry in entries:
+            with pytest.raises(ForgedError, match=f"only on the datasets .* --data {LISTED}"):
+                check_new_entry(entry, history)
+            assert history.copy().add(entry) == "", "a log of an earlier version may have it"
+
+    assert_refused(job(history, UNLISTED), job(history, ""), commit(20))
+    for entry in (lambda: commit(0), lambda: job(history, LISTED), lambda: commit(20)):
+        check_new_entry(entry(), history)
+        history.add(entry())
+    stop = sign_job(SOMEBODY, given.NETWORK, 6, end=log_pb2.JobEnd(state=STOPPED))
+    history.add(new_job_entry(history, A, stop))
+    check_new_entry(commit(23), history)
+    assert_refused(commit(41))

@@ -27,6 +27,7 @@ class Fake:
     def __init__(self) -> None:
         self.size_bytes = 0
         self.step_bytes = 10
+        self.genesis = None
         self.fails = False
         self.takes_s = 0.0
 

@@ -1,0 +1,57 @@
+"""Entries that nobody may add to a log, although they count once they are decided. Pure.
+
+A frozen network is not trained, and a network whose charter lists datasets is trained only by jobs
+on these. Earlier versions had neither rule. Their logs must still open, and all versions must agree
+on one history, so these rules are checked when an entry is proposed and accepted, not when it is
+read. Weights that such an entry gave a frozen network are never used: see `History.states`.
+"""
+
+from __future__ import annotations
+
+from p2pnet.errors import ForgedError
+from p2pnet.graph.access import Access
+from p2pnet.log.entries import access_in
+from p2pnet.log.frozen import is_frozen, with_frozen
+from p2pnet.log.history import History, check_entry
+from p2pnet.log.job_statements import DONE, begun
+from p2pnet.v1 import common_pb2, log_pb2
+
+
+def check_new_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogEntry:
+    """As `check_entry`; also raises ForgedError for an entry that may not be added."""
+    entry = check_entry(signed, history)
+    if why := why_refused(entry, history):
+        raise ForgedError(why)
+    return entry
+
+
+def why_refused(entry: log_pb2.LogEntry, history: History) -> str:
+    """Why an entry that would count may not be added, or ""."""
+    if not (entry.HasField("commit") or entry.HasField("job")):
+        return ""
+    return _why_frozen(entry, history) or _why_unlisted(entry, history)
+
+
+def _why_frozen(entry: log_pb2.LogEntry, history: History) -> str:
+    genesis, states = history.genesis, entry.commit.states
+    if genesis is None or not is_frozen(genesis):
+        return ""
+    # Its one commit names more holders of the same states.
+    is_same = entry.commit.step == genesis.step and with_frozen(states, genesis.states) is states
+    if entry.HasField("commit") and is_same:
+        return ""
+    return "the network is frozen: it keeps the weights that it was submitted with"
+
+
+def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
+    access = Access() if history.access is None else access_in(history.access)
+    name = "" if history.charter is None else history.charter.name
+    if entry.HasField("job"):
+        begin = begun(log_pb2.JobTerms.FromString(entry.job.terms.payload))
+        return access.refuse_data(name, begin.dataset) if begin.steps else ""
+    job, step = history.job, entry.commit.step
+    if not step:  # the initial weights
+        return ""
+    # The steps that a job had decided are committed after it is stopped.
+    by_job = job is not None and step <= job.last_step and not (job.end and job.end.state == DONE)
+    return access.refuse_data(name, job.begin.dataset if job is not None and by_job else "")
