@@ -203,18 +203,6 @@ def reserve_or_refuse(
         )
 
 
-def check_room(offer: Offer, free_bytes: int, what: str, *, times: int = 1) -> int:
-    """The memory that an offer needs `times` over; raises RefusedError if there is not as much."""
-    size_bytes = times * offer.size_bytes
-    if size_bytes > free_bytes:
-        raise RefusedError(
-            f"this peer has no memory to {what} it: {format_size(size_bytes)} are needed, and "
-            f"{format_size(max(0, free_bytes))} free",
-            code=NO_MEMORY,
-        )
-    return size_bytes
-
-
 def claim_in(signed: common_pb2.Signed, network_id: str, caller: str) -> log_pb2.Claim:
     """Checks that a signed log entry is `caller`'s claim of that network, and returns it.
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -107,8 +106,7 @@ class Host:
         def make_trainer() -> Trainer:
             from p2pnet.vnode.trainer import Trainer  # and numpy, without which nodes are light
 
-            room_bytes = partial(self._memory.room_bytes, Use.ROUNDS)
-            return Trainer(swarm, blobs, limits, compute, room_bytes, faults)
+            return Trainer(swarm, blobs, limits, compute, self._memory, faults)
 
         self._make_trainer = make_trainer
         self._trainer: Trainer | None = None  # once it trains in rounds

@@ -87,6 +87,7 @@ class Trained:
         part: of the present round; `ahead`: of the next one, while that is being committed.
         alone: what trains it here; `again`: where that repeats what another peer has trained.
         repeats, repeated: another peer's unit, and what has come of it here.
+        turn: held during an inner loop, as there is memory for one.
         stored: digests of what was stored for earlier rounds.
     """
 
@@ -101,7 +102,7 @@ class Trained:
     repeated: common_pb2.Signed | None = None
     dataset: OpenDataset | None = None
     data: Data | None = None  # this host's parts of it
-    size_bytes: int = 0
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     stored: list[list[bytes]] = field(default_factory=list)
 
     def turn_to(self, after_step: int) -> Part:

@@ -17,11 +17,10 @@ class Use(IntEnum):
 
     HOSTED = 1  # the VNodes of a network
     KERNELS = 2
-    ROUNDS = 3  # the inner loop of a network that is trained in rounds
+    ROUNDS = 3  # one inner loop of a network in rounds: the peer's own, or a replay of another's
     SERVED = 4  # a whole network that answers with its last commit
-    REPLAY = 5  # a second inner loop, which verifies another peer's
-    KV_CACHES = 6  # beyond what their networks have reserved
-    CAPTURED_GRAPHS = 7
+    KV_CACHES = 5  # beyond what their networks have reserved
+    CAPTURED_GRAPHS = 6
 
 
 _Key = tuple[Use, Hashable]

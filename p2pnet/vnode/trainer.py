@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
+from functools import partial
 from typing import Any
 
 from p2pnet.base import keys
@@ -35,13 +36,14 @@ from p2pnet.log.history import History
 from p2pnet.log.network_log import open_log
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode import rounds, updates
-from p2pnet.vnode.admission import Limits, check_room, examine_log
+from p2pnet.vnode.admission import Limits, examine_log, reserve_or_refuse
 from p2pnet.vnode.apart import Start, TrainsAlone
 from p2pnet.vnode.blobs import BlobKeeper
 from p2pnet.vnode.breakpoints import Breakpoints
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.network import HostedNetwork, clip, refused
 from p2pnet.vnode.own_rounds import FETCHED_AT_ONCE, Begun, Part, Trained
+from p2pnet.vnode.reservations import Reservations, Use
 from p2pnet.vnode.round_data import Data, load_shard, parts_of
 
 logger = logging.getLogger(__name__)
@@ -57,7 +59,6 @@ class Trainer:
 
     Args:
         faults: of tests.
-        room_bytes: the memory that a network may use here.
     """
 
     def __init__(
@@ -66,14 +67,14 @@ class Trainer:
         blobs: BlobKeeper,
         limits: Limits,
         compute: ComputeThread,
-        room_bytes: Callable[[str], int],
+        memory: Reservations,
         faults: Breakpoints,
     ) -> None:
         self._swarm = swarm
         self._blobs = blobs
         self._limits = limits
         self._compute = compute
-        self._room_bytes = room_bytes
+        self._memory = memory
         self._faults = faults
         self._trained: dict[str, Trained] = {}
         self._alarm = Alarm(self._expire)
@@ -155,6 +156,8 @@ class Trainer:
 
     def _go_on(self, network_id: str, it: Trained, request: pnode_pb2.RoundRequest) -> None:
         """Begins what is asked for, unless it is done or under way."""
+        if self._trained.get(network_id) is not it:  # paused or evicted while the caller waited
+            raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
         part = it.part
         if part.problem is not None:
             return
@@ -218,6 +221,7 @@ class Trainer:
 
     def _end(self, network_id: str) -> None:
         it = self._trained.pop(network_id)
+        self._memory.release(Use.ROUNDS, network_id)
         it.drop_ahead()
         it.part.cancel()
         if it.again is not None:
@@ -275,8 +279,8 @@ class Trainer:
         offer = examine_log(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
-        others = sum(each.size_bytes for each in self._trained.values() if each is not it)
-        it.size_bytes = check_room(offer, self._room_bytes(network_id) - others, "train")
+        evict = partial(self._end, network_id)
+        reserve_or_refuse(self._memory, Use.ROUNDS, network_id, offer.size_bytes, evict)
         net = offer.network(it.part.after_step)
         if history.access is not None:
             net.access_changed(history.access)
@@ -323,14 +327,16 @@ class Trainer:
 
         `stated`: what the other has made of it; `part`: this host's own.
         """
-        data, began = await self._data(it, begun.net.graph, begun.dataset, peer), loop_time()
 
         def told(done: int) -> None:
             self._compute.steps += 1
             if part is not None:
                 part.steps, part.seconds = done, loop_time() - began
 
-        update, unit = await it.alone.train(begun.start, peer, data, steps, samples, told)
+        data = await self._data(it, begun.net.graph, begun.dataset, peer)
+        async with it.turn:
+            began = loop_time()
+            update, unit = await it.alone.train(begun.start, peer, data, steps, samples, told)
         if part is not None:
             ref = await self._blobs.store(update, begun.net.network_id, (), "", begun.net.guard)
             part.stored.append(ref.digest)

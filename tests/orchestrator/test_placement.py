@@ -21,6 +21,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
+from tiny_language import CONTEXT, language_graph
 
 import p2pnet
 from p2pnet.errors import UsageError
@@ -28,6 +29,7 @@ from p2pnet.gossip.coordinates import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
+from p2pnet.graph.memory import headroom_bytes
 from p2pnet.graph.spec import load_spec
 from p2pnet.orchestrator.conductor_events import MakePlan, Purpose
 from p2pnet.orchestrator.costs import HostView, predict
@@ -719,3 +721,12 @@ def test_where_no_gateway_is_it_says_what_to_start() -> None:
         "there), and no peer that can be used now has one"
     )
     assert raised.value.peers_missing == 1
+
+
+def test_hosts_of_a_language_model_keep_room_for_kernels_if_they_can() -> None:
+    graph = language_graph(trainable=False, context=CONTEXT)
+    needed, headroom = sum(map(graph.memory_bytes, graph.vnodes())), headroom_bytes(graph)
+    tight = host("tight", needed, gflops=100.0)
+    roomy = host("roomy", needed + headroom)
+    assert set(place(graph, [tight, roomy], batch_size=1).values()) == {"roomy"}
+    assert set(place(graph, [tight], batch_size=1).values()) == {"tight"}

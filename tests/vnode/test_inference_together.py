@@ -10,11 +10,13 @@ from small_network import plain_output, small_graph
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.sequences import BLOCK
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.language.sampling import Sampler, Sampling
 from p2pnet.vnode.batch_runs import Answer, No, Turn, do_continue, do_run
 from p2pnet.vnode.batching import Choice, Part, Session, largest
+from p2pnet.vnode.caches import Cache
 from p2pnet.vnode.stage_runner import StageRunner
 
 
@@ -187,3 +189,36 @@ def test_the_largest_values_are_found_wherever_they_are(size: int, count: int) -
         places = largest(values, count)
         assert len(set(places)) == count
         assert sorted(values[places]) == sorted(values)[-count:]
+
+
+def test_captured_graphs_stay_within_their_limit() -> None:
+    hosted, stage = hosted_all(language_graph(trainable=False, context=CONTEXT))
+
+    def decode(texts: int) -> list[Array]:
+        """The logits after the fourth token, by when a graph is captured if there is room."""
+        sessions, given = [Session() for _ in range(texts)], part(stage, np.array([[7]]))
+        for position in range(4):
+            turns = [Turn(given, session, position) for session in sessions]
+            results = do_continue(hosted, stage, ("out",), turns, last=True)
+        return [result["out"] for result in results if isinstance(result, dict)]
+
+    hosted.captured_bytes_max = 0
+    (uncaptured,) = decode(1)
+    assert hosted.captured_bytes == 0
+    hosted.captured_bytes_max = 1 << 20
+    np.testing.assert_array_equal(decode(1), [uncaptured])
+    one_bytes = hosted.captured_bytes
+    assert one_bytes > uncaptured.nbytes
+    hosted.captured_bytes_max = 2 * one_bytes
+    np.testing.assert_array_equal(decode(2), [uncaptured] * 2)
+    assert hosted.captured_bytes == one_bytes
+    hosted.drop_captured()
+    decode(2)
+    assert hosted.captured_bytes == 2 * one_bytes
+
+
+def test_a_cache_does_not_grow_beyond_the_context() -> None:
+    cache, token = Cache(tokens_max=3 * BLOCK), (1, 1, 1, 1)
+    for _ in range(3 * BLOCK):
+        keys, _ = cache.grow(token, token)
+    assert keys.shape[-2] == 3 * BLOCK

@@ -1,0 +1,144 @@
+"""Hosting, serving, rounds, kernels and caches together stay within a node's `--memory`."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from memory_client import MemorySession
+from memory_swarm import MemorySwarm
+from memory_wire import keypair_of
+from small_network import small_graph, submit
+from test_jobs_in_rounds import ROUNDS, data
+from test_serving import serve
+from test_training_jobs import FedSwarm, submitted
+from tiny_language import CONTEXT, language_graph, plain_greedy
+
+from p2pnet.client.generation import Writer
+from p2pnet.client.passes import Passes
+from p2pnet.data.corpora import decode, encode
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.language.sampling import Sampling
+from p2pnet.language.tokenizer import Bytes
+from p2pnet.v1.pnode_pb2 import RoundRequest
+from p2pnet.vnode.apart import TrainsAlone
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+MIB = 1 << 20
+LM = language_graph(trainable=False, context=CONTEXT)
+
+
+def size_of(graph: CompiledGraph) -> int:
+    return sum(map(graph.memory_bytes, graph.vnodes()))
+
+
+IN_ROUNDS = size_of(small_graph(**ROUNDS, check="off"))
+
+
+def trains(swarm: MemorySwarm, name: str) -> bool:
+    """Whether a node's update counted in the last round."""
+    rounds = swarm.emitted("round_over")
+    return bool(rounds) and swarm[name].peer_id in rounds[-1]["counted"]
+
+
+@pytest.fixture
+def running(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The compute thread of each inner loop that runs now; a loop takes seconds."""
+    found: list[Any] = []
+    train = TrainsAlone.train
+
+    async def slowly(self: TrainsAlone, *args: Any, **more: Any) -> Any:
+        found.append(self._compute)
+        try:
+            await asyncio.sleep(3)
+            return await train(self, *args, **more)
+        finally:
+            found.remove(self._compute)
+
+    monkeypatch.setattr(TrainsAlone, "train", slowly)
+    return found
+
+
+async def test_rounds_and_serving_do_not_use_the_same_memory(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "a") as swarm:
+        session = MemorySession(swarm)
+        served = await submit(session, swarm["a"].peer_id, name="served")
+        network = await submitted(swarm, **ROUNDS, check="off")
+        small = swarm.add("b", lent_bytes=2 * size_of(small_graph()) + IN_ROUNDS // 2)
+        async with serve(session, served, 1) as until:
+            await until(1, 0)
+            assert small.host.serving
+            await network.begin_job(data(), epochs=1000, batch_size=16)
+            await swarm.until(lambda: trains(swarm, "b"))
+            assert not small.host.serving
+
+
+async def test_vnodes_displace_rounds_at_once(tmp_path: Path, running: list[Any]) -> None:
+    async with FedSwarm(tmp_path, "a") as swarm:
+        network = await submitted(swarm, **ROUNDS, check="off")
+        small = swarm.add("b", lent_bytes=IN_ROUNDS + 1000)
+        await network.begin_job(data(), epochs=1000, batch_size=16)
+        await swarm.until(lambda: trains(swarm, "b"))
+        assert small.host.compute in running
+        assert small.host.usage.memory_bytes == 0, "it is free for VNodes"
+        await submit(MemorySession(swarm), swarm["a"].peer_id, hosts_min=2, name="other")
+        assert small.host.usage.memory_bytes > 1000
+        assert small.host.compute not in running
+        await swarm.until(lambda: not trains(swarm, "b"))
+
+
+async def test_a_replay_and_a_peers_own_training_take_turns(
+    tmp_path: Path, running: list[Any]
+) -> None:
+    async with FedSwarm(tmp_path, "a") as swarm:
+        network = await submitted(swarm, **ROUNDS, check="off")
+        peer = swarm.add("b").peer_id
+        await network.begin_job(data(), epochs=1000, batch_size=16)
+        await swarm.until(lambda: trains(swarm, "b"))
+        asked = [it.request for it in swarm.letters if (it.method, it.to) == ("PNode/Round", peer)]
+        unit = next(request.units[0] for request in reversed(asked) if request.units)
+        request = RoundRequest(manifest=asked[-1].manifest, repeat=unit)
+        request.after_step = swarm.emitted("round_over")[-1]["step"]
+        orchestrator, compute = swarm["a"], swarm["b"].host.compute
+        assert running.count(compute) == 1
+        call = orchestrator.run(orchestrator.call(peer, request, timeout_s=10))
+        reply = asyncio.create_task(call)
+        await asyncio.sleep(1)
+        assert running.count(compute) == 1
+        await reply
+
+
+async def hosting_the_model(swarm: MemorySwarm, spare_bytes: int) -> Writer:
+    swarm.add("a", lent_bytes=size_of(LM) + spare_bytes)
+    session = MemorySession(swarm)
+    network = await session.submit(LM, keypair_of("owner"), {}, swarm["a"].peer_id)
+    return Writer(Passes(session, network, LM), Bytes(), together=True)
+
+
+async def check_answer(writer: Writer, prompt: str) -> None:
+    pieces = writer.write(encode(prompt).tolist(), Sampling(tokens=6, temperature=0))
+    found = "".join([piece.text async for piece in pieces])
+    assert found == decode(np.array(plain_greedy(encode(prompt), 6)))
+
+
+async def test_kernels_are_advertised_as_used(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "") as swarm:
+        await check_answer(await hosting_the_model(swarm, 200 * MIB), "Ab ovo")
+        assert swarm["a"].host.usage.memory_bytes == size_of(LM) + 100 * MIB
+
+
+async def test_a_full_host_answers_without_kernels_and_says_so(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It accepts all that fits by the sums of orchestrators, whatever their version."""
+    monkeypatch.setattr("p2pnet.vnode.components.has_kernels", pytest.fail)
+    async with MemorySwarm(tmp_path, "") as swarm:
+        writer = await hosting_the_model(swarm, 0)
+        await asyncio.gather(*(check_answer(writer, it) for it in ("Ab ovo", "Ad mala", "Et")))
+        assert not swarm.emitted("refused")
+        assert swarm["a"].host.usage.memory_bytes == size_of(LM)
+    assert "lend 100.0 MiB more with --memory" in caplog.text

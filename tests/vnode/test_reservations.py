@@ -1,0 +1,64 @@
+"""The reservation table: what fits, what is evicted, and what a node advertises."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+
+from p2pnet.vnode.reservations import Reservations, Use
+
+
+def test_reservation_is_resized_then_released() -> None:
+    memory = Reservations(100)
+    assert memory.reserve(Use.HOSTED, "a", 60)
+    assert not memory.reserve(Use.HOSTED, "b", 41)
+    assert not memory.reserve(Use.HOSTED, "a", 101)
+    assert memory.used_bytes == 60
+    assert memory.reserve(Use.HOSTED, "a", 100)
+    memory.release(Use.HOSTED, "a")
+    assert (memory.used_bytes, memory.pinned_bytes) == (0, 0)
+
+
+def test_lowest_priority_and_newest_are_evicted_first() -> None:
+    memory, evicted = Reservations(100), list[str]()
+    for use, name in (
+        (Use.KV_CACHES, "caches"), (Use.SERVED, "old"), (Use.SERVED, "new"), (Use.ROUNDS, "rounds")
+    ):  # fmt: skip
+        assert memory.reserve(use, name, 25, partial(evicted.append, name))
+    assert memory.room_bytes(Use.SERVED, "third") == 25, "equal priorities do not evict each other"
+    assert memory.reserve(Use.HOSTED, "vnodes", 50)
+    assert evicted == ["caches", "new"]
+    assert memory.pinned_bytes == 50
+
+
+def test_kernels_are_never_evicted() -> None:
+    memory = Reservations(100)
+    assert memory.reserve(Use.KERNELS, "", 30)
+    assert memory.room_bytes(Use.HOSTED, "a") == 70
+
+
+def test_a_network_trains_in_rounds_in_the_memory_of_its_own_vnodes() -> None:
+    memory = Reservations(100)
+    assert memory.reserve(Use.HOSTED, "a", 80)
+    assert not memory.reserve(Use.ROUNDS, "b", 80, pytest.fail)
+    assert memory.reserve(Use.ROUNDS, "a", 80, pytest.fail)
+    assert memory.reserve(Use.HOSTED, "b", 20)
+    assert memory.used_bytes == 100
+
+
+def test_what_is_advertised_as_free_is_granted_to_vnodes() -> None:
+    memory, rng = Reservations(1000), random.Random(0)
+    for _ in range(3000):
+        use, name = rng.choice(list(Use)), rng.choice("abc")
+        if rng.random() < 0.3:
+            memory.release(use, name)
+        elif use is Use.HOSTED:
+            size_bytes = rng.randrange(600)
+            free_bytes = 1000 - memory.pinned_bytes + memory.size_bytes(use, name)
+            assert memory.reserve(use, name, size_bytes) == (size_bytes <= free_bytes)
+        else:
+            evict = None if use is Use.KERNELS else lambda: None
+            memory.reserve(use, name, rng.randrange(400), evict)
+        memory.check()
