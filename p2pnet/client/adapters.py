@@ -7,6 +7,7 @@ its description is sent.
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.texts import decode_text
 from p2pnet.client.checkpoints import check_directory, check_imported, has_states
 from p2pnet.client.networks import access_of
+from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session, States
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.graph.access import ANYONE
@@ -30,17 +32,21 @@ from p2pnet.graph.shapes import as_int, matrices
 from p2pnet.graph.spec import with_access
 from p2pnet.hops.tensors import Array
 from p2pnet.language.checkpoint import ADAPTER_CONFIG, CONFIG, parse_object
+from p2pnet.language.config_json import ENCODERS
 from p2pnet.language.families import design
+from p2pnet.language.lora_config import LoraConfig
 from p2pnet.v1.common_pb2 import BlobRef
 from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 
+logger = logging.getLogger(__name__)
+
 _WEIGHTS = "adapter_model.safetensors"
-# What peft can do besides, and how it says that it does not.
-_PLAIN = {
-    "peft_type": "LORA", "bias": "none", "use_dora": False, "lora_bias": False,
-    "modules_to_save": None, "layer_replication": None, "trainable_token_indices": None,
-    "target_parameters": None, "alora_invocation_tokens": None, "use_qalora": False,
-}  # fmt: skip
+_PEFT = "base_model.model."  # in front of the names of layers
+_MATRIX = re.compile(r"(.+)\.lora_([AB])\.weight")
+_MULTIMODAL = "model.language_model."  # the text model within a multimodal one
+# What a layer's name may begin with, depending on the class that has loaded the model.
+_MODEL = re.compile(r"(?:(?:model|language_model|transformer|bert|roberta|mpnet)\.)*")
+_NOT_FOR_TEXT = re.compile(r"vision_|visual\.|audio_|embed_vision\.|embed_audio\.|multi_modal_")
 
 
 async def adapt(
@@ -74,7 +80,8 @@ async def adapt(
                 f"name with --adapter r={how.rank},name=NAME"
             )
         return known
-    cut = await session.cut(network)
+    _, cut = await committed(session, network, graph)
+    await check_states(session, network, cut)
     guarded = access.export != ANYONE
     states, kept = await frozen_states(session, network, graph, cut, guarded=guarded)
     return await session.submit(
@@ -95,7 +102,8 @@ async def frozen_states(
     Returns those that are new, and those that peers have already. `guarded`: not everybody may have
     them.
     """
-    kept = {vnode: ref for vnode, ref in cut.items() if graph.node(vnode).param_shapes}
+    nodes = map(graph.node, cut)
+    kept = {node.id: cut[node.id] for node in nodes if node.param_shapes or node.buffers}
     states: dict[str, bytes | Callable[[], Awaitable[bytes]]] = {}
     for vnode in sorted(kept):
         if not graph.is_frozen(vnode):  # its state has what the optimizer knows, too
@@ -121,22 +129,35 @@ class _Place:
         return f"{self.adapter}.{matrix}.{self.number}"
 
 
-def _layers(graph: CompiledGraph, files: Mapping[str, str]) -> dict[str, list[_Place]]:
-    """What changes each layer of the checkpoint that a network came from, by peft's names."""
-    config = parse_object(CONFIG, files[CONFIG])
-    sources, front = design(config).sources, "transformer." if _is_gpt2(files) else ""
+def _layers(graph: CompiledGraph, config: Mapping[str, Any]) -> dict[str, list[_Place]]:
+    """What changes each layer of the checkpoint that a network came from, by `_bare` names."""
+    sources = design(config).sources
     found: dict[str, list[_Place]] = {}
     for node, adapter in adapters_of(graph).items():
         sizes = matrices(graph.node(node).param_shapes)
         for number, (weight, (columns, rows)) in enumerate(sizes.items()):
             source = sources[f"{node}.{weight}"]
             place = _Place(adapter.id, number, source.begin or 0, rows, columns)
-            found.setdefault(front + source.tensor.removesuffix(".weight"), []).append(place)
+            found.setdefault(_bare(source.tensor.removesuffix(".weight")), []).append(place)
     return found
 
 
-def _is_gpt2(files: Mapping[str, str]) -> bool:
-    return bool(parse_object(CONFIG, files[CONFIG])["model_type"] == "gpt2")
+def _bare(layer: str) -> str:
+    """A layer's name within the text model, which is the same for all classes of transformers."""
+    return _MODEL.sub("", layer, count=1)
+
+
+def _prefixes(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """The path of the text model in each class of transformers that loads the checkpoint."""
+    family, classes = config["model_type"], config.get("architectures")
+    if family in ENCODERS or (classes and not str(classes[0]).endswith(("LM", "LMHeadModel"))):
+        return ("",)  # AutoModel, for embeddings
+    if family == "gpt2":
+        return ("transformer.",)
+    if classes:
+        return ("model.",)
+    # Only `text_part` names no class. Of Qwen 3.5, AutoModelForCausalLM loads just that part.
+    return (_MULTIMODAL, "model.") if family.startswith("qwen3_5") else (_MULTIMODAL,)
 
 
 def write_adapter(
@@ -159,22 +180,27 @@ def write_adapter(
     rank, alpha = as_int(how["rank"]), float(how["alpha"])  # type: ignore[arg-type]
     tensors: dict[str, Array] = {}
     layers: dict[str, int] = {}  # by their names in each block, of how many parts they are
-    for layer, places in _layers(graph, files).items():
+    config = parse_object(CONFIG, files[CONFIG])
+    prefixes = _prefixes(config)
+    for layer, places in _layers(graph, config).items():
         layers[re.sub(r".*\.\d+\.", "", layer)] = len(places)
         # Several parts of a layer have changes of their own: so its rank is theirs together.
         up = np.zeros((sum(it.rows for it in places), rank * len(places)), np.float32)
         for number, it in enumerate(places):
             columns = slice(number * rank, (number + 1) * rank)
             up[it.begin : it.begin + it.rows, columns] = weights[it.name("lora_B")]
-        front = f"base_model.model.{layer}"
-        tensors[f"{front}.lora_A.weight"] = np.concatenate(
-            [weights[it.name("lora_A")] for it in places]
-        )
-        tensors[f"{front}.lora_B.weight"] = up
+        down = np.concatenate([weights[it.name("lora_A")] for it in places])
+        for prefix in prefixes:
+            tensors[f"{_PEFT}{prefix}{layer}.lora_A.weight"] = down
+            tensors[f"{_PEFT}{prefix}{layer}.lora_B.weight"] = up
     joined = {layer: parts for layer, parts in layers.items() if parts > 1}
+    targets: str | list[str] = sorted(layers)
+    if _MULTIMODAL in prefixes:  # its vision model has layers of the same names
+        paths, names = ("|".join(map(re.escape, each)) for each in (prefixes, targets))
+        targets = rf"({paths})(layers\.\d+\.)?({names})"
     settings: dict[str, Any] = {
         "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
+        "task_type": "CAUSAL_LM" if any(prefixes) else "FEATURE_EXTRACTION",
         "base_model_name_or_path": None,
         "r": rank,
         "lora_alpha": alpha,
@@ -182,8 +208,8 @@ def write_adapter(
         "alpha_pattern": {layer: alpha * parts for layer, parts in joined.items()},
         "lora_dropout": 0.0,
         "bias": "none",
-        "fan_in_fan_out": _is_gpt2(files),  # whose layers are written as (inputs, outputs)
-        "target_modules": sorted(layers),
+        "fan_in_fan_out": config["model_type"] == "gpt2",  # whose weights are (inputs, outputs)
+        "target_modules": targets,
         "inference_mode": True,
     }
     directory.mkdir(parents=True, exist_ok=True)
@@ -203,35 +229,19 @@ class AdapterFile:
     """
 
     def __init__(self, directory: Path) -> None:
-        from safetensors import SafetensorError
-        from safetensors.numpy import load_file
-
-        try:
-            text = decode_text((directory / ADAPTER_CONFIG).read_bytes())
-            settings = parse_object(ADAPTER_CONFIG, text)
-            tensors = load_file(directory / _WEIGHTS)
-        except (OSError, ValueError, MalformedError, SafetensorError) as error:
-            raise UsageError(
-                f"{directory} is no adapter that can be read ({error}): it needs {ADAPTER_CONFIG} "
-                f"and {_WEIGHTS}, as peft writes them"
-            ) from None
-        for key, usual in _PLAIN.items():
-            if settings.get(key, usual) not in (usual, None, False, [], {}):
-                raise SpecError(
-                    f"adapters with {key}={settings[key]!r} are not supported: only plain LoRA is"
-                )
+        settings, tensors = _read(directory)
+        config = LoraConfig(settings)
         self._pairs: dict[str, tuple[Array, Array, float]] = {}
-        for name, down in tensors.items():
-            layer, found, end = name.partition(".lora_A.")
-            if not found:
-                if ".lora_B." in name:
-                    continue
-                raise SpecError(f"the adapter has {name}, which is not supported: only LoRA is")
-            up = tensors[f"{layer}.lora_B.{end}"]
-            layer = layer.removeprefix("base_model.model.").replace("language_model.", "")
-            self._pairs[layer] = down, up, _scale(settings, layer, len(down))
+        unused = 0
+        for layer, (down, up) in _paired(tensors).items():
+            if _NOT_FOR_TEXT.match(_bare(layer)):
+                unused += 1
+            else:
+                self._pairs[_bare(layer)] = down, up, config.scale(layer, len(down))
+        if unused:
+            logger.warning("%d layers of the adapter are for images or audio, and unused", unused)
         if not self._pairs:
-            raise SpecError(f"{directory} has no weights of an adapter")
+            raise SpecError(f"{directory} has no weights of an adapter for text")
         self.rank = max(len(down) for down, _, _ in self._pairs.values())
         self.alpha = self.rank * next(iter(self._pairs.values()))[2]
 
@@ -241,7 +251,7 @@ class AdapterFile:
         Raises:
             SpecError: the adapter is one of another model.
         """
-        layers, made = _layers(graph, files), {}
+        layers, made = _layers(graph, parse_object(CONFIG, files[CONFIG])), {}
         random = np.random.default_rng(0)
         for it in (place for places in layers.values() for place in places):
             # Where it changes nothing, it can still learn to, as a new adapter does.
@@ -250,8 +260,13 @@ class AdapterFile:
             made[it.name("lora_A")] = down
             made[it.name("lora_B")] = np.zeros((it.rows, self.rank), np.float32)
         for layer, (down, up, scale) in self._pairs.items():
+            if layer == "lm_head":
+                raise SpecError(
+                    "the adapter changes the output layer (lm_head), which is not supported: merge "
+                    "it into the model with peft's merge_and_unload(), and import that model"
+                )
             rows = max((it.begin + it.rows for it in layers.get(layer, ())), default=0)
-            if len(up) != rows or any(it.columns != down.shape[1] for it in layers[layer]):
+            if len(up) != rows or any((it.columns,) != down.shape[1:] for it in layers[layer]):
                 raise SpecError(
                     f"the adapter changes {layer}, {list(up.shape[:1])} x {list(down.shape[1:])}, "
                     f"which {graph.name} does not have: is it one of another model?"
@@ -268,13 +283,40 @@ class AdapterFile:
         }
 
 
-def _scale(settings: Mapping[str, Any], layer: str, rank: int) -> float:
-    """By how much peft multiplies the changes of a layer."""
-    patterns = settings.get("alpha_pattern") or {}
-    given = (alpha for key, alpha in patterns.items() if re.match(rf"(.*\.)?({key})$", layer))
-    alpha = next(given, settings.get("lora_alpha") or 8)
-    if type(alpha) not in (int, float) or not alpha > 0:
-        raise SpecError(
-            f"{ADAPTER_CONFIG} expects lora_alpha to be a number above 0, not {alpha!r}"
-        )
-    return alpha / (rank**0.5 if settings.get("use_rslora") else rank)
+def _read(directory: Path) -> tuple[dict[str, Any], dict[str, Array]]:
+    """An adapter's settings, and its tensors as float32; raises UsageError."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        text = decode_text((directory / ADAPTER_CONFIG).read_bytes())
+        with safe_open(directory / _WEIGHTS, framework="pt") as file:  # numpy has no bfloat16
+            tensors = {name: file.get_tensor(name).float().numpy() for name in file.offset_keys()}
+    except (OSError, ValueError, MalformedError, SafetensorError) as error:
+        raise UsageError(
+            f"{directory} is no adapter that can be read ({error}): it needs {ADAPTER_CONFIG} "
+            f"and {_WEIGHTS}, as peft writes them"
+        ) from None
+    return parse_object(ADAPTER_CONFIG, text), tensors
+
+
+def _paired(tensors: Mapping[str, Array]) -> dict[str, tuple[Array, Array]]:
+    """A and B of each layer; raises SpecError if the tensors are anything else."""
+    found: dict[str, dict[str, Array]] = {}
+    for name, tensor in tensors.items():
+        parts = _MATRIX.fullmatch(name.removeprefix(_PEFT))
+        if parts is None:
+            raise SpecError(
+                f"the adapter has {name[:200]}, which is not supported: only LoRA of linear layers "
+                "is. Merge it into the model with peft's merge_and_unload(), and import that model"
+            )
+        if not np.isfinite(tensor).all():
+            raise SpecError(f"the adapter's {name[:200]} has NaN or infinity: train it again")
+        found.setdefault(parts[1], {})[parts[2]] = tensor
+    for layer, pair in found.items():
+        is_pair = len(pair) == 2 and pair["A"].ndim == pair["B"].ndim >= 2
+        if not is_pair or not 0 < len(pair["A"]) == pair["B"].shape[1]:
+            raise SpecError(
+                f"the adapter's lora_A and lora_B of {layer[:200]} are missing or do not match: "
+                "save it again with peft"
+            )
+    return {layer: (pair["A"], pair["B"]) for layer, pair in found.items()}

@@ -129,7 +129,11 @@ def linear_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 def matrices(params: Mapping[str, Shape]) -> dict[str, tuple[int, int]]:
     """The linear layers of a component: their inputs and outputs, by the weight's name."""
-    return {name: (shape[1], shape[0]) for name, shape in params.items() if len(shape) == 2}
+    return {
+        name: (shape[1], shape[0])
+        for name, shape in params.items()
+        if len(shape) == 2 and name != "distance.weight"  # an Embedding within RotaryAttention
+    }
 
 
 def adapted(

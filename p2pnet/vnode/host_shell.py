@@ -113,7 +113,7 @@ class Host:
         answers = HopAnswers(self._hosted, self._serving, compute, self._tensors)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(answers.hop, answers.bytes_max)
-        blobs.check_claimant = hosted.check_claimant
+        blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
         self._readying = 0
         self._warming: asyncio.Task[None] | None = None
         self._tasks = TaskSet("the host")
