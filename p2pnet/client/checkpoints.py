@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -25,11 +26,14 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.hops.tensors import Array
 from p2pnet.kernels.packing import can_pack, pack
+from p2pnet.language import quantization
 from p2pnet.language.checkpoint import CONFIG, FILES, Checkpoint, parse_object
 from p2pnet.language.design import Design, Source, whole_tensors
-from p2pnet.language.families import QUANTISED, design, trained_in_part
+from p2pnet.language.families import design, trained_in_part
 from p2pnet.language.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
 from p2pnet.vnode.state import PARAM, encode_state
+
+logger = logging.getLogger(__name__)
 
 _ROW = 4096  # bytes of a sample in the dataset
 FILES_BYTES_MAX = 256 << 20
@@ -39,7 +43,7 @@ class States(Mapping[str, bytes]):
     """The initial states of a network's VNodes, each read from a checkpoint when it is needed.
 
     Raises:
-        SpecError: a tensor is missing, or has another shape.
+        SpecError: a tensor is missing, has another shape, or would be ignored.
     """
 
     def __init__(self, graph: CompiledGraph, checkpoint: Checkpoint, plan: Design) -> None:
@@ -50,11 +54,12 @@ class States(Mapping[str, bytes]):
             else "float32"
             for node in graph.nodes
         }
-        self._checkpoint, self._sources = checkpoint, plan.sources
+        self._checkpoint, self._sources = checkpoint, dict[str, Source]()
         self._as_they_are = graph.weights == checkpoint.weights
         for vnode, shapes in self._shapes.items():
             for name, shape in shapes.items():
-                source = self._sources[f"{vnode}.{name}"]
+                param = f"{vnode}.{name}"
+                source = self._sources[param] = checkpoint.locate(param, plan.sources[param])
                 found = checkpoint.shape(source.tensor)
                 if found is None:
                     raise SpecError(f"the checkpoint lacks {source.tensor}: is it complete?")
@@ -63,6 +68,15 @@ class States(Mapping[str, bytes]):
                         f"{source.tensor} has the shape {list(found)}, but by config.json "
                         f"{vnode}.{name} is {list(shape)}"
                     )
+        unused = (*plan.unused, "lm_head.weight")  # a copy of the Embedding, if it is not read
+        known = [*self._sources.values(), *(checkpoint.locate("", Source(name)) for name in unused)]
+        if unread := checkpoint.unread({source.tensor for source in known}):
+            more = f" and {len(unread) - 1} more tensors" if unread[1:] else ""
+            raise SpecError(
+                f"the checkpoint has {unread[0]}{more} that a {checkpoint.config['model_type']} "
+                "model with its config does not use, so it would compute something else: use a "
+                "checkpoint of the unmodified architecture"
+            )
 
     def __getitem__(self, vnode: str) -> bytes:
         tensors: dict[str, Array] = {}
@@ -73,9 +87,9 @@ class States(Mapping[str, bytes]):
                 kind = self._checkpoint.kept_as(source.tensor, kind)
             shape = self._shapes[vnode][name]
             if kind != "float32" and can_pack(shape, kind):
-                whole = source.begin is None and source.part is None
-                parts = self._checkpoint.packed(source.tensor, kind) if whole else None
-                if parts is None:
+                if parts := self._checkpoint.packed(source, kind):
+                    parts = {key: source.taken(part, shape[0]) for key, part in parts.items()}
+                else:
                     parts = pack(self._read(source, shape[0]), kind)
                 tensors |= {f"{PARAM}{name}:{suffix}": part for suffix, part in parts.items()}
             else:
@@ -83,7 +97,8 @@ class States(Mapping[str, bytes]):
         return encode_state(tensors, 0)
 
     def _read(self, source: Source, rows: int) -> Array:
-        return source.taken(self._checkpoint.read(source.tensor, source.part), rows)
+        array = self._checkpoint.read(source.tensor, source.part, source.columns)
+        return source.taken(array, rows)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._shapes)
@@ -113,6 +128,8 @@ def network_of(
     from p2pnet.graph.spec import load_spec
 
     plan = design(checkpoint.config, context)
+    if plan.warning:
+        logger.warning(plan.warning)
     spec, kept = plan.spec, weights or checkpoint.weights
     if train:
         spec = trained_in_part(spec, train, optimizer)
@@ -220,7 +237,7 @@ def write_checkpoint(
     sources = design(config).sources
     tensors = whole_tensors([(sources[param], array) for param, array in weights.items()])
     directory.mkdir(parents=True, exist_ok=True)
-    config.pop(QUANTISED, None)
+    config = {key: config[key] for key in config if key not in quantization.KEYS}
     config |= {"torch_dtype": "float32"} if "dtype" not in config else {"dtype": "float32"}
     write_whole(directory / "model.safetensors", save(tensors, {"format": "pt"}))
     for name, text in {**files, CONFIG: json.dumps(config, indent=2)}.items():

@@ -6,8 +6,7 @@ Tensors are read one at a time, so that a model larger than this machine's memor
 from __future__ import annotations
 
 import json
-import re
-from collections import Counter
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -15,6 +14,7 @@ import numpy as np
 
 from p2pnet.base.texts import decode_text
 from p2pnet.errors import MalformedError, SpecError, UsageError
+from p2pnet.language.design import Source
 from p2pnet.language.families import design, text_part
 
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -40,19 +40,6 @@ SMALL = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CO
 ELSEWHERE = ("consolidated", "adapter_model")  # begins files with weights that are not the model's
 FILE_BYTES_MAX = 64 << 20
 _SETTINGS = "tokenizer_config.json"
-# Names that checkpoints of a bare model lack, or those with a head have in front.
-_PREFIXES = (
-    "", "transformer.", "model.", "model.language_model.", "language_model.model.",
-    "language_model.", "bert.", "roberta.",
-)  # fmt: skip
-# Some have all experts of a layer in one tensor, with the rows of gates before the others.
-_EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
-_JOINED = {"gate": (".gate_up_proj", 0), "up": (".gate_up_proj", 1), "down": (".down_proj", None)}
-# MXFP4 (Open Compute Project, "OCP Microscaling Formats", 2023): values of 4 bits, in blocks that
-# share a power of 2.
-_BLOCKS, _SCALES = "_blocks", "_scales"
-_FOUR_BITS = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6], np.float32)
-_FOUR_BITS = np.concatenate([_FOUR_BITS, -_FOUR_BITS])
 
 
 class Checkpoint(Protocol):
@@ -68,17 +55,23 @@ class Checkpoint(Protocol):
     files: dict[str, str]
     config: dict[str, Any]
 
-    def shape(self, tensor: str) -> tuple[int, ...] | None:
-        """The shape of a tensor; None if there is no such tensor."""
+    def locate(self, param: str, source: Source) -> Source:
+        """Where this checkpoint has a parameter that transformers has in `source`."""
 
-    def read(self, tensor: str, part: int | None = None) -> Array:
-        """A tensor as float32, or one entry of its first dimension."""
+    def shape(self, tensor: str) -> tuple[int, ...] | None:
+        """The shape of a tensor; None if there is no such tensor. Raises SpecError."""
+
+    def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
+        """A tensor as float32; or one entry of its first dimension, or some of its last."""
 
     def kept_as(self, tensor: str, kind: str) -> str:
         """How a matrix is kept that could be `kind`, in a network with `weights`."""
 
-    def packed(self, tensor: str, kind: str) -> dict[str, Array] | None:
-        """A matrix as `p2pnet.kernels.packing` has it, if that is just how the file has it."""
+    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+        """What `read` gives, as `p2pnet.kernels.packing` has it, if the file has it just so."""
+
+    def unread(self, tensors: Iterable[str]) -> list[str]:
+        """The tensors of the text model that would be lost if only these were read."""
 
 
 def open_checkpoint(path: Path) -> Checkpoint:
@@ -94,124 +87,19 @@ def open_checkpoint(path: Path) -> Checkpoint:
     if hub.is_name(path):
         path = hub.download(path.as_posix())
     if path.is_dir():
+        from p2pnet.language.directory import Directory
+
         return Directory(path)
     if not path.exists():
         raise UsageError(
             f"there is no {path}: give the directory of a checkpoint (with config.json and "
             "*.safetensors), or a .gguf file"
         )
-    with path.open("rb") as file:
-        begin = file.read(4)
-    if begin == b"GGUF":
-        from p2pnet.language.gguf import GgufFile
-
-        return GgufFile(path)
     if path.suffix == ".safetensors" or path.name == CONFIG:
         raise UsageError(f"{path} is one file of a checkpoint: give its directory, {path.parent}")
-    raise UsageError(f"{path} is no GGUF file: give one, or the directory of a checkpoint")
+    from p2pnet.language.gguf import GgufFile
 
-
-class Directory:
-    """A checkpoint as transformers saves it; the weights may be in several safetensors files."""
-
-    def __init__(self, path: Path) -> None:
-        self.files = small_files(path)
-        self.config = parse_object(CONFIG, self.files[CONFIG])
-        self._files: dict[str, Any] = {}  # by tensor
-        listed = listed_weights(path)
-        found = sorted(path.glob("*.safetensors"))
-        if missing := sorted(listed - {it.name for it in found}):
-            raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
-        # Some have the same weights again, for other programs.
-        listed = listed or {"model.safetensors"}
-        found = [it for it in found if it.name in listed] or [
-            it for it in found if not it.name.startswith(ELSEWHERE)
-        ]
-        if not found:
-            others = [it.name for it in path.iterdir() if it.suffix in (".bin", ".pt", ".pth")]
-            why = (
-                f"only {others[0]}, which could run code: save the model again with "
-                "`model.save_pretrained(DIRECTORY)`"
-                if others
-                else "no weights: download its *.safetensors files too"
-            )
-            raise UsageError(f"{path} has {why}")
-        from safetensors import SafetensorError, safe_open
-
-        for file in found:
-            try:
-                opened = safe_open(file, framework="pt")  # numpy has no bfloat16
-            except (SafetensorError, OSError) as error:
-                raise UsageError(
-                    f"{file} cannot be read ({error}): is the download complete?"
-                ) from None
-            self._files |= dict.fromkeys(_names(opened), opened)
-        types = Counter(self._files[name].get_slice(name).get_dtype() for name in self._files)
-        self.weights = "bfloat16" if types.most_common(1)[0][0] == "BF16" else "float32"
-        if self.config.get("tie_word_embeddings") is not False and self._has_own_head():
-            self.config["tie_word_embeddings"] = False
-            self.files[CONFIG] = json.dumps(self.config, indent=2)
-
-    def _has_own_head(self) -> bool:
-        """Whether the last layer differs from the Embedding, which counts more than config.json."""
-        head = self._name("lm_head.weight")
-        words = self._name("embed_tokens.weight") or self._name("wte.weight")
-        if head is None or words is None:
-            return False
-        one, other = (self._files[name].get_tensor(name) for name in (head, words))
-        return not one.equal(other)
-
-    def shape(self, tensor: str) -> tuple[int, ...] | None:
-        """See `Checkpoint`."""
-        name = self._name(tensor)
-        if name is None and (name := self._name(tensor + _BLOCKS)) is not None:
-            experts, rows, blocks, pairs = self._files[name].get_slice(name).get_shape()
-            return experts, 2 * blocks * pairs, rows
-        if name is None and (found := _EXPERT.fullmatch(tensor)):
-            joined = self.shape(found[1] + _JOINED[found[3]][0])
-            return joined and (joined[1] // (1 if found[3] == "down" else 2), joined[2])
-        return None if name is None else tuple(self._files[name].get_slice(name).get_shape())
-
-    def read(self, tensor: str, part: int | None = None) -> Array:
-        """See `Checkpoint`."""
-        if self._name(tensor) is None:
-            if found := _EXPERT.fullmatch(tensor):
-                whole, place = _JOINED[found[3]]
-                joined = self.read(found[1] + whole, int(found[2]))
-                return joined if place is None else np.split(joined, 2)[place]
-            return _unpacked(self._raw(tensor + _BLOCKS, part), self._raw(tensor + _SCALES, part))
-        array: Array = self._raw(tensor, part).float().numpy()
-        return array
-
-    def _raw(self, tensor: str, part: int | None) -> Any:
-        name = self._name(tensor)
-        assert name is not None  # `shape` has said so
-        if part is None:
-            return self._files[name].get_tensor(name)
-        return self._files[name].get_slice(name)[part : part + 1][0]
-
-    def kept_as(self, tensor: str, kind: str) -> str:
-        """See `Checkpoint`."""
-        return kind
-
-    def packed(self, tensor: str, kind: str) -> dict[str, Array] | None:
-        """See `Checkpoint`."""
-        return None
-
-    def _name(self, tensor: str) -> str | None:
-        bare = tensor.removeprefix("model.")
-        old = bare.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta")
-        names = (tensor, *(prefix + it for it in (bare, old) for prefix in _PREFIXES))
-        return next((name for name in names if name in self._files), None)
-
-
-def _unpacked(blocks: Any, scales: Any) -> Array:
-    """The matrix that an expert has in MXFP4, as (inputs, outputs)."""
-    pairs = blocks.numpy()
-    values = np.stack([_FOUR_BITS[pairs & 15], _FOUR_BITS[pairs >> 4]], axis=-1)
-    powers = scales.numpy().astype(int)[..., None] - 127
-    found: Array = np.ldexp(values.reshape(*pairs.shape[:2], -1), powers)
-    return found.reshape(len(pairs), -1).T
+    return GgufFile(path)
 
 
 def small_files(path: Path) -> dict[str, str]:
@@ -256,9 +144,13 @@ def check_model(path: Path) -> None:
         UsageError: there is no config.json.
         SpecError: names what is not supported.
     """
+    check_files(small_files(path))
+
+
+def check_files(files: Mapping[str, str]) -> None:
+    """Raises SpecError for what is not supported in a checkpoint's small files."""
     from p2pnet.language.tokenizer import Published
 
-    files = small_files(path)
     design(parse_object(CONFIG, files[CONFIG]))
     Published(files).check()
 
@@ -306,8 +198,3 @@ def parse_object(name: str, text: str) -> dict[str, Any]:
     if not isinstance(found, dict):
         raise SpecError(f"{name} has no JSON object")
     return found
-
-
-def _names(opened: Any) -> list[str]:
-    names: list[str] = list(opened.keys())
-    return names

@@ -17,42 +17,72 @@ _ACTIVATIONS = {
     "gelu_fast": "gelu_tanh",
     "gelu_pytorch_tanh": "gelu_tanh",
 }
+
+
+def _sizes(
+    words: int, width: int, hidden: int, layers: int, heads: int, longest: int
+) -> dict[str, Any]:
+    return {
+        "vocab_size": words, "hidden_size": width, "intermediate_size": hidden,
+        "num_hidden_layers": layers, "num_attention_heads": heads,
+        "max_position_embeddings": longest,
+    }  # fmt: skip
+
+
+_QWEN = {"num_key_value_heads": 32, "sliding_window": 4096, "max_window_layers": 28}
 _QWEN35 = {
-    "max_position_embeddings": 32_768, "num_key_value_heads": 4, "head_dim": 256,
+    "num_key_value_heads": 4, "head_dim": 256,
     "linear_conv_kernel_dim": 4, "linear_key_head_dim": 128, "linear_value_head_dim": 128,
     "linear_num_key_heads": 16, "linear_num_value_heads": 32, "partial_rotary_factor": 0.25,
     "full_attention_interval": 4,
 }  # fmt: skip
-_ROBERTA = {
-    "layer_norm_eps": 1e-12, "type_vocab_size": 2, "hidden_act": "gelu", "pad_token_id": 1,
+_GEMMA = {
+    "num_key_value_heads": 4, "head_dim": 256, "hidden_activation": "gelu_pytorch_tanh",
+    "tie_word_embeddings": True,
+}  # fmt: skip
+_GEMMA4 = {
+    **_GEMMA, "global_head_dim": 512, "rope_parameters": {
+        "sliding_attention": {"rope_type": "default", "rope_theta": 1e4},
+        "full_attention": {
+            "rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6,
+        },
+    },
+}  # fmt: skip
+_BERT = {
+    **_sizes(30_522, 768, 3072, 12, 12, 512), "layer_norm_eps": 1e-12, "type_vocab_size": 2,
+    "hidden_act": "gelu",
 }  # fmt: skip
 # What transformers takes for a key that a config.json lacks: it does not write all of them.
-_USUAL: dict[str, dict[str, Any]] = {
-    "llama": {"max_position_embeddings": 2048},
+DEFAULTS: dict[str, dict[str, Any]] = {
+    "llama": _sizes(32_000, 4096, 11_008, 32, 32, 2048),
     "mistral": {
-        "max_position_embeddings": 131_072, "num_key_value_heads": 8, "sliding_window": 4096,
+        **_sizes(32_000, 4096, 14_336, 32, 32, 131_072), "num_key_value_heads": 8,
+        "sliding_window": 4096,
     },
-    "qwen2": {
-        "max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096,
-        "max_window_layers": 28,
-    },
-    "qwen3": {
-        "max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096,
-        "max_window_layers": 28, "head_dim": 128,
-    },
+    "qwen2": {**_sizes(151_936, 4096, 22_016, 32, 32, 32_768), **_QWEN},
+    "qwen3": {**_sizes(151_936, 4096, 22_016, 32, 32, 32_768), **_QWEN, "head_dim": 128},
     "qwen3_moe": {
-        "max_position_embeddings": 32_768, "num_key_value_heads": 4, "sliding_window": 4096,
-        "max_window_layers": 28, "num_experts": 128, "num_experts_per_tok": 8,
+        **_sizes(151_936, 2048, 6144, 24, 32, 32_768), "num_key_value_heads": 4,
+        "sliding_window": 4096, "num_experts": 128, "num_experts_per_tok": 8,
         "moe_intermediate_size": 768,
     },
-    "qwen3_5_text": _QWEN35,
+    "qwen3_vl_text": {
+        **_sizes(151_936, 4096, 22_016, 32, 32, 128_000), "num_key_value_heads": 32,
+        "head_dim": 128, "rope_theta": 500_000.0,
+    },
+    "qwen3_vl_moe_text": {
+        **_sizes(151_936, 2048, 5632, 24, 16, 128_000), "num_key_value_heads": 16,
+        "num_experts": 60, "num_experts_per_tok": 4, "moe_intermediate_size": 1408,
+        "norm_topk_prob": True, "tie_word_embeddings": True, "rope_theta": 500_000.0,
+    },
+    "qwen3_5_text": {**_sizes(248_320, 4096, 12_288, 32, 16, 32_768), **_QWEN35},
     "qwen3_5_moe_text": {
-        **_QWEN35, "num_key_value_heads": 2, "num_experts": 256, "num_experts_per_tok": 8,
-        "moe_intermediate_size": 512, "shared_expert_intermediate_size": 512,
-        "norm_topk_prob": True,
+        **_sizes(248_320, 2048, 0, 40, 16, 32_768), **_QWEN35, "num_key_value_heads": 2,
+        "num_experts": 256, "num_experts_per_tok": 8, "moe_intermediate_size": 512,
+        "shared_expert_intermediate_size": 512, "norm_topk_prob": True,
     },
     "gpt_oss": {
-        "max_position_embeddings": 131_072, "num_key_value_heads": 8, "head_dim": 64,
+        **_sizes(201_088, 2880, 2880, 36, 64, 131_072), "num_key_value_heads": 8, "head_dim": 64,
         "rms_norm_eps": 1e-5, "attention_bias": True, "sliding_window": 128,
         "use_sliding_window": True, "num_experts": 128, "num_experts_per_tok": 4,
         "norm_topk_prob": True, "rope_theta": 150_000.0, "rope_parameters": {
@@ -61,21 +91,33 @@ _USUAL: dict[str, dict[str, Any]] = {
         },
     },
     "smollm3": {
-        "max_position_embeddings": 32_768, "num_key_value_heads": 4, "rope_theta": 2_000_000.0,
-        "tie_word_embeddings": True,
+        **_sizes(128_256, 2048, 11_008, 36, 16, 32_768), "num_key_value_heads": 4,
+        "rope_theta": 2_000_000.0, "tie_word_embeddings": True,
     },
-    "phi3": {"max_position_embeddings": 4096, "rms_norm_eps": 1e-5},
+    "phi3": {
+        **_sizes(32_064, 3072, 8192, 32, 32, 4096), "rms_norm_eps": 1e-5,
+        "original_max_position_embeddings": 4096,
+    },
     "gemma3_text": {
-        "max_position_embeddings": 131_072, "num_key_value_heads": 4, "head_dim": 256,
-        "hidden_activation": "gelu_pytorch_tanh", "sliding_window": 4096,
-        "query_pre_attn_scalar": 256, "tie_word_embeddings": True,
+        **_sizes(262_208, 2304, 9216, 26, 8, 131_072), **_GEMMA, "sliding_window": 4096,
+        "query_pre_attn_scalar": 256,
     },
-    "bert": {"layer_norm_eps": 1e-12, "type_vocab_size": 2, "hidden_act": "gelu"},
-    "roberta": _ROBERTA,
-    "xlm-roberta": _ROBERTA,
-    "mpnet": {**_ROBERTA, "relative_attention_num_buckets": 32},
+    "gemma4_text": {
+        **_sizes(262_144, 2304, 9216, 30, 8, 131_072), **_GEMMA4, "sliding_window": 512,
+        "vocab_size_per_layer_input": 262_144, "hidden_size_per_layer_input": 256,
+    },
+    "gemma4_unified_text": {
+        **_sizes(262_144, 2304, 9216, 30, 8, 262_144), **_GEMMA4, "sliding_window": 1024,
+    },
+    "bert": _BERT,
+    "roberta": {**_BERT, "vocab_size": 50_265, "pad_token_id": 1},
+    "xlm-roberta": {**_BERT, "pad_token_id": 1},
+    "mpnet": {
+        **_BERT, "vocab_size": 30_527, "pad_token_id": 1, "relative_attention_num_buckets": 32,
+    },
     "gpt2": {
-        "n_positions": 1024, "activation_function": "gelu_new", "tie_word_embeddings": True,
+        "vocab_size": 50_257, "n_embd": 768, "n_layer": 12, "n_head": 12, "n_positions": 1024,
+        "activation_function": "gelu_new", "tie_word_embeddings": True,
     },
 }  # fmt: skip
 ENCODERS = ("bert", "roberta", "xlm-roberta", "mpnet")  # which give embeddings, and write no texts
@@ -95,14 +137,23 @@ class Config:
     def get(self, key: str, default: Any = None) -> Any:
         """A value; `default` for null, and for a key that is missing and has no usual value."""
         name = key if key in self.given else _ALSO_CALLED.get(key, key)
-        value = self.given[name] if name in self.given else _USUAL[self.family].get(key)
+        value = self.given[name] if name in self.given else DEFAULTS[self.family].get(key)
         return default if value is None else value
 
-    def whole(self, key: str, default: int | None = None) -> int:
-        """A whole number above 0; raises SpecError."""
+    def whole(self, key: str, default: int | None = None, least: int = 1) -> int:
+        """A whole number from `least` on; raises SpecError."""
         value = self.get(key, default)
-        if type(value) is not int or value < 1:
-            raise SpecError(f"config.json has no {key}: a whole number above 0, not {value!r}")
+        if type(value) is not int or value < least:
+            raise SpecError(
+                f"config.json has no {key}: a whole number of at least {least}, not {value!r}"
+            )
+        return value
+
+    def mapping(self, key: str) -> Mapping[str, Any]:
+        """An object, empty if there is none; raises SpecError."""
+        value = self.get(key) or DEFAULTS[self.family].get(key, {})
+        if not isinstance(value, dict):
+            raise SpecError(f"config.json expects {key} to be an object, not {value!r}")
         return value
 
     def number(self, key: str, default: float) -> float:

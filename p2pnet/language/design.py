@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.errors import SpecError
+from p2pnet.errors import SpecError, UsageError
+from p2pnet.language.config_json import Config
 
 PART_TOKENS = 128  # that are read at a time; logits for all of them have to fit in memory
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -24,6 +25,7 @@ class Source:
         begin, step: the first of its rows, and how far the next one is: the others belong to
             another parameter. None: it has all rows.
         plus, times: what each of its values needs before it is one of the parameter.
+        columns: those of a matrix that it has; None: all.
     """
 
     tensor: str
@@ -33,18 +35,21 @@ class Source:
     times: float = 1.0
     part: int | None = None
     step: int = 1
+    columns: range | None = None
 
     def fits(self, whole: Sequence[int], shape: Sequence[int]) -> bool:
         """Whether a tensor of the shape `whole` has a parameter of this shape."""
         found = tuple(whole) if self.part is None else tuple(whole[1:])
         found = tuple(reversed(found)) if self.turned else found
+        if self.columns is not None and len(found) == 2:
+            found = found[0], len(range(found[1])[self.columns.start : self.columns.stop])
         if self.begin is None or not found:
             return found == tuple(shape)
         rows = len(range(self.begin, found[0], self.step))
         return rows >= shape[0] and found[1:] == tuple(shape[1:])
 
     def taken(self, array: Array, rows: int) -> Array:
-        """The parameter, from its tensor or the part of that."""
+        """The parameter, from its `part` and `columns` of the tensor."""
         array = array.T if self.turned and array.ndim == 2 else array
         if self.begin is not None:
             array = array[self.begin :: self.step][:rows]
@@ -54,7 +59,11 @@ class Source:
 
 
 def whole_tensors(params: Sequence[tuple[Source, Array]]) -> dict[str, Array]:
-    """The tensors of a checkpoint, from its parameters: the reverse of `Source.taken`."""
+    """The tensors of a checkpoint, from its parameters: the reverse of `Source.taken`.
+
+    Raises:
+        UsageError: copies of one tensor differ.
+    """
     parts: dict[str, dict[int | None, list[tuple[Source, Array]]]] = {}
     for source, array in params:
         parts.setdefault(source.tensor, {}).setdefault(source.part, []).append((source, array))
@@ -68,6 +77,14 @@ def whole_tensors(params: Sequence[tuple[Source, Array]]) -> dict[str, Array]:
 
 def _joined(rows: Sequence[tuple[Source, Array]]) -> Array:
     first, one = rows[0]
+    if any(source == first and not np.array_equal(array, one) for source, array in rows[1:]):
+        raise UsageError(
+            f"training has changed the layers' copies of {first.tensor} differently, but a "
+            "checkpoint has only one: export the weights with --output weights.safetensors"
+        )
+    if first.columns is not None:
+        ordered = sorted(rows, key=lambda row: min(row[0].columns or ()))
+        return np.concatenate([array for _, array in ordered], axis=1)
     size = max((it.begin or 0) + (len(array) - 1) * it.step + 1 for it, array in rows)
     whole = np.zeros((size, *one.shape[1:]), one.dtype)
     for source, array in rows:
@@ -109,10 +126,14 @@ class Design:
     Attributes:
         spec: without a name.
         sources: by parameter, `VNODE.NAME`.
+        unused: tensors that a checkpoint may have, although the model does not compute with them.
+        warning: what to tell whoever imports it.
     """
 
     spec: dict[str, Any]
     sources: dict[str, Source]
+    unused: tuple[str, ...] = ()
+    warning: str = ""
 
 
 def activation(name: str) -> tuple[str, dict[str, Any]]:
@@ -147,3 +168,12 @@ def head(tied: bool, embedding: str, words: Mapping[str, int]) -> dict[str, Any]
     width, size = words["embedding_dim"], words["num_embeddings"]
     config = {"in_features": width, "out_features": size, "bias": False}
     return {"id": "lm_head", "type": "Linear", "config": config}
+
+
+def capped(last: dict[str, Any], config: Config) -> list[dict[str, Any]]:
+    """The last layer, and beside it the soft cap of its logits if the model has one."""
+    if not config.get("final_logit_softcapping"):
+        return [last]
+    group = {"group": last.get("group", "head")}
+    cap = {"cap": config.number("final_logit_softcapping", 0.0)}
+    return [last | group, {"id": "logits", "type": "SoftCap", "config": cap, **group}]

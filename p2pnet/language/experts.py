@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from p2pnet.language.config_json import Config
@@ -26,6 +27,25 @@ def _parts(config: Config) -> list[range]:
     return [range(begin, min(begin + size, experts)) for begin in range(0, experts, size)]
 
 
+def expert_nodes(
+    config: Config, at: str, each: Mapping[str, Any], x: str, shares: str
+) -> list[dict[str, Any]]:
+    """The VNodes with a layer's experts, which belong to no group."""
+    return [
+        {
+            "id": f"{at}.experts{number}", "type": "Experts", "inputs": [x, shares],
+            "config": {**each, "first": part.start, "count": len(part)},
+        }
+        for number, part in enumerate(_parts(config))
+    ]  # fmt: skip
+
+
+def expert_places(config: Config, at: str) -> list[tuple[str, int]]:
+    """How the parameters of each expert begin, and its number."""
+    parts = enumerate(_parts(config))
+    return [(f"{at}.experts{part}.{number}", number) for part, some in parts for number in some]
+
+
 def mixture(config: Config, at: str) -> list[dict[str, Any]]:
     """A layer's experts, which may live on several hosts, and what chooses among them."""
     width, top = config.whole("hidden_size"), config.whole("num_experts_per_tok")
@@ -46,10 +66,7 @@ def mixture(config: Config, at: str) -> list[dict[str, Any]]:
     nodes: list[dict[str, Any]] = [
         {"id": gate, "type": "Router", "config": chosen, "inputs": [x], "group": at}
     ]
-    for number, part in enumerate(_parts(config)):
-        some = {**each, "first": part.start, "count": len(part)}
-        id = f"{at}.mlp.experts{number}"
-        nodes.append({"id": id, "type": "Experts", "config": some, "inputs": [x, gate]})
+    nodes += expert_nodes(config, f"{at}.mlp", each, x, gate)
     added = [it["id"] for it in nodes[1:]]
     if config.family == "qwen3_5_moe_text":  # one expert computes all tokens
         one = {
@@ -75,12 +92,10 @@ def mixture(config: Config, at: str) -> list[dict[str, Any]]:
 def note_experts(config: Config, at: str, sources: Sources) -> None:
     """Notes where the weights of a layer's experts are."""
     whole = f"{sources.prefix}{at}.mlp.experts"
-    places = [(part, number) for part, numbers in enumerate(_parts(config)) for number in numbers]
     if config.family == "gpt_oss":
         for kind in ("weight", "bias"):
             sources[f"{at}.mlp.gate.{kind}"] = Source(f"{sources.prefix}{at}.mlp.router.{kind}")
-    for part, number in places:
-        node = f"{at}.mlp.experts{part}.{number}"
+    for node, number in expert_places(config, f"{at}.mlp"):
         if config.family != "gpt_oss":
             for name in ("gate_proj", "up_proj", "down_proj"):
                 sources[f"{node}.{name}.weight"] = Source(f"{whole}.{number}.{name}.weight")

@@ -12,15 +12,16 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from p2pnet.errors import SpecError
+from p2pnet.language import quantization
 from p2pnet.language.bert import bert
-from p2pnet.language.config_json import ENCODERS, Config
+from p2pnet.language.config_json import DEFAULTS, ENCODERS, Config
 from p2pnet.language.design import Design
 from p2pnet.language.gemma import gemma3
+from p2pnet.language.gemma4 import gemma4
 from p2pnet.language.gpt2 import gpt2
 from p2pnet.language.llama import llama
 
 TRAINED_BATCH_MAX = 8  # of parts of a text: a large vocabulary needs much memory
-QUANTISED = "quantization_config"
 
 FAMILIES: dict[str, Callable[[Config, int], Design]] = {
     "llama": llama,
@@ -34,19 +35,41 @@ FAMILIES: dict[str, Callable[[Config, int], Design]] = {
     "smollm3": llama,
     "phi3": llama,
     "gemma3_text": gemma3,
+    "gemma4_text": gemma4,
+    "gemma4_unified_text": gemma4,
     "gpt2": gpt2,
     **dict.fromkeys(ENCODERS, bert),
 }
+# On text alone, the three axes of their positions are one.
+_SAME_AS = {"qwen3_vl_text": "qwen3", "qwen3_vl_moe_text": "qwen3_moe"}
 
 
 def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """The config.json of what writes texts, in a model that also takes pictures."""
-    part = config.get("text_config")
-    if not isinstance(part, dict) or part.get("model_type") not in FAMILIES:
+    part, outer = config.get("text_config"), str(config.get("model_type"))
+    if not isinstance(part, dict):
         return config
-    shared = ("tie_word_embeddings", "eos_token_id", "bos_token_id", "pad_token_id")
-    found = {**part, **{key: config[key] for key in shared if config.get(key) is not None}}
-    return {key: value for key, value in found.items() if key != "architectures"}
+    usual = "mistral" if outer == "mistral3" else f"{outer}_text"
+    family = str(part.get("model_type") or usual)
+    if family not in DEFAULTS:
+        return config
+    shared = (
+        "tie_word_embeddings", "eos_token_id", "bos_token_id", "pad_token_id", *quantization.KEYS,
+    )  # fmt: skip
+    found = {**part, "model_type": family}
+    quantization.check_quantization(found)
+    found |= {key: config[key] for key in shared if config.get(key) is not None}
+    found.pop("architectures", None)
+    return _as_qwen3(Config(found, family)) if family in _SAME_AS else found
+
+
+def _as_qwen3(config: Config) -> dict[str, Any]:
+    """The text part of Qwen3-VL, for which transformers has no class that generates."""
+    found = {**config.given, **{key: config.get(key) for key in DEFAULTS[config.family]}}
+    for name in ("rope_scaling", "rope_parameters"):
+        if given := config.mapping(name):
+            found[name] = {key: given[key] for key in given if not key.startswith("mrope")}
+    return found | {"model_type": _SAME_AS[config.family]}
 
 
 def design(config: Mapping[str, Any], context: int = 0) -> Design:
@@ -59,22 +82,17 @@ def design(config: Mapping[str, Any], context: int = 0) -> Design:
         SpecError: names what the config asks for and p2pnet does not support.
     """
     family = config.get("model_type")
-    if family not in FAMILIES:
+    if not isinstance(family, str) or family not in FAMILIES:
         raise SpecError(
             f"the model type {family!r} is not supported: {', '.join(sorted(FAMILIES))} are"
         )
-    packed = config.get(QUANTISED)
-    if packed and (family, packed.get("quant_method")) != ("gpt_oss", "mxfp4"):
-        raise SpecError(
-            "the weights are quantised for a special kernel (quantization_config): use the "
-            "checkpoint without it, or a GGUF file"
-        )
+    quantization.check_quantization(config)
     if config.get("is_causal", True) is False and family not in ENCODERS:
         raise SpecError(
             "in this model tokens see those after them (is_causal: false), which is not supported: "
             "use a model for embeddings that reads from left to right, such as Qwen3-Embedding"
         )
-    if config.get("per_layer_config"):
+    if config.get("per_layer_config") and FAMILIES[family] is not gemma4:
         raise SpecError("layers that differ (per_layer_config) are not supported")
     given = Config(config, family)
     _check_writes(given)

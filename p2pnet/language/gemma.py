@@ -6,13 +6,13 @@ from typing import Any
 
 from p2pnet.errors import SpecError
 from p2pnet.language.config_json import Config
-from p2pnet.language.design import Design, Source, Sources, head, spec_of
+from p2pnet.language.design import Design, Source, Sources, capped, head, spec_of
 from p2pnet.language.positions import FAR, NEAR, layer_kinds, turns
 
 
 def gemma3(config: Config, context: int) -> Design:
     """As Llama, but with a norm behind each part, too, and positions that differ by layer."""
-    for key in ("final_logit_softcapping", "attn_logit_softcapping", "use_bidirectional_attention"):
+    for key in ("attn_logit_softcapping", "use_bidirectional_attention"):
         if config.get(key):
             raise SpecError(f"{key}={config.get(key)} is not supported")
     width, heads = config.whole("hidden_size"), config.whole("num_attention_heads")
@@ -64,15 +64,14 @@ def gemma3(config: Config, context: int) -> Design:
         last = f"{at}.output"
     sources.centre(norms)
     nodes.append({"id": "norm", "type": "RMSNorm", "config": norm, **ends})
-    nodes.append(head(tied, "embed_tokens", words))
+    nodes += capped(head(tied, "embed_tokens", words), config)
     return Design(spec_of(nodes, longest, context), sources)
 
 
 def _positions(config: Config, longest: int) -> dict[str, dict[str, Any]]:
     """The settings for positions of both kinds of layers."""
-    given = config.get("rope_parameters") or {}
-    near = given.get(NEAR) or {}
-    far = given.get(FAR) or config.get("rope_scaling") or {}
+    given = Config(config.mapping("rope_parameters"), config.family)
+    near, far = given.mapping(NEAR), given.mapping(FAR) or config.mapping("rope_scaling")
     window = {"window": config.whole("sliding_window")}
     return {
         NEAR: turns(config, longest, near, config.number("rope_local_base_freq", 1e4)) | window,

@@ -46,12 +46,18 @@ _WORDS = (
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 _LLAMA_3 = _Split(_WORDS % "{1,3}", whole=True, begins=True)
-_TEKKEN = _Split(
-    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+"
-    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*"
-    r"|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+",
-    whole=True,
-    begins=True,
+_CASED = (
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+%(suffix)s"
+    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*%(suffix)s"
+    r"|\p{N}%(digits)s| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+_TEKKEN = _Split(_CASED % {"suffix": "", "digits": ""}, whole=True, begins=True)
+_GPT_4O = _Split(
+    _CASED % {"suffix": "(?i:'s|'t|'re|'ve|'m|'ll|'d)?", "digits": "{1,3}"}, whole=True
+)
+_QWEN_35 = _Split(
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}"
+    r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
 _SPLITS = {
     "gpt-2": _Split(),
@@ -64,45 +70,71 @@ _SPLITS = {
     "qwen2": _Split(_WORDS % ""),
     "deepseek-r1-qwen": _Split(_WORDS % ""),
     "tekken": _TEKKEN,
+    "qwen35": _QWEN_35,
+    "gpt-4o": _GPT_4O,
+    "dbrx": _Split(_WORDS % "{1,3}"),  # Phi-4
+    "roberta-bpe": _Split(),
 }
 
 
-def tokenizer_files(value: Value, *, embeds: bool) -> dict[str, str]:
+# The numbers of special tokens that a file does not name, by the kind of its tokenizer.
+_USUAL = {"llama": {"bos": 1, "eos": 2, "unk": 0}, "bert": {"bos": 101, "sep": 102, "unk": 100}}
+
+
+def tokenizer_files(value: Value, *, embeds: bool, ends: Sequence[str] = ()) -> dict[str, str]:
     """`tokenizer.json` and what belongs to it.
 
     Args:
         embeds: the model is made for embeddings.
+        ends: further tokens that end an answer, if the vocabulary has them.
 
     Raises:
         SpecError: names what is not supported.
     """
+    kind = str(value("tokenizer.ggml.model"))
+    if not value("tokenizer.ggml.tokens") or kind not in _MODELS:
+        raise SpecError(f"the tokenizer of this GGUF file ({kind}) is not supported: {_DIRECTORY}")
+    try:
+        return _files(value, kind, embeds, ends)
+    except SpecError:
+        raise
+    except Exception as error:  # the library has no other type
+        raise SpecError(f"the tokenizer of this GGUF file is damaged ({error})") from None
+
+
+def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> dict[str, str]:
     from tokenizers import AddedToken, processors
 
     def of(key: str, default: Any = None) -> Any:
         return value(f"tokenizer.ggml.{key}", default)
 
-    kind, words = of("model"), of("tokens")
-    if not words or kind not in ("gpt2", "llama"):
-        raise SpecError(f"the tokenizer of this GGUF file ({kind}) is not supported: {_DIRECTORY}")
+    words, architecture = of("tokens"), value("general.architecture")
     types = of("token_type", [_NORMAL] * len(words))
-    if kind == "llama":
-        tokenizer, begins = _sentence_pieces(of, words, types), True
-    else:
-        tokenizer, begins = _byte_pairs(of, words)
+    tokenizer, begins = _MODELS[kind](of, words, types)
+    strips = (architecture, kind) == ("phi3", "llama")  # its markers take the space after them
     tokenizer.add_tokens(
         [
-            AddedToken(word, special=type == _CONTROL, normalized=False)
+            AddedToken(
+                word,
+                special=type == _CONTROL,
+                normalized=False,
+                rstrip=strips and word not in ("<unk>", "<s>", "<|endoftext|>"),
+            )
             for word, type in zip(words, types, strict=True)
             if type in (_CONTROL, _USER_DEFINED)
         ]
     )
-    usual = {"bos": 1, "eos": 2, "unk": 0} if kind == "llama" else {}
+    usual = _USUAL.get(kind, {})
     found = {name: of(f"{key}_token_id", usual.get(name)) for name, key in _SPECIAL.items()}
+    found["bos"] = of("cls_token_id", found["bos"]) if architecture == "bert" else found["bos"]
     numbers = {name: int(it) for name, it in found.items() if it is not None and it < len(words)}
-    first = [words[numbers["bos"]]] if "bos" in numbers and of("add_bos_token", begins) else []
-    # Only a text that is embedded has an end: others are continued.
-    ended = embeds and "eos" in numbers and of("add_eos_token", False)
-    last = [words[numbers["eos"]]] if ended else []
+    if architecture == "bert":
+        first, last = [words[numbers["bos"]]], [words[numbers.get("sep") or numbers["eos"]]]
+    else:
+        first = [words[numbers["bos"]]] if "bos" in numbers and of("add_bos_token", begins) else []
+        # Only a text that is embedded has an end: others are continued.
+        ended = embeds and "eos" in numbers and of("add_eos_token", False)
+        last = [words[numbers["eos"]]] if ended else []
     if first or last:
         tokenizer.post_processor = processors.TemplateProcessing(
             single=[*first, "$A", *last],
@@ -114,14 +146,18 @@ def tokenizer_files(value: Value, *, embeds: bool) -> dict[str, str]:
     if templates := _templates(value):
         settings["chat_template"] = templates
     ends = [numbers[name] for name in ("eos", "eot", "eom") if name in numbers]
+    ends += sorted({words.index(word) for word in more_ends if word in words} - {*ends})
+    generation = {"eos_token_id": ends}
+    if of("suppress_tokens"):
+        generation["suppress_tokens"] = of("suppress_tokens")
     return {
         "tokenizer.json": tokenizer.to_str(),
         "tokenizer_config.json": json.dumps(settings, indent=2, ensure_ascii=False),
-        "generation_config.json": json.dumps({"eos_token_id": ends}),
+        "generation_config.json": json.dumps(generation),
     }
 
 
-def _byte_pairs(of: Value, words: Sequence[str]) -> tuple[Any, bool]:
+def _byte_pairs(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
     """A tokenizer like GPT-2's, and whether texts begin with a special token."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
@@ -154,14 +190,21 @@ def _pair(merge: str) -> tuple[str, str]:
     return one, other
 
 
-def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> Any:
-    """A tokenizer like Llama 2's."""
-    from tokenizers import Tokenizer, decoders, models, normalizers
-
-    scores = of("scores")
+def _scores(of: Value) -> Sequence[float]:
+    scores: Sequence[float] = of("scores")
     if not scores:
         raise SpecError(f"this GGUF file has no scores of its tokens: {_DIRECTORY}")
-    merges = [pair for _, _, pair in sorted(_merges(words, types, scores))]
+    return scores
+
+
+def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+    """A tokenizer like Llama 2's, whose merges follow from scores; Gemma 4 lists them."""
+    from tokenizers import Tokenizer, decoders, models, normalizers
+
+    if of("model") == "gemma4":
+        merges = [_pair(merge) for merge in of("merges")]
+    else:
+        merges = [pair for _, _, pair in sorted(_merges(words, types, _scores(of)))]
     vocabulary = {word: number for number, word in enumerate(words)}
     unknown = words[int(of("unknown_token_id", 0))]
     tokenizer = Tokenizer(
@@ -172,7 +215,52 @@ def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> A
     tokenizer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", _SPACE)])
     said: list[Any] = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
     tokenizer.decoder = decoders.Sequence([*said, *([decoders.Strip(" ", 1, 0)] if led else [])])
-    return tokenizer
+    return tokenizer, True
+
+
+def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+    """A tokenizer like BERT's. GGUF marks the pieces that begin a word, BERT the others."""
+    from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
+
+    pieces = [
+        word if type == _CONTROL else word[1:] if word.startswith(_SPACE) else f"##{word}"
+        for word, type in zip(words, types, strict=True)
+    ]
+    vocabulary = {piece: number for number, piece in enumerate(pieces)}
+    unknown = pieces[of("unknown_token_id", _USUAL["bert"]["unk"])]
+    tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=unknown))
+    cased = f"{_SPACE}The" in words  # older files do not say it
+    lowercase = bool(of("normalizer.lowercase", not cased))
+    accents = bool(of("normalizer.strip_accents", lowercase))
+    tokenizer.normalizer = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=accents)
+    tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
+    tokenizer.decoder = decoders.WordPiece()
+    return tokenizer, True
+
+
+def _unigrams(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
+    """A tokenizer like XLM-RoBERTa's."""
+    from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
+
+    scored = list(zip(words, _scores(of), strict=True))
+    tokenizer = Tokenizer(models.Unigram(scored, of("unknown_token_id", 2)))
+    if rules := of("precompiled_charsmap"):
+        tokenizer.normalizer = normalizers.Precompiled(bytes(byte & 255 for byte in rules))
+    scheme = "always" if of("add_space_prefix", True) else "never"
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
+        [pre_tokenizers.WhitespaceSplit(), pre_tokenizers.Metaspace(prepend_scheme=scheme)]
+    )
+    tokenizer.decoder = decoders.Metaspace(prepend_scheme=scheme)
+    return tokenizer, True
+
+
+_MODELS = {
+    "gpt2": _byte_pairs,
+    "llama": _sentence_pieces,
+    "gemma4": _sentence_pieces,
+    "bert": _word_pieces,
+    "t5": _unigrams,
+}
 
 
 def _merges(

@@ -18,7 +18,8 @@ from p2pnet.language.checkpoint import (
     check_model,
     listed_weights,
 )
-from p2pnet.language.gguf import names_of_parts
+from p2pnet.language.gguf import check_headers, names_of_parts
+from p2pnet.language.gguf_header import Header, read_header
 
 _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?:/([\w./-]+\.gguf))?(?:@([\w./-]+))?", re.ASCII)
 
@@ -114,11 +115,39 @@ def _telling(told: Callable[[int, int], object]) -> type[Any]:
 
 def _part(repo: str, file: str, revision: str | None, shown: type[Any] | None) -> Path:
     """A GGUF file, with those that are the rest of the same model."""
-    from huggingface_hub import hf_hub_download
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
     names = names_of_parts(file)
+    cached = (try_to_load_from_cache(repo, name, revision=revision) for name in names)
+    if not all(isinstance(path, str) for path in cached):  # before gigabytes are downloaded
+        check_headers([_header(repo, name, revision) for name in names], f"{repo}/{file}")
     first, *_ = [hf_hub_download(repo, it, revision=revision, tqdm_class=shown) for it in names]
     return Path(first)
+
+
+def _header(repo: str, file: str, revision: str | None) -> Header:
+    """Downloads a GGUF file up to the end of its header."""
+    from huggingface_hub import constants, get_session, hf_hub_url
+    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
+
+    with get_session().stream(
+        "GET",
+        hf_hub_url(repo, file, revision=revision),
+        headers=build_hf_headers(),
+        follow_redirects=True,
+        timeout=constants.HF_HUB_DOWNLOAD_TIMEOUT,
+    ) as response:
+        hf_raise_for_status(response)
+        chunks, buffer = response.iter_bytes(), bytearray()
+
+        def read(count: int) -> bytes:
+            while len(buffer) < count and (chunk := next(chunks, b"")):
+                buffer.extend(chunk)
+            found = bytes(buffer[:count])
+            del buffer[:count]
+            return found
+
+        return read_header(read, f"{repo}/{file}")
 
 
 def _without_config(repo: str, revision: str | None) -> str:

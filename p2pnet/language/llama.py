@@ -9,7 +9,15 @@ from p2pnet.errors import SpecError
 from p2pnet.language.config_json import Config
 from p2pnet.language.design import Design, Sources, head, spec_of
 from p2pnet.language.experts import mixed_layers, mixture, note_experts
-from p2pnet.language.positions import FAR, RECURRENT, layer_kinds, rope, turned_layers, windows
+from p2pnet.language.positions import (
+    FAR,
+    RECURRENT,
+    layer_kinds,
+    longrope_length,
+    rope,
+    turned_layers,
+    windows,
+)
 
 _HYBRID = ("qwen3_5_text", "qwen3_5_moe_text")  # most of their layers are recurrent
 
@@ -18,6 +26,8 @@ def llama(config: Config, context: int) -> Design:
     """Layers of attention and a feed-forward part, each after a norm and beside a residual."""
     width, layers = config.whole("hidden_size"), config.whole("num_hidden_layers")
     longest = config.whole("max_position_embeddings")
+    short = longrope_length(config, longest)
+    context = context or short
     norm = {"normalized_shape": width, "eps": config.number("rms_norm_eps", 1e-6)}
     tied = bool(config.get("tie_word_embeddings", False))
     ends = {"group": "ends"} if tied else {}
@@ -25,9 +35,10 @@ def llama(config: Config, context: int) -> Design:
     nodes: list[dict[str, Any]] = [
         {"id": "embed_tokens", "type": "Embedding", "config": words, "inputs": ["tokens"], **ends}
     ]
+    placed = rope(config, longest, context)
     sources = Sources("model.", "lm_head.")
     last, norms, mixed = "embed_tokens", ["norm"], mixed_layers(config, layers)
-    for number, (name, mixer, settings) in enumerate(_mixers(config, layers, longest)):
+    for number, (name, mixer, settings) in enumerate(_mixers(config, layers, placed)):
         at = f"layers.{number}"
         for id, type, given, inputs in (
             ("input_layernorm", "RMSNorm", norm, [last]),
@@ -57,7 +68,12 @@ def llama(config: Config, context: int) -> Design:
             sources.join(f"layers.{number}.self_attn", "qkv_proj", rows)
             each = dict.fromkeys(("gate_proj", "up_proj"), config.whole("intermediate_size"))
             sources.join(f"layers.{number}.mlp", "gate_up_proj", each)
-    return Design(spec_of(nodes, longest, context), sources)
+    warning = (
+        f"with a context above {short}, this model uses its positions for long texts (LongRoPE) "
+        "in short ones too, whose answers then differ from those of transformers"
+    )
+    spec = spec_of(nodes, longest, context)
+    return Design(spec, sources, warning=warning if 0 < short < context else "")
 
 
 def _heads(config: Config) -> tuple[int, int]:
@@ -69,7 +85,9 @@ def _heads(config: Config) -> tuple[int, int]:
     return heads, shared
 
 
-def _mixers(config: Config, layers: int, longest: int) -> Sequence[tuple[str, str, dict[str, Any]]]:
+def _mixers(
+    config: Config, layers: int, positions: dict[str, Any]
+) -> Sequence[tuple[str, str, dict[str, Any]]]:
     """What each layer has to look at earlier tokens: its name, type and settings."""
     heads, shared = _heads(config)
     # The other families have no such setting, and transformers ignores it there.
@@ -88,7 +106,7 @@ def _mixers(config: Config, layers: int, longest: int) -> Sequence[tuple[str, st
         "gated": config.family in _HYBRID,
         "sinks": config.family == "gpt_oss",
     }
-    placed = {True: rope(config, longest), False: {"rope": "none"}}
+    placed = {True: positions, False: {"rope": "none"}}
     turned, near = turned_layers(config, layers), windows(config, layers)
     found = [
         ("self_attn", "RotaryAttention", {**attention, **placed[turns], **window})

@@ -13,25 +13,59 @@ NEAR, FAR, RECURRENT = "sliding_attention", "full_attention", "linear_attention"
 _TURNED_IN_PART = ("phi3", "qwen3_5_text", "qwen3_5_moe_text")  # the others ignore the setting
 
 
-def rope(config: Config, longest: int) -> dict[str, Any]:
-    """The settings for positions: transformers 5 has all in `rope_parameters`."""
-    given = config.get("rope_scaling") or config.get("rope_parameters") or {}
-    if not isinstance(given, dict) or any(isinstance(it, dict) for it in given.values()):
+def _given(config: Config) -> Mapping[str, Any]:
+    """What config.json says of positions: transformers 5 has all in `rope_parameters`."""
+    given = config.mapping("rope_scaling") or config.mapping("rope_parameters")
+    if any(isinstance(it, dict) for it in given.values()):
         raise SpecError("positions that differ from layer to layer are not supported")
-    return turns(config, longest, given, config.number("rope_theta", 10_000.0))
+    return given
+
+
+def _kind(config: Config, given: Mapping[str, Any]) -> str:
+    kind = str(given.get("rope_type") or given.get("type") or "default")
+    return "longrope" if config.family == "phi3" and kind in ("su", "yarn") else kind
+
+
+def _original_length(config: Config, given: Mapping[str, Any], longest: int) -> int:
+    """The context of a model before it was extended."""
+    key = "original_max_position_embeddings"
+    return config.whole(key, given.get(key, longest))
+
+
+def longrope_length(config: Config, longest: int) -> int:
+    """The length up to which a model with LongRoPE uses its short factors; 0 for other models."""
+    given = _given(config)
+    is_long = _kind(config, given) == "longrope"
+    return min(_original_length(config, given, longest), longest) if is_long else 0
+
+
+def rope(config: Config, longest: int, context: int) -> dict[str, Any]:
+    """The settings for positions in a network for texts of up to `context` tokens."""
+    given, theta = _given(config), config.number("rope_theta", 10_000.0)
+    if not (short := longrope_length(config, longest)):
+        return turns(config, longest, given, theta)
+    # transformers chooses by the length of the text, and computes all of it again when that passes
+    # `short`. A KV cache must stay valid, so the context chooses, as in llama.cpp.
+    key = "long_factor" if context > short else "short_factor"
+    plain = turns(config, longest, {**given, "rope_type": "default"}, theta)
+    factors, pairs = given.get(key), plain.get("turned", config.head_dim) // 2
+    if not isinstance(factors, list) or len(factors) != pairs:
+        raise SpecError(f"config.json expects {key} to be a list of {pairs} numbers")
+    scaling = Config(given, config.family)
+    stretch = scaling.number("factor", longest / short)
+    usual = math.sqrt(1 + math.log(stretch, max(short, 2))) if stretch > 1 else 1.0
+    attention = scaling.number("attention_factor", usual)
+    return plain | {"rope": "longrope", "rope_scaling": [attention, *factors]}
 
 
 def turns(
     config: Config, longest: int, given: Mapping[str, Any], usual_theta: float
 ) -> dict[str, Any]:
     """The settings of a RotaryAttention for what config.json says of positions."""
-    kind = given.get("rope_type") or given.get("type") or "default"
+    kind, length = _kind(config, given), _original_length(config, given, longest)
     share = given.get("partial_rotary_factor") or config.get("partial_rotary_factor") or 1.0
-    if share != 1.0 and config.family not in _TURNED_IN_PART:
+    if share != 1.0 and config.family not in _TURNED_IN_PART and kind != "proportional":
         raise SpecError(f"partial_rotary_factor={share} is not supported: only 1")
-    length = config.get("original_max_position_embeddings") or given.get(
-        "original_max_position_embeddings", longest
-    )
     try:
         theta = float(given.get("rope_theta") or usual_theta)
         factor = float(given.get("factor") or (longest / length if kind == "yarn" else 1.0))
@@ -39,6 +73,7 @@ def turns(
             "default": [],
             "dynamic": [],  # which begins beyond the longest text
             "linear": [factor],
+            "proportional": [float(share), factor],
             "llama3": [
                 factor,
                 float(given.get("low_freq_factor") or 1.0),
@@ -53,7 +88,8 @@ def turns(
                 float(given.get("attention_factor") or _attention_factor(given, factor)),
             ],
         }
-        partly = {} if share == 1.0 else {"turned": int(config.head_dim * share)}
+        whole = share == 1.0 or kind == "proportional"
+        partly = {} if whole else {"turned": int(config.head_dim * share)}
     except (TypeError, ValueError, ZeroDivisionError):
         raise SpecError("rope_scaling has something other than numbers") from None
     if kind not in scaling:
@@ -84,7 +120,7 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
             near = [not it for it in turned_layers(config, layers)]
         elif config.family == "gpt_oss":
             near = [number % 2 == 0 for number in range(layers)]
-        elif config.family == "gemma3_text":
+        elif config.family.startswith("gemma"):
             every = config.whole("sliding_window_pattern", 6)
             near = [(number + 1) % every != 0 for number in range(layers)]
         elif RECURRENT in known:
@@ -109,6 +145,8 @@ def windows(config: Config, layers: int) -> list[dict[str, int]]:
         return [{"window": int(window)}] * layers
     if not config.get("use_sliding_window", False):
         return [{}] * layers
+    if config.family == "qwen3_moe":
+        return [{"window": int(window)}] * layers
     kinds = layer_kinds(config, layers, (NEAR, FAR))
     return [{"window": int(window)} if kind == NEAR else {} for kind in kinds]
 

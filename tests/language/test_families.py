@@ -1,5 +1,6 @@
 """Every family of models gives the logits that transformers gives, whole and token by token."""
 
+import copy
 import json
 import math
 from collections.abc import Mapping
@@ -11,9 +12,10 @@ import pytest
 import torch
 
 from p2pnet.client.checkpoints import States, network_of, write_checkpoint
-from p2pnet.errors import SpecError
+from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.reading import looks_around
 from p2pnet.language.checkpoint import open_checkpoint
+from p2pnet.language.design import Source, whole_tensors
 from p2pnet.language.families import design
 from p2pnet.vnode.caches import Caches
 from p2pnet.vnode.stage_runner import StageRunner
@@ -45,6 +47,15 @@ QWEN35 = {
     "head_dim": 16, "linear_key_head_dim": 8, "linear_value_head_dim": 12,
     "linear_num_key_heads": 2, "linear_num_value_heads": 4, "full_attention_interval": 2,
     "shared_expert_intermediate_size": 20,
+}  # fmt: skip
+GEMMA4 = {
+    "head_dim": 8, "global_head_dim": 16, "sliding_window": 5, "final_logit_softcapping": 3.0,
+    "hidden_size_per_layer_input": 0, "layer_types": ["sliding_attention", *["full_attention"] * 2],
+}  # fmt: skip
+LONGROPE = {
+    "original_max_position_embeddings": 16, "partial_rotary_factor": 0.75, "rope_parameters": {
+        "rope_type": "longrope", "short_factor": [1.0, 1.5, 2.0], "long_factor": [1.5, 4.0, 9.0],
+    },
 }  # fmt: skip
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "llama": ("llama", {"tie_word_embeddings": True}),
@@ -86,9 +97,25 @@ MODELS: dict[str, tuple[str, dict[str, Any]]] = {
             "layer_types": [*["sliding_attention"] * 2, "full_attention"],
         },
     ),
+    "gemma4 E2B": (
+        "gemma4_text",
+        {
+            **GEMMA4, "num_hidden_layers": 6, "num_kv_shared_layers": 3,
+            "use_double_wide_mlp": True, "layer_types": ["sliding_attention", "full_attention"] * 3,
+            "hidden_size_per_layer_input": 32, "vocab_size_per_layer_input": 96,
+        },
+    ),
+    "gemma4 26B": (
+        "gemma4_text",
+        {
+            **GEMMA4, "attention_k_eq_v": True, "num_global_key_value_heads": 1,
+            "enable_moe_block": True, "num_experts": 6, "top_k_experts": 2,
+            "moe_intermediate_size": 24,
+        },
+    ),
     "gpt2": ("gpt2", GPT2),
     "gpt2, untied": ("gpt2", {**GPT2, "tie_word_embeddings": False}),
-}
+}  # fmt: skip
 ENCODERS: dict[str, tuple[str, dict[str, Any]]] = {
     "bert": ("bert", {"type_vocab_size": 3, "hidden_act": "gelu_new"}),
     "roberta": ("roberta", {"pad_token_id": 1, "max_position_embeddings": 66}),
@@ -105,20 +132,23 @@ def saved(path: Path, kind: str, settings: Mapping[str, Any]) -> torch.nn.Module
 
     base = {} if kind == "gpt2" else LLAMA
     torch.manual_seed(3)
-    config = CONFIG_MAPPING[kind](**{**base, **settings})
+    config = CONFIG_MAPPING[kind](**copy.deepcopy({**base, **settings}))
     auto = AutoModel if kind in ENCODERS else AutoModelForCausalLM
     model = auto.from_config(config, attn_implementation="eager").eval()
     with torch.no_grad():  # norms and biases begin as ones and zeros, which would prove little
         for param in model.parameters():
             param.add_(0.2 * torch.randn(param.shape))
+        for name, buffer in model.named_buffers():
+            if name.endswith("layer_scalar"):
+                buffer.fill_(0.75)
     model.save_pretrained(path)
     return model
 
 
-def runner(path: Path, weights: str = "") -> StageRunner:
+def runner(path: Path, weights: str = "", context: int = 0) -> StageRunner:
     """All VNodes of a checkpoint's network."""
     checkpoint = open_checkpoint(path)
-    graph, plan = network_of(checkpoint, "lm", weights=weights)
+    graph, plan = network_of(checkpoint, "lm", context, weights)
     made = StageRunner(graph, graph.vnodes())
     states = States(graph, checkpoint, plan)
     for vnode in graph.vnodes():
@@ -233,7 +263,7 @@ def test_how_positions_are_scaled(scaling: dict[str, Any], found: tuple[str, Any
     assert (attention["rope"], attention["rope_scaling"]) == found
 
 
-@pytest.mark.parametrize("name", ["llama", "llama, untied, with biases", "gpt2"])
+@pytest.mark.parametrize("name", ["llama", "llama, untied, with biases", "gemma4 E2B", "gpt2"])
 def test_embeddings_are_the_last_hidden_states(name: str, tmp_path: Path) -> None:
     model = saved(tmp_path, *MODELS[name])
     with torch.no_grad():
@@ -266,6 +296,8 @@ def test_sequences_of_different_lengths_in_one_batch(tmp_path: Path) -> None:
         "llama, untied, with biases",
         "phi3",
         "gemma3",
+        "gemma4 E2B",
+        "gemma4 26B",
         "qwen3, a mixture",
         "qwen3.5, a mixture",
         "gpt-oss",
@@ -312,6 +344,63 @@ def test_the_part_for_texts_of_a_model_for_pictures(tmp_path: Path) -> None:
     np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
 
 
+@pytest.mark.parametrize("kind", ["qwen3_vl", "qwen3_vl_moe", "gemma4", "gemma4_unified"])
+def test_the_text_part_of_further_multimodal_models(kind: str, tmp_path: Path) -> None:
+    from safetensors.torch import load_file, save_file
+    from transformers import CONFIG_MAPPING, AutoModelForImageTextToText
+
+    if kind.startswith("qwen"):
+        rope = {"rope_type": "default", "mrope_section": [4, 2, 2], "mrope_interleaved": True}
+        text = {"head_dim": 16, "rope_parameters": rope, **MIXTURE}
+        vision = {"depth": 1, "hidden_size": 8, "num_heads": 2, "intermediate_size": 8}
+        more = {"vision_config": {**vision, "patch_size": 2, "out_hidden_size": 32}}
+    else:
+        text, more = {**(MODELS["gemma4 E2B"][1] if kind == "gemma4" else GEMMA4)}, {}
+        text["pad_token_id"] = 0
+    torch.manual_seed(3)
+    config = CONFIG_MAPPING[kind](text_config=copy.deepcopy(LLAMA | text), **more)
+    model = AutoModelForImageTextToText.from_config(config).eval()
+    with torch.no_grad():
+        for param in model.parameters():
+            param.add_(0.2 * torch.randn(param.shape))
+        wanted = model(TOKENS).logits.numpy()
+    model.save_pretrained(tmp_path)
+    np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
+
+    # As published: Qwen's experts are transposed, and Gemma has keys in layers that share them.
+    tensors = load_file(tmp_path / "model.safetensors")
+    for name, tensor in list(tensors.items()):
+        if ".experts." in name:
+            tensors[name] = tensor.transpose(1, 2).contiguous()
+        elif kind == "gemma4" and "layers.0.self_attn.k_" in name:
+            tensors[name.replace("layers.0", "layers.4")] = tensor.clone()
+    save_file(tensors, tmp_path / "published")
+    (tmp_path / "published").replace(tmp_path / "model.safetensors")
+    np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
+
+
+@pytest.mark.parametrize(("context", "tokens"), [(0, 16), (64, 17), (64, 52)])
+def test_longrope_within_and_past_the_original_context(
+    context: int, tokens: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    model, text = saved(tmp_path, "phi3", LONGROPE), TOKENS.repeat(1, 4)[:, :tokens]
+    with torch.no_grad():
+        wanted = model(text).logits.numpy()
+    lm = runner(tmp_path, context=context)
+    assert lm.graph.context_tokens == (context or 16)
+    assert ("LongRoPE" in caplog.text) == (context > 16)
+    np.testing.assert_allclose(outputs(lm, text), wanted, atol=1e-4)
+    caches = {node: Caches([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()}
+    parts = [outputs(lm, part, caches) for part in text.split([tokens - 3, 1, 1, 1], dim=1)]
+    np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=1e-4)
+
+
+def test_copies_of_a_tensor_that_training_has_parted_are_not_exported() -> None:
+    norm = Source("norm.weight")
+    with pytest.raises(UsageError, match=r"copies of norm\.weight"):
+        whole_tensors([(norm, np.ones(3)), (norm, np.zeros(3))])
+
+
 def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
     """MXFP4, as gpt-oss is published: blocks of 32 values that share a power of 2."""
     from safetensors.torch import load_file, save_file
@@ -348,10 +437,19 @@ def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
         ({**LLAMA, "model_type": "llama", "hidden_act": "relu"}, "activation 'relu'"),
         ({**LLAMA, "model_type": "llama", "hidden_size": None}, "no hidden_size"),
         (
-            {**LLAMA, "model_type": "llama", "rope_scaling": {"type": "longrope"}},
-            "positions of the type 'longrope'",
+            {**LLAMA, "model_type": "llama", "rope_scaling": {"type": "other"}},
+            "positions of the type 'other'",
         ),
-        ({**LLAMA, "model_type": "llama", "quantization_config": {"a": 1}}, "quantised"),
+        (
+            {**LLAMA, "model_type": "phi3", "rope_scaling": {"type": "su", "short_factor": [1]}},
+            "short_factor to be a list of 4 numbers",
+        ),
+        ({"model_type": "gemma4_text", "num_kv_shared_layers": 30}, "from another model"),
+        ({"model_type": "gemma4_text", "use_bidirectional_attention": "all"}, "bidirectional"),
+        (
+            {"model_type": "gemma4_text", "per_layer_config": {"01": {"sliding_window": 3}}},
+            "layers that differ in sliding_window",
+        ),
         ({**LLAMA, "model_type": "llama", "partial_rotary_factor": 0.5}, "partial_rotary_factor"),
         ({**LLAMA, "model_type": "qwen2", "is_causal": False}, "is_causal: false"),
         (

@@ -18,7 +18,8 @@ from p2pnet.client.checkpoints import States, network_of
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.kernels.packing import plain, unpack
 from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.gguf import _NAMES, _stretched
+from p2pnet.language.design import Source
+from p2pnet.language.gguf_config import llama3_scaling
 from p2pnet.language.gguf_tokens import tokenizer_files
 from p2pnet.language.tokenizer import Published
 from p2pnet.vnode.state import decode_state
@@ -69,12 +70,12 @@ def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes:
         writer.add_add_eos_token(True)
         writer.add_pooling_type(gguf.PoolingType.LAST)
     writer.add_chat_template(TEMPLATE)
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
     for name, tensor in model.state_dict().items():
         if name == "lm_head.weight":
             continue  # tied
-        stem, _, kind = name.removeprefix("model.").rpartition(".")
-        parts = stem.split(".", 2)
-        new = f"blk.{parts[1]}.{_NAMES[parts[2]]}" if parts[0] == "layers" else _NAMES[stem]
+        stem, _, kind = name.rpartition(".")
+        new = names.get_name(stem) or stem
         array = tensor.float().numpy()
         if new.endswith(("attn_q", "attn_k")):  # as in convert_hf_to_gguf.py
             heads = config.num_attention_heads if new[-1] == "q" else config.num_key_value_heads
@@ -146,9 +147,9 @@ def test_four_bits_stay_four_bits(kind: Type, tmp_path: Path) -> None:
     written(path, model, tokenizer, quantised=kind)
     checkpoint = open_checkpoint(path)
     assert checkpoint.weights == "int4"
-    for name in ("self_attn.q_proj", "self_attn.v_proj", "mlp.up_proj"):
-        tensor = f"model.layers.1.{name}.weight"
-        packed = checkpoint.packed(tensor, "int4")
+    for name in ("attn_q", "attn_v", "ffn_up"):
+        tensor = f"blk.1.{name}.weight"
+        packed = checkpoint.packed(Source(tensor), "int4")
         assert packed is not None
         np.testing.assert_allclose(unpack(packed), checkpoint.read(tensor), atol=1e-6)
 
@@ -171,7 +172,8 @@ def test_more_bits_stay_more_bits(tmp_path: Path) -> None:
     ):  # fmt: skip
         tensors = decode_state(states[f"layers.0.{vnode}"])[0]
         assert f"param.{name}.weight:{kind}" in tensors
-        wanted = checkpoint.read(f"model.layers.0.{vnode}.{name}.weight")
+        param = f"layers.0.{vnode}.{name}.weight"
+        wanted = checkpoint.read(checkpoint.locate(param, plan.sources[param]).tensor)
         error = np.abs(plain(tensors)[f"param.{name}.weight"] - wanted).max()
         assert error < exact * np.abs(wanted).max()
     assert "param.weight:int8" in decode_state(states["embed_tokens"])[0]
@@ -240,10 +242,10 @@ def test_an_unknown_way_to_split_texts_is_refused(pre: str | None) -> None:
 def test_how_llama_3_came_to_longer_texts(tmp_path: Path) -> None:
     waves = 2 * np.pi * 500_000.0 ** (np.arange(0, 64, 2) / 64)
     share = ((8192 / waves - 1) / 3).clip(0, 1)
-    found = _stretched(1 / ((1 - share) / 8 + share), 500_000.0, 64)
+    found = llama3_scaling(1 / ((1 - share) / 8 + share), 500_000.0, 64)
     assert (found["rope_type"], round(found["factor"], 6)) == ("llama3", 8)
     with pytest.raises(SpecError, match="in a way that it does not describe"):
-        _stretched(np.linspace(1, 8, 32), 500_000.0, 64)
+        llama3_scaling(np.linspace(1, 8, 32), 500_000.0, 64)
 
 
 def test_what_is_not_supported_is_named(tmp_path: Path) -> None:
@@ -252,7 +254,7 @@ def test_what_is_not_supported_is_named(tmp_path: Path) -> None:
     model = saved(tmp_path / "in", "llama", settings)
     for changes, said in (
         ({"architecture": "mamba"}, "architecture 'mamba' are not supported"),
-        ({"model_type": "bert"}, "or the checkpoint's directory"),
+        ({"model_type": "rwkv"}, "or the checkpoint's directory"),
     ):
         written(tmp_path / "model.gguf", model, tokenizer, **changes)
         with pytest.raises(SpecError, match=said):

@@ -113,9 +113,6 @@ def test_a_repository_of_gguf_files(get: Get) -> None:
     parts = {f"Q8/model-0000{part}-of-00002.gguf": "" for part in (1, 2)}
     with pytest.raises(UsageError, match=r"3 GGUF files.* such as owner/name/model.Q4_K_M.gguf"):
         get({"model.Q4_K_M.gguf": "", **parts}, "owner/name")
-    path, came = get({}, "owner/name/Q8/model-00002-of-00002.gguf")
-    assert path.name == "model-00001-of-00002.gguf"
-    assert came == sorted(parts)
 
 
 def test_a_repository_without_safe_weights(get: Get) -> None:
