@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import csv
 import math
 from collections.abc import Callable, Iterable
@@ -56,7 +57,16 @@ class Parsed(click.ParamType[Any]):
 
 
 class Verbs(click.Group):
-    """A group that says of each verb the whole first sentence, on as many lines as that takes."""
+    """A group of verbs. It refuses repeated options, and lists whole first sentences."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """See click."""
+        name, command, rest = super().resolve_command(ctx, args)
+        if command is not None and not ctx.resilient_parsing:
+            refuse_repeats(click.Context(command, ctx, name, **command.context_settings), rest)
+        return name, command, rest
 
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """See click."""
@@ -67,6 +77,33 @@ class Verbs(click.Group):
         ]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
+
+
+def refuse_repeats(context: click.Context, args: list[str]) -> None:
+    """Raises click.UsageError if an option that takes one value is given several.
+
+    click itself would keep the last one, and drop the others.
+    """
+    command = copy.copy(context.command)
+    command.params = [copy.copy(param) for param in command.params]
+    single = [
+        param
+        for param in command.params
+        if isinstance(param, click.Option) and not (param.multiple or param.is_flag or param.count)
+    ]
+    for option in single:
+        option.multiple = True
+    try:
+        given, _, _ = command.make_parser(context).parse_args(list(args))
+    except click.UsageError:
+        return  # the command says it
+    for option in single:
+        values = given.get(str(option.name), ())
+        if any(value != values[0] for value in values):
+            flag = max(option.opts, key=len)
+            raise click.UsageError(
+                f"{flag} takes one value, but is given {len(values)} times: give it once", context
+            )
 
 
 def _range(least: float | None, most: float | None) -> str:
