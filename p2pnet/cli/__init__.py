@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from functools import partial
 
 import click
 
@@ -48,6 +49,9 @@ from p2pnet.cli.training import audit, train
 from p2pnet.cli.trust import trust
 from p2pnet.errors import P2PNetError
 
+# Nobody waits for these to end, so they do not report each of their waits.
+_SERVERS = ("join", "gateway", "api", "dashboard", "top", "demo", "sim")
+
 
 @click.group(
     cls=Verbs, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
@@ -65,6 +69,10 @@ def cli(context: click.Context, debug: bool) -> None:
     handler = logging.StreamHandler()
     handler.setFormatter(TextLines(dated if debug else plain))
     logging.basicConfig(level=logging.DEBUG if debug else logging.WARNING, handlers=[handler])
+    if context.invoked_subcommand not in _SERVERS:
+        waits = logging.getLogger("p2pnet.base.waits")
+        context.call_on_close(partial(waits.setLevel, waits.level))
+        waits.setLevel(logging.INFO)
     if not debug:  # libraries' warnings do not help volunteers
         for library in ("libp2p", "multiaddr", "async_service", "anyio", "grpc"):
             logging.getLogger(library).setLevel(logging.CRITICAL)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,8 @@ def attach(name: str, log: Path | None, asked: Asked) -> None:
     with asked.connect() as client:
         network = client.network(name)
         with Progress(not asked.as_json, "training", stays=True) as progress:
-            client.wait(follow(lambda: client.session.status(network.info), [progress, *logs]))
+            status = partial(client.session.status, network.info)
+            client.wait(follow(network.name, status, [progress, *logs], progress.notice))
         job = network.job() or {}
     text = f"Stopped after {job['step']} steps."
     if job["state"] == "done":

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Self
@@ -55,6 +57,13 @@ def show_key(path: Path, whose: str, as_json: bool) -> None:
         click.echo(f"The private key is in {path}: keep it secret, and back it up.", err=True)
 
 
+def _follow_stderr(before: object) -> None:
+    """Has log lines go where standard error does now: rich writes them above its bar."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, logging.StreamHandler) and handler.stream is before:
+            handler.setStream(sys.stderr)
+
+
 class ProgressBar:
     """A progress bar on standard error, or nothing unless `shown`.
 
@@ -92,16 +101,23 @@ class ProgressBar:
             )
             known = self._total is not None
             if known:
-                self._bar.start()
+                self._start()
             self._task = self._bar.add_task(self._what, total=self._total, visible=known)
         return self
 
     def __exit__(self, *error: object) -> None:
         if self._bar is not None and self._bar.live.is_started:  # else it would leave a line
+            before = sys.stderr
             self._bar.stop()
+            _follow_stderr(before)
+
+    def _start(self) -> None:
+        before = sys.stderr
+        self._bar.start()
+        _follow_stderr(before)
 
     def update(self, **changes: Any) -> None:
         """See `rich.progress.Progress.update`."""
         if self._bar is not None:
-            self._bar.start()
+            self._start()
             self._bar.update(self._task, visible=True, **changes)

@@ -51,6 +51,8 @@ class AskedNetwork(OpenNetwork):
         x, y = await all_samples(self, data)
         errors = Errors(graph)
         score = await evaluate(await self._open_passes(), x, y, step, errors.add)
+        if self.info.release is not None:  # its own network has never been trained
+            score.step = self.info.release.step
         more = {"samples": len(y), "answers": int(score.answers), **errors.figures(score)}
         return score_json(score, graph) | more | {"classes": list(await self.classes())}
 

@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.keys import KeyPair, short
+from p2pnet.base.waits import waiting
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
@@ -31,6 +32,20 @@ SETTLE_S = 5.0  # how long a new client waits to learn the members
 RETRY_S = 0.3  # doubles up to RETRY_MAX_S
 RETRY_MAX_S = 3.0
 SAY_S = 2.0  # longer waits are logged
+# Why the calls take long that often do, by method.
+_PURPOSES = {
+    "Access": "write the network's log",
+    "Cancel": "close the network",
+    "Commit": "commit the network's weights",
+    "Drain": "move its VNodes away",
+    "FindNetwork": "look up the network in the DHT",
+    "GetRecords": "look up records in the DHT",
+    "Job": "write the network's log",
+    "Keep": "fetch the dataset",
+    "Members": "find the swarm's members",
+    "Pause": "move its VNodes away",
+    "Submit": "place the network and have its hosts load it",
+}
 
 
 class Connection(Transfers):
@@ -63,7 +78,8 @@ class Connection(Transfers):
         """
         method, reply_type = method_of(request)
         try:
-            return await self._control.call(method, request, reply_type, timeout_s=timeout_s)
+            with waiting(f"the local node to {_purpose_of(method)}"):
+                return await self._control.call(method, request, reply_type, timeout_s=timeout_s)
         except UnreachableError as error:
             raise UsageError(f"the local node does not answer: {error}") from None
 
@@ -124,9 +140,10 @@ class Connection(Transfers):
         """Calls a peer; raises the same errors as `net.dialer.Dialer.call`."""
         contact, (method, reply_type) = await self.contact(peer_id), method_of(request)
         try:
-            return await self._dialer.call(
-                contact, method, request, reply_type, timeout_s=timeout_s
-            )
+            with waiting(f"peer {short(peer_id)} to {_purpose_of(method)}"):
+                return await self._dialer.call(
+                    contact, method, request, reply_type, timeout_s=timeout_s
+                )
         except UnreachableError:
             self._contacts.pop(peer_id, None)  # its address may have changed
             raise
@@ -178,6 +195,10 @@ class Patience:
             self._said = True
             logger.warning("waiting for %s, for up to %g s: %s", self._what, self._limit_s, why)
         await asyncio.sleep(retry_s)
+
+
+def _purpose_of(method: str) -> str:
+    return _PURPOSES.get(method.rpartition("/")[2], f"answer ({method})")
 
 
 def raise_refusal(reply: object) -> None:

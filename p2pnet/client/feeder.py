@@ -1,8 +1,8 @@
 """Feeds the training jobs of networks that this node orchestrates.
 
 So a job needs nobody who began it: whoever takes the network over goes on with its job, from the
-last commit, with the same batches. It waits for what is away; only data that the network cannot
-take ends it.
+last commit, with the same batches. It waits for what is away; the network's status says for
+what. Only data that the network cannot take ends it, or an error that every retry repeats.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from p2pnet.data.parts import Assembled
 from p2pnet.dht.manifest import open_manifest
 from p2pnet.errors import (
     BatchError,
+    MalformedError,
     NotFoundError,
     P2PNetError,
     RefusedError,
@@ -51,6 +52,7 @@ from p2pnet.vnode.state import model_digest
 logger = logging.getLogger(__name__)
 
 RETRY_S, RETRY_MAX_S = 1.0, 30.0
+TRIES = 3  # of what fails although nothing is away
 
 
 class Feeding:
@@ -113,18 +115,26 @@ async def feed_job(session: Session, key: KeyPair, it: OpenJob) -> None:
         it.network_id, it.name, me, it.vnodes, it.epoch, state_url, manifest=it.manifest
     )
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
-    told = ""
+    told, crashes = "", 0
     while True:
         try:
-            end = await _feed(session, key, network, it.job)
-        except BatchError as error:  # other data would be needed
-            end = log_pb2.JobEnd(state=FAILED, detail=str(error)[:200])
+            end = await _feed(session, key, network, it)
+        except BatchError as error:  # other data or settings would be needed
+            end = _failed(str(error))
         except P2PNetError as error:
+            it.waits(str(error))
             if str(error) != told:
                 told = str(error)
                 logger.warning("the job of network %s waits: %s", it.name, told)
             await asyncio.sleep(backoff.failed())
             continue
+        except Exception as error:
+            logger.exception("the job of network %s failed here", it.name)
+            crashes += 1
+            if crashes < TRIES:
+                await asyncio.sleep(backoff.failed())
+                continue
+            end = _failed(f"every retry fails: {type(error).__name__}: {error}")
         try:
             await training_jobs.write(
                 session, network, sign_job(key, it.network_id, wall_ms(), end=end)
@@ -135,15 +145,22 @@ async def feed_job(session: Session, key: KeyPair, it: OpenJob) -> None:
             await asyncio.sleep(backoff.failed())
 
 
-async def _feed(session: Session, key: KeyPair, network: NetworkInfo, job: Job) -> log_pb2.JobEnd:
+def _failed(reason: str) -> log_pb2.JobEnd:
+    return log_pb2.JobEnd(state=FAILED, detail=reason[:200])
+
+
+async def _feed(
+    session: Session, key: KeyPair, network: NetworkInfo, opened: OpenJob
+) -> log_pb2.JobEnd:
     """Feeds what the network has not committed yet; returns how it ended.
 
     If the job is to be validated, training pauses for that, so that the score is of a commit.
     """
-    begin = job.begin
+    job, begin = opened.job, opened.job.begin
     graph = CompiledGraph.from_json((await session.status(network)).graph)
     data = None if graph.rounds else await _fetch(session, begin.dataset, key.peer_id)
     unseen = await _fetch(session, begin.validation, key.peer_id) if begin.validation else None
+    opened.waits("")
     course = Course(begin, {int(it.step): it.loss for it in job.scores})
     while True:
         try:
@@ -157,8 +174,7 @@ async def _feed(session: Session, key: KeyPair, network: NetworkInfo, job: Job) 
         done = int(result.step - begin.after_step)
         if unseen is not None and done > before:
             passes = Passes(session, network, graph)
-            fitting = _fitting(graph, unseen, graph.micro_batches)
-            score = await evaluate(passes, *fitting, int(result.step))
+            score = await _validate(passes, unseen, int(result.step))
             signed = sign_job(key, network.network_id, wall_ms(), score=score)
             await training_jobs.write(session, network, signed)
             course.losses[int(score.step)] = score.loss
@@ -167,6 +183,17 @@ async def _feed(session: Session, key: KeyPair, network: NetworkInfo, job: Job) 
             if done == begin.steps:
                 return log_pb2.JobEnd(state=DONE, model_digest=digest)
             return log_pb2.JobEnd(state=STOPPED, detail=course.why_over, model_digest=digest)
+
+
+async def _validate(passes: Passes, data: Assembled, step: int) -> log_pb2.JobScore:
+    """The score after a step; raises BatchError if hosts or the loss keep refusing it."""
+    x, y = _fitting(passes.graph, data, passes.graph.micro_batches)
+    for _ in range(TRIES):
+        try:
+            return await evaluate(passes, x, y, step)
+        except (MalformedError, RefusedError) as error:
+            reason = str(error)
+    raise BatchError(f"every retry of the validation fails: {reason}")
 
 
 async def _in_batches(

@@ -40,6 +40,8 @@ async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> 
         if known_at < dataset.about.created_at_ms:
             newest[dataset.about.owner] = dataset, holders
     owner = b"" if network.manifest is None else network.manifest.public_key
+    if not graph.trainable:  # such as a release: nobody else has trained it
+        newest = {key: row for key, row in newest.items() if key == owner}
     if any(it != owner for it in newest):
         access = access_of(await session.status(network), graph)
         newest = {

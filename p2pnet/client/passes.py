@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from p2pnet.base.driver import loop_time
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import all_of
+from p2pnet.base.waits import waiting
 from p2pnet.client.connection import Patience
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import MalformedError, NotFoundError, P2PNetError, RefusedError, UnreachableError
@@ -86,7 +87,8 @@ async def send_to_vnode(
         else:
             request.epoch = epoch
         try:
-            answer = await session.hop(host, request, payload, timeout_s=timeout_s)
+            with waiting(f"peer {short(host)} to compute an answer"):
+                answer = await session.hop(host, request, payload, timeout_s=timeout_s)
         except UnreachableError as error:
             raise NotReached(str(error), vnode, host) from None
         if not answer[0].HasField("refusal"):

@@ -25,6 +25,7 @@ from p2pnet.client.epochs import (
     is_dataset,
 )
 from p2pnet.client.followed_jobs import follow
+from p2pnet.client.networks import access_of
 from p2pnet.client.open_network import STEP_TIMEOUT_S, OpenNetwork, limited
 from p2pnet.client.parts import PartCalls
 from p2pnet.client.passes import NotReached
@@ -102,8 +103,9 @@ class TrainedNetwork(OpenNetwork):
         # Reports invalid ones first.
         terms = training_jobs.terms_of(epochs=epochs, lr=lr, **options)
         heard = [Functions(on_step, on_epoch), *callbacks], log, progress
-        if (await self.graph()).rounds:
-            return await self._train_in_rounds(batches, all_callbacks(*heard), epochs, lr, options)
+        graph = await self.graph()
+        if graph.rounds or access_of(await self.status(), graph).datasets:
+            return await self._train_by_job(batches, all_callbacks(*heard), epochs, lr, options)
         fed = await epochs_of(self, batches, epochs, options.get("batch_size"), options.get("seed"))
         judges = options.get("validation")
         unseen = None if judges is None else await all_samples(self, judges)
@@ -119,7 +121,7 @@ class TrainedNetwork(OpenNetwork):
         finally:
             await run_callbacks(it.on_end() for it in listeners)
 
-    async def _train_in_rounds(
+    async def _train_by_job(
         self,
         given: Any,
         listeners: Sequence[Callback],
@@ -127,10 +129,12 @@ class TrainedNetwork(OpenNetwork):
         lr: float | None,
         options: TrainingOptions,
     ) -> list[dict[str, Any]]:
-        """Has peers train the network in rounds, by a job that ends with this call."""
+        """Trains by a job that ends with this call: in rounds, or on a charter's datasets."""
         await self.begin_job(await self._whole(given), epochs=epochs, lr=lr, **options)
         try:
-            rows = await follow(self.status, listeners)
+            rows = await follow(
+                self.name, self.status, listeners, self._on_notice or logger.warning
+            )
         except BaseException:
             await self._end_job()
             raise
@@ -138,12 +142,12 @@ class TrainedNetwork(OpenNetwork):
         return rows
 
     async def _whole(self, given: Any) -> Data:
-        """All samples and targets, of which peers choose some for a round."""
+        """All samples and targets, for peers to keep."""
         if isinstance(given, EpochBatches) and given.samples is not None:
             given = given.samples
         if callable(given) and not is_dataset(given):
             raise UsageError(
-                f"{self.name} trains in rounds, for which peers choose their samples themselves: "
+                f"{self.name} is trained by a job, for which peers keep the data: "
                 "pass all samples and targets, (x, y), and no function"
             )
         return given if is_data(given) else await all_samples(self, given, held_out=False)

@@ -9,8 +9,9 @@ from typing import Any, TypedDict
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
+from p2pnet.client import kept_datasets
 from p2pnet.client.evaluation import score_json
-from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, Networks
+from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, Networks, access_of
 from p2pnet.client.session import Session, ask_each
 from p2pnet.client.training_data import Data
 from p2pnet.client.training_shell import CLASSIFIES
@@ -106,7 +107,7 @@ def terms_of(
 
 
 async def begin(
-    session: Networks, network: NetworkInfo, key: KeyPair, terms: log_pb2.JobBegin, samples: int
+    session: Session, network: NetworkInfo, key: KeyPair, terms: log_pb2.JobBegin, samples: int
 ) -> int:
     """Has a network trained on a dataset from now on, by itself; returns the number of steps.
 
@@ -116,6 +117,7 @@ async def begin(
     """
     status = await session.status(network)
     graph = CompiledGraph.from_json(status.graph)
+    terms.dataset = await _as_listed(session, terms.dataset, access_of(status, graph).datasets)
     in_epoch = steps_of(samples, terms.batch_size, graph.micro_batches)
     if not in_epoch:
         raise UsageError("there is nothing to train on: the data has no batches")
@@ -124,6 +126,18 @@ async def begin(
         terms.validate_every = in_epoch
     await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
     return int(terms.steps)
+
+
+async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -> str:
+    """The id under which a charter lists the same samples: each registration has another."""
+    if not listed or dataset_id in listed:
+        return dataset_id
+    given = (await kept_datasets.existing(session, dataset_id))[0].about
+    for listed_id in listed:
+        other = await kept_datasets.find(session, listed_id)
+        if other and (other.about.parts, other.about.columns) == (given.parts, given.columns):
+            return listed_id
+    return dataset_id
 
 
 async def stop(session: Networks, network: NetworkInfo, key: KeyPair) -> None:

@@ -27,9 +27,11 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.base.waits import Wait
 from p2pnet.client import training_events as ev
 from p2pnet.client.batch_sender import BatchSender
 from p2pnet.client.batches import PartsBatch, StepBatch, answers, checked, checked_parts, digests
+from p2pnet.client.connection import raise_refusal
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import TrainingCore
 from p2pnet.errors import (
@@ -52,6 +54,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 STREAM_TIMEOUT_S = 7 * 24 * 3600.0
+STATUS_S = 3.0
 COPYING_S = 5.0
 COPYING = "all steps are done: what was learned goes to other machines, so that it stays"
 
@@ -100,6 +103,8 @@ class TrainingRun:
         self._stream_task: asyncio.Task[None] | None = None
         self._sender: BatchSender | None = None
         self._tasks = TaskSet(f"training {network.name}")
+        self._wait = Wait(f"the training of {network.name}", explain=self._why_waiting)
+        self._wait.restart()
         newest = session.newest(network)
         self._driver.feed(ev.OrchestratorFound(newest.orchestrator, newest.epoch))
 
@@ -146,6 +151,8 @@ class TrainingRun:
             self._asked += 1
             step = self._asked
             result: asyncio.Future[ev.StepResult] = asyncio.get_running_loop().create_future()
+            if not self._results:
+                self._wait.restart()
             self._results[step] = result
             self._driver.feed(ev.BatchGiven(ev.Batch(content, content.size_bytes)))
         return result
@@ -201,7 +208,29 @@ class TrainingRun:
                     waiting.set_exception(error)
                     waiting.exception()  # marks it as retrieved: nobody may wait for it
             self._results.clear()
+        self._wait.end()
         self._driver.close()
+
+    async def _why_waiting(self) -> str:
+        """Why no step is decided, by the orchestrator."""
+        orchestrator = self._session.newest(self._network).orchestrator
+        request = pb.StatusRequest(network_id=self._network.network_id)
+        try:
+            status = await self._session.call(orchestrator, request, timeout_s=STATUS_S)
+            raise_refusal(status)
+        except P2PNetError as error:
+            return f"its orchestrator does not answer: {error}"
+        usual = (
+            "its hosts compute a step" if status.state == "training" else f"it is {status.state}"
+        )
+        return status.detail or usual
+
+    def _progressed(self) -> None:
+        """The run waits from now on, if a step is not decided yet."""
+        if self._results:
+            self._wait.restart()
+        else:
+            self._wait.end()
 
     # The core
 
@@ -233,11 +262,13 @@ class TrainingRun:
                 self._tasks.spawn(self._find_orchestrator())
             case ev.Started():
                 self._run_started(effect)
+                self._progressed()
             case ev.Deliver():
                 self._trace(effect.result)
                 result = self._results.pop(effect.result.step, None)
                 if result is not None and not result.done():
                     result.set_result(effect.result)
+                self._progressed()
             case ev.Recovery():
                 self.recoveries.append(effect.reason)
             case ev.Notice():

@@ -23,6 +23,7 @@ from typing import Any, BinaryIO
 from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.base.waits import Wait, waiting
 from p2pnet.data.objects import open_bucket
 from p2pnet.errors import ResourceError, UsageError
 
@@ -89,8 +90,8 @@ def _from_bucket(url: str, path: Path) -> None:
 
 def _from_web(url: str, path: Path) -> None:
     """Goes on where a connection breaks, if the server can and the file is still the same."""
-    tries, tag, coding = _Tries(url), "", ""
-    with path.open("wb") as file:
+    tag, coding = "", ""
+    with path.open("wb") as file, _tries_of(url) as tries:
         while True:
             had = file.tell()
             headers = {"Range": f"bytes={had}-", "If-Range": tag} if had and tag else {}
@@ -151,8 +152,8 @@ def _tag(answer: http.client.HTTPResponse) -> str:
 class _Tries:
     """Decides whether a request that failed is made again, and waits before that."""
 
-    def __init__(self, url: str) -> None:
-        self._url, self._number = url, 0
+    def __init__(self, url: str, wait: Wait) -> None:
+        self._url, self._wait, self._number = url, wait, 0
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
 
     def failed(self, error: Exception, *, progress: bool = False) -> None:
@@ -176,7 +177,15 @@ class _Tries:
         self._number = 1 if progress else self._number + 1
         if self._number >= TRIES:
             raise ResourceError(f"{self._url} cannot be fetched: {why}") from None
+        self._wait.why = f"{why}; trying again"
         time.sleep(max(wait_s, self._backoff.failed()))
+
+
+@contextmanager
+def _tries_of(url: str) -> Iterator[_Tries]:
+    """The tries of a download, which is reported if it takes long; a query may be a secret."""
+    with waiting(f"the download of {name_in(url)} from {urlsplit(url).hostname}") as wait:
+        yield _Tries(url, wait)
 
 
 class RemoteFile(io.RawIOBase):
@@ -238,25 +247,28 @@ class RemoteFile(io.RawIOBase):
 
     def _fetch(self, start: int, stop: int, *, first: bool = False) -> tuple[bytes, int]:
         """These bytes, and the size of the file; -1 if the server does not send parts."""
-        tries = _Tries(self._url)
-        while True:
-            try:
-                with _ask(self._url, {"Range": f"bytes={start}-{stop - 1}"}) as answer:
-                    _, _, size = answer.headers.get("Content-Range", "").partition("/")
-                    packed = answer.headers.get("Content-Encoding", "identity") != "identity"
-                    if first and (answer.status != 206 or packed or not size.isdigit()):
-                        return b"", -1
-                    if not first and _tag(answer) != self._tag:
-                        raise UsageError(f"{self._url} has changed while it was read: try again")
-                    self._tag = _tag(answer)
-                    if answer.status != 206:  # all of it, as some servers do if all is wanted
-                        answer.read(start)
-                    data = answer.read(stop - start)
-                    if len(data) < stop - start:
-                        raise http.client.IncompleteRead(data, stop - start - len(data))
-                    return data, int(size or 0)
-            except _BROKEN as error:
-                tries.failed(error)
+        with _tries_of(self._url) as tries:
+            while True:
+                try:
+                    return self._fetch_once(start, stop, first=first)
+                except _BROKEN as error:
+                    tries.failed(error)
+
+    def _fetch_once(self, start: int, stop: int, *, first: bool) -> tuple[bytes, int]:
+        with _ask(self._url, {"Range": f"bytes={start}-{stop - 1}"}) as answer:
+            _, _, size = answer.headers.get("Content-Range", "").partition("/")
+            packed = answer.headers.get("Content-Encoding", "identity") != "identity"
+            if first and (answer.status != 206 or packed or not size.isdigit()):
+                return b"", -1
+            if not first and _tag(answer) != self._tag:
+                raise UsageError(f"{self._url} has changed while it was read: try again")
+            self._tag = _tag(answer)
+            if answer.status != 206:  # all of it, as some servers do if all is wanted
+                answer.read(start)
+            data = answer.read(stop - start)
+            if len(data) < stop - start:
+                raise http.client.IncompleteRead(data, stop - start - len(data))
+            return data, int(size or 0)
 
 
 def _copy(answer: http.client.HTTPResponse, file: BinaryIO, url: str) -> None:

@@ -6,7 +6,7 @@ A job goes on without whoever began it. A run is fed by somebody's program, and 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -177,7 +177,10 @@ def open_terms(signed: Sequence[common_pb2.Signed], network_id: str) -> Training
 
 @dataclass(frozen=True, slots=True)
 class OpenJob:
-    """A job that this node has to feed, and the network that it trains."""
+    """A job that this node has to feed, and the network that it trains.
+
+    `waits`: tells the network's status why the job cannot be fed; "": it can again. Thread-safe.
+    """
 
     network_id: str
     name: str
@@ -185,6 +188,7 @@ class OpenJob:
     manifest: common_pb2.Signed
     epoch: int
     job: Job
+    waits: Callable[[str], object]
 
 
 def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.JobTerms]:

@@ -161,7 +161,7 @@ class Conductor:
             states=network.states,
             steps_decided=training.steps_decided,
             step_bytes=training.step_bytes,
-            detail=network.detail or ("" if training.rounds is None else training.rounds.detail),
+            detail=network.detail or training.detail,
             graph=network.graph.to_json(),
             taken_over=network.taken_over,
             access=network.history.access,

@@ -147,6 +147,13 @@ class FeederLeft:
 
 
 @dataclass(frozen=True, slots=True)
+class JobWaits:
+    """Why this node cannot feed the network's job now; "": it can again."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
 class FeederSays:
     """What a feeder tells after it has begun."""
 
@@ -201,6 +208,7 @@ class StatementAsked(Request):
 Event = (
     Begin | LogRead | LogSilent | Appended | NotAppended | Planned | HostAnswered | HostFailed
     | ReportArrived | MemberGone | MemberCame | FeederCame | FeederLeft | FeederSays | Request
+    | JobWaits
     | Tick
 )  # fmt: skip
 

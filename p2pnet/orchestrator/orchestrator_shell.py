@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
@@ -440,9 +441,21 @@ class Orchestrator:
 
     def jobs(self) -> list[OpenJob]:
         """The training jobs that this node has to feed."""
+        loop = asyncio.get_running_loop()
+
+        def waits(network: ConductedNetwork, reason: str) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(network.feed, m.JobWaits(reason))
+
         return [
             OpenJob(
-                network_id, state.graph.name, state.graph.vnodes(), state.manifest, state.epoch, job
+                network_id,
+                state.graph.name,
+                state.graph.vnodes(),
+                state.manifest,
+                state.epoch,
+                job,
+                partial(waits, network),
             )
             for network_id, network in self._networks.items()
             if (job := (state := network.state).job) is not None and state.epoch

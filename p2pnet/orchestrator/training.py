@@ -35,7 +35,7 @@ TrainEvent = orchestrator_pb2.TrainEvent
 CUT_RETRY_S = 5.0  # after a host could not store its states
 
 
-Event = m.ReportArrived | m.FeederCame | m.FeederLeft | m.FeederSays
+Event = m.ReportArrived | m.FeederCame | m.FeederLeft | m.FeederSays | m.JobWaits
 
 
 class Training:
@@ -67,6 +67,7 @@ class Training:
         self._cut_again_at: float | None = None
         self._figures = JobFigures()
         self._failures = RepeatedFailures()
+        self._job_waits = ""
         self.rounds: TrainingRounds | None = None
         if network.graph.rounds:
             checked = checks if isinstance(checks, CheckedRounds) else None
@@ -84,6 +85,8 @@ class Training:
             case m.FeederSays():
                 if event.feeder == self.feeder.stream:
                     self._feeder_says(event.command)
+            case m.JobWaits():
+                self._job_waits = event.reason[:REASON_CHARS_MAX]
 
     def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
         """A host has stored or compared what it was asked to, or has failed."""
@@ -137,6 +140,13 @@ class Training:
     def step(self) -> int:
         """The last decided step."""
         return self._ledger.decided
+
+    @property
+    def detail(self) -> str:
+        """How far a round is, or what a job waits for; "" if there is nothing to say."""
+        if self._job_waits and self._network.job is not None and not self.feeding:
+            return self._job_waits
+        return "" if self.rounds is None else self.rounds.detail
 
     def job_status(self) -> orchestrator_pb2.JobStatus | None:
         """The last training job; None: there was none."""

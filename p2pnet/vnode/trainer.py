@@ -240,6 +240,7 @@ class Trainer:
         if commit is None or commit.step != part.after_step or job is None or job.end is not None:
             raise RefusedError("this peer knows no such round of the network yet", code=BUSY)
         net = self._examined(network_id, it, history)
+        net.check_dataset(job.begin.dataset)
         await self._data(it, net.graph, job.begin.dataset, self._swarm.keypair.peer_id)
         foreseen = part.foreseen
         is_so = foreseen is not None and foreseen.base == rounds.base_in(history, commit)

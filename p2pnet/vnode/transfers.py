@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from p2pnet.base.keys import sha256
+from p2pnet.base.keys import sha256, short
+from p2pnet.base.waits import waiting
 from p2pnet.errors import ForgedError, RefusedError, UnreachableError
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.net.channel import MESSAGE_BYTES_MAX, Stream
@@ -85,6 +86,16 @@ class Transfers(ABC):
     ) -> AbstractAsyncContextManager[Stream[M]]:
         """An open stream to a peer; see `p2pnet.net.dialer.Dialer.stream`."""
 
+    @asynccontextmanager
+    async def _transfer(
+        self, peer_id: str, method: str, reply_type: type[M], timeout_s: float
+    ) -> AsyncIterator[Stream[M]]:
+        """A `stream` that is reported if it takes long."""
+        direction = "to" if method == "Blob/Put" else "from"
+        with waiting(f"the transfer of weights or data {direction} peer {short(peer_id)}"):
+            async with self.stream(peer_id, method, reply_type, timeout_s=timeout_s) as stream:
+                yield stream
+
     async def put_blob(
         self,
         peer_id: str,
@@ -149,9 +160,7 @@ class Transfers(ABC):
     async def _put_chunks(
         self, peer_id: str, chunks: Iterable[vnode_pb2.BlobChunk], timeout_s: float
     ) -> None:
-        async with self.stream(
-            peer_id, "Blob/Put", vnode_pb2.BlobPutReply, timeout_s=timeout_s
-        ) as stream:
+        async with self._transfer(peer_id, "Blob/Put", vnode_pb2.BlobPutReply, timeout_s) as stream:
             for chunk in chunks:
                 await stream.write(chunk)
             await stream.done_writing()
@@ -178,9 +187,7 @@ class Transfers(ABC):
             ForgedError: it sent other bytes.
         """
         data = bytearray()
-        async with self.stream(
-            peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s=timeout_s
-        ) as stream:
+        async with self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s) as stream:
             request = vnode_pb2.BlobGetRequest(digest=digest, network_id=network_id, unpacks=True)
             await stream.write(request)
             await stream.done_writing()

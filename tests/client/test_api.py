@@ -20,6 +20,7 @@ from p2pnet.client.training_shell import QueuedBatch
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
+from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 
 class Decided(asyncio.Future[StepResult]):
@@ -57,6 +58,9 @@ class Steps(AsyncNetwork):
 
     async def graph(self) -> CompiledGraph:
         return small_graph()
+
+    async def status(self) -> StatusReply:
+        return StatusReply()
 
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         if x is None:

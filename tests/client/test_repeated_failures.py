@@ -89,3 +89,12 @@ async def test_diverged_rounds_end_and_a_lower_rate_trains(tmp_path: Path) -> No
         assert "NaN or infinity" in await outcome(network, "rounds", lr=1e30)
         async with asyncio.timeout(20):  # no peer is still sitting out its failure
             assert await outcome(network, "rounds", lr=0.1) == DONE
+
+
+async def test_validation_that_keeps_failing_ends_the_job(tmp_path: Path) -> None:
+    x, y = data()
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        network = await network_for(swarm, "detached")
+        error = await outcome(network, "detached", validation=(x * 0 + 3e38, y))
+        assert "every retry of the validation fails" in error
+        assert "NaN or infinity" in error

@@ -102,10 +102,11 @@ class Result:
         return [json.loads(line) for line in self.out.splitlines()]
 
     def sentence(self) -> str:
-        """What a failed command said: one sentence on stderr and nothing else."""
+        """What a failed command said: one sentence on stderr, after reports of long waits."""
         assert self.rc == 1, self
         assert self.out == "", self
-        lines = self.err.splitlines()
+        *waits, last = self.err.splitlines() or [""]
+        lines = [line for line in waits if not line.startswith("p2pnet: waiting for ")] + [last]
         assert len(lines) == 1, self
         assert lines[0].startswith("p2pnet: "), self
         assert "Traceback" not in lines[0], self

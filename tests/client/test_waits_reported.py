@@ -1,0 +1,124 @@
+"""A wait of over 5 s is reported with its reason, once; work that gets on is not."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+from pathlib import Path
+
+import pytest
+from memory_swarm import MemorySwarm
+from test_jobs_in_rounds import BATCH, ROUNDS, data
+from test_training_jobs import FedSwarm, ended, submitted
+
+from p2pnet.base import waits
+from p2pnet.base.keys import short
+from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting
+from p2pnet.client import kept_datasets, training_jobs
+from p2pnet.client.followed_jobs import follow
+from p2pnet.errors import UnreachableError
+from p2pnet.log.job_statements import DONE
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+
+@pytest.fixture
+def logged(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> list[str]:
+    """What the command line would print."""
+    said: list[str] = []
+    caplog.set_level(logging.INFO, waits.logger.name)
+    monkeypatch.setattr(waits, "_LOGGED", Reporter(said.append))
+    return said
+
+
+async def test_only_news_is_reported_and_progress_is_silent() -> None:
+    said: list[str] = []
+    with waiting("a peer", said.append) as wait:
+        for _ in range(5):
+            await asyncio.sleep(REPORT_AFTER_S - 1)
+            wait.restart()
+        assert said == []
+        for why in ("1 MiB are free", "2 MiB are free", "it has paused"):
+            wait.why = why
+            await asyncio.sleep(REPORT_AFTER_S + 0.1)
+        assert said == ["waiting for a peer: 1 MiB are free", "waiting for a peer: it has paused"]
+        await asyncio.sleep(REPEAT_AFTER_S + REPORT_AFTER_S)
+        assert len(said) == 3
+    await asyncio.sleep(2 * REPEAT_AFTER_S)
+    assert len(said) == 3
+
+
+def test_wait_that_blocks_its_thread_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waits, "REPORT_AFTER_S", 0.01)
+    said: queue.Queue[str] = queue.Queue()
+    with waiting("a download", said.put):
+        assert said.get(timeout=60) == "waiting for a download"
+
+
+async def test_rounds_say_why_no_peer_trains(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        network = await submitted(swarm, **ROUNDS)
+        for node in swarm.nodes.values():
+            node.host.compute.paused = True
+        said: list[str] = []
+        run = asyncio.ensure_future(network.train(data(), batch_size=BATCH, on_notice=said.append))
+        await asyncio.sleep(4 * REPORT_AFTER_S)
+        why = "no peer trains it yet: this peer has paused"
+        assert said == [f"waiting for the training of small: {why}"]
+        for node in swarm.nodes.values():
+            node.host.compute.paused = False
+        assert await run
+
+
+async def test_job_says_what_its_feeder_waits_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def away(*given: object) -> None:
+        raise UnreachableError("its keepers are away")
+
+    async with FedSwarm(tmp_path, "ab") as swarm:
+        network = await submitted(swarm)
+        said: list[str] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(kept_datasets, "fetch_near", away)
+            await network.begin_job(data(), batch_size=BATCH)
+            following = asyncio.ensure_future(follow("small", network.status, [], said.append))
+            await asyncio.sleep(2 * REPORT_AFTER_S)
+            job = await network.job()
+            assert job is not None
+            assert (job["state"], job["detail"]) == (training_jobs.WAITING, "its keepers are away")
+            assert said == ["waiting for the training of small: its keepers are away"]
+        await following
+        assert (await ended(network))["state"] == DONE
+
+
+async def test_attached_training_says_why_it_stands_still(
+    tmp_path: Path, logged: list[str]
+) -> None:
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        network = await submitted(swarm)
+        x, y = data()
+        await network.train_step(x[:BATCH], y[:BATCH])
+        await asyncio.sleep(2 * REPORT_AFTER_S)
+        assert logged == []  # it is the program's turn
+        swarm["a"].host.compute.paused = True
+        step = asyncio.ensure_future(network.train_step(x[:BATCH], y[:BATCH]))
+        await asyncio.sleep(REPORT_AFTER_S + 1)
+        assert len(logged) == 1
+        assert logged[0].startswith("waiting for the training of small: ")
+        swarm["a"].host.compute.paused = False
+        await step
+        await network.finish()
+
+
+async def test_calls_to_a_silent_peer_are_reported(tmp_path: Path, logged: list[str]) -> None:
+    async with MemorySwarm(tmp_path, "abc") as swarm:
+        network = await submitted(swarm)
+        swarm.freeze(swarm["a"].peer_id)
+        export = asyncio.ensure_future(network.weights())
+        await asyncio.sleep(REPORT_AFTER_S + 1)
+        peer = short(swarm["a"].peer_id)
+        assert logged == [f"waiting for peer {peer} to answer (Orchestrator/Status)"]
+        swarm.thaw(swarm["a"].peer_id)
+        assert await export
