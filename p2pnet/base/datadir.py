@@ -29,6 +29,7 @@ charter        the id of the charter that verbs mean which name none
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import json
@@ -36,13 +37,16 @@ import os
 import pwd
 import shlex
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
+from p2pnet.base.file_systems import keeps_permissions
 from p2pnet.errors import NewerError, ResourceError, UsageError
 
 # sun_path of a Unix socket holds 108 bytes on Linux and 104 on macOS and the BSDs.
 SOCKET_PATH_BYTES_MAX = 100
 _PORTS_BYTES_MAX = 4096
+_UNSUPPORTED = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def default_data_dir() -> Path:
@@ -133,11 +137,11 @@ class DataDir:
     def new_socket(self) -> Path:
         """The path for the control socket of a starting node; `socket()` returns it later.
 
-        It is in the data dir or, if that path is too long for a socket, in a private
-        directory in the system's temporary directory.
+        It is in the data dir or, if that path is too long for a socket or its file system has no
+        Unix permissions, in a private directory in the system's temporary directory.
         """
         socket = self.path / "control.sock"
-        if len(os.fsencode(socket)) > SOCKET_PATH_BYTES_MAX:
+        if len(os.fsencode(socket)) > SOCKET_PATH_BYTES_MAX or not keeps_permissions(self.path):
             name = hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]
             private = Path(tempfile.gettempdir()) / f"p2pnet-{os.getuid()}-{name}"
             private.mkdir(mode=0o700, exist_ok=True)
@@ -295,23 +299,48 @@ def create_whole(path: Path, data: bytes, mode: int) -> bool:
 
     It appears whole, and either is on disk when this returns.
     """
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     created = True
+    with _draft(path, data) as draft:
+        os.chmod(draft, mode)
+        try:
+            os.link(draft, path)  # unlike a rename, never replaces an existing file
+        except FileExistsError:
+            # NFS may have linked it and lost the answer: then both names are the same file.
+            created = os.path.samefile(draft, path)
+    sync_folder(path.parent)
+    return created
+
+
+def create_private(path: Path, data: bytes) -> None:
+    """Like `create_whole`, for a key. Without hard links, a lock on the folder decides races."""
+    try:
+        create_whole(path, data, 0o600)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            with _draft(path, data) as draft:
+                fcntl.flock(folder, fcntl.LOCK_EX)
+                if not path.exists():
+                    os.rename(draft, path)
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+
+@contextlib.contextmanager
+def _draft(path: Path, data: bytes) -> Iterator[Path]:
+    """A temporary file beside `path` with this content, on disk and with mode 0600."""
+    descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(file.fileno(), mode)
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
-        try:
-            os.link(temporary, path)  # unlike a rename, never replaces an existing file
-        except FileExistsError:
-            # NFS may have linked it and lost the answer: then both names are the same file.
-            created = os.path.samefile(temporary, path)
+        yield Path(name)
     finally:
-        os.unlink(temporary)
-    sync_folder(path.parent)
-    return created
+        Path(name).unlink(missing_ok=True)
 
 
 def write_private(path: Path, data: bytes) -> None:

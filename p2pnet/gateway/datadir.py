@@ -18,6 +18,7 @@ import tempfile
 from pathlib import Path
 
 from p2pnet.base.datadir import SOCKET_PATH_BYTES_MAX, lock_file, read_ports, write_whole
+from p2pnet.base.file_systems import keeps_permissions
 from p2pnet.errors import ResourceError
 
 _RUN = "run-"
@@ -106,7 +107,8 @@ class Home:
         return tuple(chosen.get(addr, addr) for addr in listen)
 
     def _run_place(self) -> tuple[Path, str]:
-        if len(os.fsencode(self.path)) + _SOCKET_NAME_BYTES <= SOCKET_PATH_BYTES_MAX:
+        is_short = len(os.fsencode(self.path)) + _SOCKET_NAME_BYTES <= SOCKET_PATH_BYTES_MAX
+        if is_short and keeps_permissions(self.path):
             return self.path, _RUN
         name = hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]
         return Path(tempfile.gettempdir()), f"p2pnet-gateway-{os.getuid()}-{name}-"

@@ -14,7 +14,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from p2pnet.base.datadir import create_whole, is_newer
+from p2pnet.base.datadir import create_private, is_newer
+from p2pnet.base.file_systems import keeps_permissions, why_exposed
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import MalformedError, NewerError, ResourceError
 
@@ -36,7 +37,9 @@ def load_or_create(path: Path) -> KeyPair:
         pass
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        create_whole(path, secrets.token_bytes(_SEED_BYTES), 0o600)
+        if why := why_exposed(path.parent):
+            raise ResourceError(why)
+        create_private(path, secrets.token_bytes(_SEED_BYTES))
         return load(path)
     except OSError as error:
         raise ResourceError(
@@ -66,10 +69,14 @@ def load(path: Path) -> KeyPair:
             "restore it from a backup, or move it away to get a new one"
         )
     if mode & 0o077:
-        raise ResourceError(
-            f"others can open the private key in {path} (mode {mode:o}); if nobody has "
-            f"copied it, run: chmod 600 {path}; otherwise move it away to get a new one"
-        )
+        directory = path.resolve().parent
+        if keeps_permissions(directory):
+            raise ResourceError(
+                f"others can open the private key in {path} (mode {mode:o}); if nobody has "
+                f"copied it, run: chmod 600 {path}; otherwise move it away to get a new one"
+            )
+        if why := why_exposed(directory):
+            raise ResourceError(why)
     return KeyPair.from_seed(seed)
 
 
@@ -136,7 +143,7 @@ def load_or_create_certificate(directory: Path) -> ServerCertificate:
         certificate = make_certificate()
         try:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            create_whole(path, certificate.key_pem + certificate.cert_pem, 0o600)
+            create_private(path, certificate.key_pem + certificate.cert_pem)
         except OSError as error:
             raise ResourceError(f"cannot write {path}: {error.strerror}") from error
         return certificate

@@ -1,0 +1,112 @@
+"""File systems without Unix permissions or hard links, such as exFAT and NTFS on external disks.
+
+Who may read their files is set for the whole disk when it is mounted; chmod changes nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+import subprocess
+import tempfile
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+LSBLK_TIMEOUT_S = 5.0
+_FUSE = "fuseblk"  # what Linux calls both ntfs-3g and exfat-fuse
+_FUSE_DRIVERS = {"ntfs": "ntfs-3g", "exfat": "exfat-fuse"}
+# The types that take the mount options uid, gid and umask, with their usual names.
+_NAMES = {
+    "exfat": "exFAT",
+    "exfat-fuse": "exFAT",
+    "ntfs": "NTFS",
+    "ntfs3": "NTFS",
+    "ntfs-3g": "NTFS",
+    "vfat": "FAT",
+    _FUSE: "NTFS or exFAT",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Mount:
+    """A mounted file system; `kind` is its type for `mount -t`."""
+
+    device: str
+    point: str
+    kind: str
+
+    @property
+    def name(self) -> str:
+        """Its type, for people."""
+        return _NAMES.get(self.kind, self.kind)
+
+    def private_remount(self) -> str:
+        """The command that mounts it so that only this user can read it; "" if none is known."""
+        if self.kind not in _NAMES:
+            return ""
+        kind = "" if self.kind == _FUSE else f"-t {self.kind} "
+        options = f"uid={os.getuid()},gid={os.getgid()},umask=077"
+        device, point = shlex.quote(self.device), shlex.quote(self.point)
+        return f"sudo umount {point} && sudo mount {kind}-o {options} {device} {point}"
+
+
+def mount_of(path: Path) -> Mount:
+    """The file system that has this path."""
+    import psutil
+
+    found, path = Mount("", "", "unknown"), path.resolve()
+    for partition in psutil.disk_partitions(all=True):  # a later one hides an earlier one
+        point = partition.mountpoint
+        if path.is_relative_to(point) and len(point) >= len(found.point):
+            found = Mount(partition.device, point, partition.fstype)
+    if found.kind == _FUSE:
+        return Mount(found.device, found.point, _FUSE_DRIVERS.get(_format_of(found.device), _FUSE))
+    return found
+
+
+def _format_of(device: str) -> str:
+    """The file system on a block device; "" if unknown. blkid needs root, and lsblk udev."""
+    for command in (["lsblk", "-no", "FSTYPE"], ["blkid", "-o", "value", "-s", "TYPE"]):
+        with suppress(OSError, subprocess.SubprocessError):
+            done = subprocess.run(
+                [*command, device], capture_output=True, text=True, timeout=LSBLK_TIMEOUT_S
+            )
+            if done.stdout.strip():
+                return done.stdout.strip()
+    return ""
+
+
+def keeps_permissions(directory: Path) -> bool:
+    """Whether files there have the mode that they are created with; True if it is not writable."""
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            return stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~0o600 == 0
+    except OSError:
+        return True
+
+
+def why_exposed(directory: Path) -> str:
+    """Why no key can be private in a directory, and what to do; "" if one can.
+
+    Without permissions of its own, it is private if other users cannot enter it or one above it,
+    such as /media/USER, where desktops mount disks.
+    """
+    directory = directory.resolve()
+    if keeps_permissions(directory) or any(map(_bars_others, (directory, *directory.parents))):
+        return ""
+    mount = mount_of(directory)
+    fix = "choose a directory on another disk with --data-dir"
+    if remount := mount.private_remount():
+        fix = f"mount it for you alone with `{remount}`, or {fix}"
+    return (
+        f"{directory} is on a file system without Unix permissions ({mount.name}), where other "
+        f"users could read private keys: {fix}"
+    )
+
+
+def _bars_others(directory: Path) -> bool:
+    status = directory.stat()
+    group_enters = status.st_mode & stat.S_IXGRP and status.st_gid != 0  # root enters anyway
+    return not (status.st_mode & stat.S_IXOTH or group_enters)
