@@ -151,13 +151,16 @@ _types_of = lru_cache(maxsize=256)(get_type_hints)  # simulations make servers b
 def refusal_of(error: Exception) -> tuple[grpc.StatusCode, str]:
     """The gRPC status for a handler's error.
 
-    Unexpected exceptions become INTERNAL without details. A refusal that the caller's
+    Unexpected exceptions become INTERNAL, with only their type. A refusal that the caller's
     program should act on belongs in the reply's `Refusal`; a status only has a text.
     """
     for kind, code in _STATUS_OF:
         if isinstance(error, kind):
             return code, (str(error) or "timed out")[:DETAIL_CHARS_MAX]
-    return grpc.StatusCode.INTERNAL, "internal error: see the log of the node that was called"
+    advice = "see the log of the node that was called"
+    if isinstance(error, ImportError):
+        advice = "the node that was called cannot load a library, and its owner must restart it"
+    return grpc.StatusCode.INTERNAL, f"internal error ({type(error).__name__}): {advice}"
 
 
 def refusal_for(error: Exception) -> common_pb2.Refusal:

@@ -1,7 +1,8 @@
 """Decides when this machine computes for others: its owner comes first. No I/O (DESIGN D1).
 
 The owner says so with `pause`, or the machine does: it is on battery, its connection is metered, it
-is busy with other programs, or it is not the time of day for lending.
+is busy with other programs, or it is not the time of day for lending. A node whose program is
+broken pauses, too.
 """
 
 from __future__ import annotations
@@ -60,7 +61,14 @@ class Looked:
     machine: Machine
 
 
-Event = PauseAsked | ResumeAsked | Looked | Tick
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """The node's program has failed in a way that would repeat with all further work."""
+
+    why: str
+
+
+Event = PauseAsked | ResumeAsked | Looked | Broken | Tick
 
 
 # Effects
@@ -94,6 +102,7 @@ class Lending:
         self._paused_until: float | None = None  # by its owner
         self._reasons: tuple[str, ...] = ()  # the machine's own
         self._waived: tuple[str, ...] = ()  # reasons that `resume` has overruled, until they end
+        self._broken = ""
         self._busy = False
         self._differs_since: float | None = None  # from `_busy`
 
@@ -104,17 +113,20 @@ class Lending:
                 self._paused_until, self._waived = now + event.for_s, ()
             case ResumeAsked():
                 self._paused_until, self._waived = None, self._reasons
+                self._broken = ""
+            case Broken():
+                self._broken = event.why
             case Looked():
                 self._reasons = self._reasons_to_pause(event.machine, now)
                 self._waived = tuple(why for why in self._waived if why in self._reasons)
         if self._paused_until is not None and now >= self._paused_until:
             self._paused_until = None
         by_owner = self._paused_until is not None
-        left = [why for why in self._reasons if why not in self._waived]
+        left = [why for why in (self._broken, *self._reasons) if why and why not in self._waived]
         before, self.why = self.why, BY_OWNER if by_owner else next(iter(left), "")
         if self.why == before:
             return []
-        return [Pause(self.why, at_once=by_owner)] if self.why else [Lend()]
+        return [Pause(self.why, at_once=by_owner or bool(self._broken))] if self.why else [Lend()]
 
     def deadline(self) -> float | None:
         """See `Core`."""

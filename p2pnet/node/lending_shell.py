@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.node.draining import Drained
 from p2pnet.node.lending import (
+    Broken,
     Event,
     Lend,
     Lending,
@@ -64,6 +65,10 @@ class LendingShell:
         else:
             self._start(self._host_again())
         await self._done()
+
+    def broken(self, why: str) -> None:
+        """Pauses, because this node cannot compute."""
+        self._driver.feed(Broken(why))
 
     async def _done(self) -> None:
         if self._under_way is not None:

@@ -21,6 +21,7 @@ from p2pnet.node.lending import (
     CALM_S,
     METERED,
     ON_BATTERY,
+    Broken,
     Event,
     Lend,
     Lending,
@@ -290,3 +291,12 @@ def test_other_programs_go_first() -> None:
     assert process == min(19, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
     assert compute == NICENESS_MAX
     assert disk == psutil.IOPRIO_CLASS_IDLE
+
+
+def test_broken_node_pauses_until_its_owner_resumes_it() -> None:
+    core = Lending(dedicated=True)
+    for _ in range(2):
+        assert core.handle(Broken("no torch"), 0.0) == [Pause("no torch", at_once=True)]
+        assert core.handle(Broken("no torch"), 1.0) == core.handle(looked(), 2.0) == []
+        core.check()
+        assert core.handle(ResumeAsked(), 3.0) == [Lend()]
