@@ -21,6 +21,7 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import kept_datasets
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, SpecError, UsageError
+from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue import find_component
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
@@ -252,6 +253,30 @@ def check_imported(graph: CompiledGraph, files: Mapping[str, str]) -> None:
             f"{graph.name} was not imported: only what `p2pnet import` made can become a "
             "checkpoint again. For its weights give a file: --output weights.safetensors"
         )
+    if not _is_design(graph, parse_object(CONFIG, files[CONFIG])):
+        raise UsageError(
+            f"{graph.name} has the tokenizer of an imported model but other layers, so no "
+            "config.json describes it. For its weights give a file: --output weights.safetensors"
+        )
+
+
+def _is_design(graph: CompiledGraph, config: Mapping[str, Any]) -> bool:
+    """Whether a network, without its adapters, has the layers that a config.json describes."""
+    from p2pnet.graph.spec import load_spec
+
+    def layers(graph: CompiledGraph) -> list[object]:
+        adapters = {node.id for node in adapters_of(graph).values()}
+        return [
+            (node.id, node.type, node.config, [ref for ref in node.inputs if ref not in adapters])
+            for node in graph.nodes
+            if node.id not in adapters
+        ]
+
+    try:
+        spec = design(config, graph.context).spec
+        return layers(load_spec({"name": graph.name, **spec})) == layers(graph)
+    except SpecError:
+        return False
 
 
 def check_directory(directory: Path) -> None:
