@@ -18,9 +18,11 @@ _ID = r"[0-9a-f]{32}"
 # killed node was writing.
 _OURS = re.compile(
     r"identity|owner|governor|authority|lock|control\.(path|sock)|way\d+\.sock"
-    r"|dashboard\.url|peers(\.json)?|ports|records|hosts|today|charter"
+    r"|dashboard\.url|peers(\.json)?|ports|records|hosts|today|charter|blob_owners"
+    r"|join\.json|\.join\.json\.\d+"
     r"|events\.jsonl(\.1)?|capabilities\.(json|part)"
-    r"|\.(peers|ports|records|hosts|today|control\.path|dashboard\.url|owner|identity|charter)\.\w+"
+    r"|\.(peers|ports|records|hosts|today|blob_owners)\.\w+"
+    r"|\.(control\.path|dashboard\.url|owner|identity|charter)\.\w+"
     r"|tls/(grpc\.pem|\.grpc\.pem\.\w+|tmp\w{8})"
     r"|blobs/([0-9a-f]{64}|\.put-\w+)"
     r"|guards/([0-9a-f]{64}|\.[0-9a-f]{64}\.\d+)"

@@ -1,8 +1,8 @@
 """Joins a swarm: connects to bootstrap peers and former members, and finds members in the DHT.
 
 `Joining` tries all peers that a node can start from: the bootstrap peers that it was given,
-those with introductions in a hivemind swarm, the members that it knew when it last ran, and those
-on the local network. Any member tells it about all others.
+those with introductions in a hivemind swarm, the members that it knew when it last ran or that have
+left since, and those on the local network. Any member tells it about all others.
 
 `Rendezvous` is for a DHT that is shared with stock libp2p peers, where a bootstrap peer may know
 nothing about our members. So members provide one well-known key, and a joining node asks the DHT
@@ -33,7 +33,7 @@ from p2pnet.errors import CancelledByUs, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.gossip.snapshot import Known, recalled
+from p2pnet.gossip.snapshot import KNOWN_MAX, Known, recalled
 from p2pnet.gossip.statements import OpenAdvert
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import ConnectionChange, Network, PeerInfo
@@ -168,6 +168,7 @@ LOOK_RETRY_MIN_S = 5.0  # a lookup of introductions takes seconds of CPU
 LOOK_TIMEOUT_S = 90.0  # for a lookup of introductions, and trying them
 NEAR_MAX = 256  # peers of the local network that are tried
 ENOUGH_MET = 4  # connected members from which on former members need not be tried
+RETURN_S = 5.0  # after which a member that has left is first tried
 REFRESH_EVERY_S = 5.0
 REFRESH_PEERS = 20  # the size of a bucket in the DHT's routing table
 
@@ -209,6 +210,8 @@ class Joining:
         self._wall_ms = wall_ms
         self._client = client
         self._known: dict[str, OpenAdvert] = {}
+        self._left: dict[str, OpenAdvert] = {}  # during this run
+        self._bootstrap: list[str] = []
         self._reached: dict[str, None] = {}
         self._introduced: dict[str, Sequence[OpenIntroduction]] = {}  # last found, by way in
         self._near: dict[str, PeerInfo] = {}
@@ -225,7 +228,15 @@ class Joining:
         ours = self._network.peer_id
         self._known = {k.advert.peer_id: k.advert for k in known if k.advert.peer_id != ours}
         now, wall_ms = self._now(), self._wall_ms()
-        self._gossip.recall(recalled(k, now, wall_ms) for k in known)
+        self._gossip.recall(recalled(k, now, wall_ms) for k in known if not k.advert.left)
+
+    def start_from(self, bootstrap: Sequence[str]) -> None:
+        """Replaces the bootstrap peers: multiaddrs with /p2p/."""
+        ours = self._network.peer_id
+        self._bootstrap = [addr for addr in dict.fromkeys(bootstrap) if parse(addr).peer_id != ours]
+        if own := tuple(parse(addr).where for addr in bootstrap if parse(addr).peer_id == ours):
+            self.neighbour_found(PeerInfo(ours, own))
+        self._wake.set()
 
     def neighbour_found(self, peer: PeerInfo) -> None:
         """A libp2p peer is on the local network: joins it if it is a member.
@@ -253,25 +264,26 @@ class Joining:
             ways_in: functions that look up introductions, by name.
         """
         ways = dict(ways_in or {})
-        ours = self._network.peer_id
-        addrs = [addr for addr in dict.fromkeys(bootstrap) if parse(addr).peer_id != ours]
-        if own := tuple(parse(addr).where for addr in bootstrap if addr not in addrs):
-            self.neighbour_found(PeerInfo(ours, own))
-        self.progress.wanted = len(addrs) + len(ways) + len(self._known)
+        self.start_from(bootstrap)
+        self.progress.wanted = len(self._bootstrap) + len(ways) + len(self._known)
         now = self._now()
-        first = Tries(addrs, self._rng, now)
+        first = Tries(self._bootstrap, self._rng, now)
         before = Tries(list(self._known), self._rng, now)
-        near = Tries([], self._rng, now)
+        left, near = Tries([], self._rng, now), Tries([], self._rng, now)
         elsewhere = Tries(list(ways), self._rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_fresh)
             while True:
                 self._wake = trio.Event()
                 now = self._now()
+                first.keep(self._bootstrap, now)
                 for addr in first.due(now, lambda addr: self._met(parse(addr).peer_id)):
                     nursery.start_soon(self._try, first, addr, self._start_from)
                 for peer_id in before.due(now, self._needless):
                     nursery.start_soon(self._try, before, peer_id, self._revisit)
+                left.keep(self._left, now + RETURN_S)
+                for peer_id in left.due(now, self._needless):
+                    nursery.start_soon(self._try, left, peer_id, self._revisit)
                 near.keep(self._near, now)
                 for peer_id in near.due(now, self._is_here):
                     nursery.start_soon(self._try, near, peer_id, self._join_near)
@@ -281,7 +293,7 @@ class Joining:
                 tries = (first, before, elsewhere)
                 if all(each.all_tried for each in tries):
                     self._all_tried()
-                due = [at for each in (*tries, near) if (at := each.deadline()) is not None]
+                due = [at for each in (*tries, left, near) if (at := each.deadline()) is not None]
                 with trio.move_on_after(max(0.0, min(due, default=math.inf) - self._now())):
                     await self._wake.wait()
 
@@ -319,14 +331,16 @@ class Joining:
 
     def _has_reached(self, name: str) -> None:
         self._reached[name] = None
-        self.progress.reached = len(self._reached.keys() - self._near.keys())
+        self.progress.reached = len(self._reached.keys() - self._near.keys() - self._left.keys())
         self.tried.set()  # one peer is enough to learn about the others
 
     async def _start_from(self, addr: str) -> None:
         await self._rendezvous.join_through(addr, DIAL_TIMEOUT_S)
 
     async def _revisit(self, peer_id: str) -> None:
-        addrs = self._known[peer_id].addrs
+        if (advert := self._left.get(peer_id) or self._known.get(peer_id)) is None:
+            raise UnreachableError("others have left since")
+        addrs = advert.addrs
         await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
         await self._gossip.sync_with(peer_id)
         await self._dht.meet(peer_id, addrs)
@@ -410,6 +424,11 @@ class Joining:
             self._report_neighbour(change.peer_id)
         else:
             self._dht.gone(change.peer_id)
+            if change.advert.left and not self._client and not change.advert.capabilities.relays:
+                # The membership looks for failed members only, and one that returns cannot dial
+                # a node behind NAT.
+                keep_latest(self._left, change.peer_id, change.advert, KNOWN_MAX)
+                self._wake.set()
             if self._greeted == change.peer_id:
                 self._greeted = ""
 

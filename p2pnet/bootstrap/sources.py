@@ -1,21 +1,25 @@
-"""Parses bootstrap sources: multiaddrs, lists and hivemind swarms. Pure, but reads files."""
+"""Reads bootstrap sources: multiaddrs, lists, join commands and hivemind swarms."""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import resources, util
 from pathlib import Path
 
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.texts import decode_text
-from p2pnet.bootstrap import introduction
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.bootstrap import introduction, remote
+from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.net.multiaddr import encode, parse
 
+LIST_NAME = "bootstrap_peers.txt"
 LIST_BYTES_MAX = 1 << 20
+PROBLEMS_MAX = 10  # reported of one list
+REMOTE_MAX = 8  # URLs and /dnsaddr/ names that are read
 ADDRS_MAX = 1000
 HIVEMIND = "hivemind:"
 HIVEMIND_ADDRS_MAX = 16  # per hivemind swarm
@@ -23,6 +27,9 @@ WAYS_IN_MAX = 4
 NOT_INSTALLED = "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
 _AROUND = " \t\r\n\u00a0\"',[]"  # blanks, and what lists in JSON or YAML have around an address
 _COMMENT = re.compile(r"(^|\s)#.*")  # does not match in "hivemind:ADDR#NAME"
+_COMMAND = re.compile(r"(?:^|[\s/`])p2pnet\s+join(?=\s|$)([^`\n]*)")
+_REMOTE = (*remote.URLS, remote.DNSADDR)
+_NO_FILE = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/", HIVEMIND, *_REMOTE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,33 +50,96 @@ class Bootstrap:
     problems: tuple[str, ...] = ()
     ways_in: tuple[WayIn, ...] = ()
     """With different names."""
+    remote: tuple[str, ...] = ()
+    """URLs and /dnsaddr/ names, which have not been read yet or could not be."""
+    flags: tuple[str, ...] = ()
+    """The flags of join commands other than --bootstrap, which have no effect."""
 
 
 def parse_list(text: str, name: str) -> Bootstrap:
-    """Parses one multiaddr or hivemind:MULTIADDR[#NAME] per line; # starts a comment.
+    """Parses one source per line, but no paths; # starts a comment. Pure.
 
     Invalid lines are skipped and reported in `problems`.
     """
-    addrs: dict[str, None] = {}
-    ways_in: list[WayIn] = []
+    parts: list[Bootstrap] = []
     problems: list[str] = []
     for number, line in enumerate(text.splitlines(), start=1):
-        source = _COMMENT.sub("", line).strip(_AROUND)
-        if not source.startswith(HIVEMIND):
-            source = source.split("#", 1)[0].strip(_AROUND)
-        if not source:
+        source = _COMMENT.sub("", line)
+        if HIVEMIND not in source:
+            source = source.split("#", 1)[0]
+        if not source.strip(_AROUND):
             continue
         try:
-            if source.startswith(HIVEMIND):
-                way = parse_way_in(source)
-                check_installed()
-                ways_in.append(way)
-            else:
-                check(source)
-                addrs[source] = None
+            sources, flags = split_command(source)
+            parts += [_parse(it.strip(_AROUND)) for it in sources] + [Bootstrap((), flags=flags)]
         except (MalformedError, UsageError) as error:
             problems.append(f"{name}, line {number}: {error}; the line is skipped")
-    return Bootstrap(tuple(addrs)[:ADDRS_MAX], tuple(problems), _by_name(ways_in))
+    if more := problems[PROBLEMS_MAX:]:
+        problems[PROBLEMS_MAX:] = [f"{name}: {len(more)} more lines are skipped"]
+    return replace(_merged(parts), problems=tuple(problems))
+
+
+def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
+    """The sources in pasted `p2pnet join` commands, and their other flags; else `source` itself.
+
+    Raises:
+        MalformedError: the commands have no source.
+    """
+    commands = _COMMAND.findall(source.replace("\\\n", " "))
+    if not commands:
+        return [source], ()
+    sources: list[str] = []
+    flags: list[str] = []
+    for command in commands:
+        try:
+            words = iter(shlex.split(command))
+        except ValueError:
+            raise MalformedError("this command has an unclosed quote") from None
+        for word in words:
+            flag, _, value = word.partition("=")
+            if flag == "--bootstrap":
+                sources.append(value or next(words, ""))
+            elif re.fullmatch(r"--[a-z-]{1,32}", flag):
+                flags.append(flag)
+    if not sources or not all(sources):
+        raise MalformedError("this command has no --bootstrap with a value: copy it once more")
+    return sources, tuple(flags)
+
+
+def absolute(source: str) -> list[str]:
+    """A valid source, as sources that mean the same in any working directory."""
+    return [
+        it if it.startswith(_NO_FILE) else os.path.abspath(os.path.expanduser(it))
+        for it in split_command(source)[0]
+    ]
+
+
+def _parse(source: str) -> Bootstrap:
+    """Parses a source that is neither a path nor a command; raises MalformedError, UsageError."""
+    if source.startswith(HIVEMIND):
+        way = parse_way_in(source)
+        check_installed()
+        return Bootstrap((), ways_in=(way,))
+    if source.startswith(remote.DNSADDR):
+        encode(source)
+        if source.split("/")[3::2] not in ([], ["p2p"]):
+            raise MalformedError("only /p2p/PEER_ID may follow /dnsaddr/NAME")
+    if source.startswith(_REMOTE):
+        if not source.isprintable() or re.match(r"https?://[^/]*@", source):
+            raise MalformedError("a URL may have neither control characters nor a password")
+        return Bootstrap((), remote=(source,))
+    check(source)
+    return Bootstrap((source,))
+
+
+def _merged(parts: Sequence[Bootstrap]) -> Bootstrap:
+    return Bootstrap(
+        tuple(dict.fromkeys(addr for part in parts for addr in part.addrs))[:ADDRS_MAX],
+        tuple(problem for part in parts for problem in part.problems),
+        _by_name(way for part in parts for way in part.ways_in),
+        tuple(dict.fromkeys(source for part in parts for source in part.remote)),
+        tuple(dict.fromkeys(flag for part in parts for flag in part.flags)),
+    )
 
 
 def parse_way_in(source: str) -> WayIn:
@@ -118,49 +188,103 @@ def check(addr: str) -> None:
 
 
 def read(source: str) -> Bootstrap:
-    """Reads a source: a multiaddr, hivemind:MULTIADDR[#NAME], or the path of a list.
+    """Reads a source without using the network: URLs and /dnsaddr/ names are left in `remote`.
 
     Raises:
         UsageError: the source is invalid, or needs hivemind, which is not installed.
     """
-    if source.startswith(HIVEMIND):
-        try:
-            way = parse_way_in(source)
-        except MalformedError as error:
-            raise UsageError(f"--bootstrap {source}: {error}") from None
-        check_installed()
-        return Bootstrap((), (), (way,))
-    if source.startswith(("/ip", "/dns")):
-        try:
-            check(source)
-        except MalformedError as error:
-            raise UsageError(f"--bootstrap {source}: {error}") from None
-        return Bootstrap((source,))
-    path = Path(source).expanduser()
     try:
-        with path.open("rb") as file:
-            data = file.read(LIST_BYTES_MAX + 1)
-        text = decode_text(data)
-    except (OSError, MalformedError) as error:
+        sources, flags = split_command(source)
+        parts = [_parse(it) if it.startswith(_NO_FILE) else _read_file(it) for it in sources]
+    except MalformedError as error:
+        raise UsageError(f"--bootstrap {' '.join(source.split())}: {error}") from None
+    return replace(merged := _merged(parts), flags=(*flags, *merged.flags))
+
+
+def _read_file(source: str) -> Bootstrap:
+    try:
+        with open(os.path.expanduser(source), "rb") as file:
+            text = _text_of(file.read(LIST_BYTES_MAX + 1))
+    except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise UsageError(
-            f"--bootstrap {source}: neither a multiaddr (/ip4/…/tcp/…/p2p/…) nor a readable "
-            f"file ({reason})"
+        raise MalformedError(
+            f"neither a multiaddr (/ip4/…/tcp/…/p2p/…), a URL nor a readable file ({reason})"
         ) from None
-    if len(data) > LIST_BYTES_MAX:
-        raise UsageError(f"--bootstrap {source}: a list has at most {LIST_BYTES_MAX} bytes")
     return parse_list(text, source)
 
 
-def read_all(sources: Sequence[str]) -> Bootstrap:
-    """Reads all sources; if there are none, `$P2PNET_BOOTSTRAP`, else the packaged list."""
-    given = list(sources) or [s for s in os.environ.get("P2PNET_BOOTSTRAP", "").split(",") if s]
-    if given:
-        parts = [read(source) for source in given]
-    else:
-        packaged = resources.files("p2pnet").joinpath("bootstrap_peers.txt")
-        parts = [parse_list(packaged.read_text(), "bootstrap_peers.txt")]
-    addrs = dict.fromkeys(addr for part in parts for addr in part.addrs)
-    problems = tuple(problem for part in parts for problem in part.problems)
-    ways_in = _by_name(way for part in parts for way in part.ways_in)
-    return Bootstrap(tuple(addrs)[:ADDRS_MAX], problems, ways_in)
+def _text_of(data: bytes) -> str:
+    if len(data) > LIST_BYTES_MAX:
+        raise MalformedError(f"a list has at most {LIST_BYTES_MAX} bytes")
+    return decode_text(data)
+
+
+def _read_remote(source: str) -> Bootstrap:
+    """Reads a URL or a /dnsaddr/; raises UnreachableError and MalformedError."""
+    if source.startswith(remote.DNSADDR):
+        return parse_list("\n".join(remote.resolve(source)), source)
+    text = _text_of(remote.fetch(source, LIST_BYTES_MAX + 1))
+    if text.lstrip().startswith("<"):
+        raise MalformedError("this is a web page: give the URL of the raw list")
+    found = parse_list(text, source)
+    names = tuple(it for it in found.remote if it.startswith(remote.DNSADDR))
+    if names != found.remote:  # a server must not make this machine request other URLs
+        problem = f"{source} names other URLs, which are skipped"
+        found = replace(found, remote=names, problems=(*found.problems, problem))
+    if not (found.addrs or found.ways_in or found.remote):
+        raise MalformedError(f"it lists no peers{''.join(f' ({it})' for it in found.problems[:1])}")
+    return found
+
+
+def clone_list() -> Path | None:
+    """The list of the clone that the working directory is in, or that p2pnet runs from."""
+    try:
+        here = Path.cwd()
+        for root in (here, *here.parents, Path(__file__).parents[2]):
+            if all((root / it).is_file() for it in (LIST_NAME, "p2pnet/__init__.py", "setup.py")):
+                return root / LIST_NAME
+    except OSError:  # the working directory is gone, or closed to this user
+        pass
+    return None
+
+
+def given(sources: Sequence[str]) -> list[str]:
+    """These sources; if there are none, those of `$P2PNET_BOOTSTRAP`."""
+    return list(sources) or [s for s in os.environ.get("P2PNET_BOOTSTRAP", "").split(",") if s]
+
+
+def read_all(sources: Sequence[str], *, optional: bool = False) -> Bootstrap:
+    """Reads the `given` sources; if there are none, a clone's list, else the packaged one.
+
+    A URL or name that cannot be read is only a problem as long as there are other peers.
+
+    Args:
+        optional: whether every source that cannot be read is only a problem.
+
+    Raises:
+        UsageError: a source is invalid, or there is nothing but remote ones that cannot be read.
+    """
+    parts = []
+    default = clone_list() or resources.files("p2pnet").joinpath(LIST_NAME)
+    for source in given(sources) or [str(default)]:
+        try:
+            parts.append(read(source))
+        except UsageError as error:
+            if not optional:
+                raise
+            parts.append(Bootstrap((), (str(error),)))
+    wanted = list(_merged(parts).remote)
+    failures: dict[str, str] = {}
+    for number, source in enumerate(wanted):  # grows meanwhile
+        try:
+            if number >= REMOTE_MAX:
+                raise MalformedError(f"only {REMOTE_MAX} URLs and names are read")
+            parts.append(_read_remote(source))
+            wanted += [it for it in parts[-1].remote if it not in wanted][:REMOTE_MAX]
+        except (UnreachableError, MalformedError) as error:
+            failures[source] = f"--bootstrap {source}: {error}"
+    found = _merged(parts)
+    problems = tuple(failures.values())[:PROBLEMS_MAX]
+    if problems and not (optional or found.addrs or found.ways_in):
+        raise UsageError(f"{problems[0]}; check it, or give another source")
+    return replace(found, problems=(*found.problems, *problems), remote=tuple(failures))

@@ -20,7 +20,10 @@ def config() -> None:
 def show(flags: tuple[str, ...]) -> None:
     """Show the value of each of `join`'s flags, and where it comes from.
 
-    JSON: a list of {"key", "value", "from"}; `from`: flag, environment, default, or a file.
+    The first that has a value counts: flag, environment, the configuration file, remembered (from
+    the last run; `join --forget` drops it), default.
+
+    JSON: a list of {"key", "value", "from"}; `from` is one of these words, or the file's path.
     """
     context = join.make_context("p2pnet join", list(flags))
     found = [it for it in settings_of(context) if it.key != "json"]

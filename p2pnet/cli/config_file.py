@@ -1,6 +1,7 @@
 """The file that says what `join`'s flags can say: `config.toml` in the data dir, or `--config`.
 
-Flags go before environment variables, these before the file, and the file before defaults.
+Flags go before environment variables, these before the file, the file before the flags that are
+remembered from the last run, and these before defaults.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from click.core import ParameterSource
 
 from p2pnet.base.datadir import default_data_dir, read_whole
 from p2pnet.base.texts import decode_text
+from p2pnet.cli import remembered
 from p2pnet.cli.options import AnyPath, F
 from p2pnet.errors import MalformedError, UsageError
 
@@ -25,12 +27,17 @@ NAME = "config.toml"
 BYTES_MAX = 1 << 20
 # Variables that the defaults of these options read, or what uses them.
 _VARIABLES = {"bootstrap": "P2PNET_BOOTSTRAP", "data_dir": "P2PNET_DATA_DIR"}
-FROM_FILE = ParameterSource.DEFAULT_MAP
-_GIVEN, _FILE = "p2pnet.given", "p2pnet.file"  # in a context's `meta`
+FLAG, ENVIRONMENT, REMEMBERED, DEFAULT = "flag", "environment", "remembered", "default"
+_SOURCES = "p2pnet.sources"  # in a context's `meta`
 
 
 def config_option(command: F) -> F:
-    """--config, for a `Configured` command."""
+    """--config and --forget, for a `Configured` command."""
+    command = click.option(
+        "--forget", type=click.Choice([remembered.ALL, *remembered.KEYS]), multiple=True,
+        metavar="FLAG|all", expose_value=False,
+        help="Drop a flag that is remembered from the last run, such as service. Repeatable.",
+    )(command)  # fmt: skip
     return click.option(
         "--config", type=AnyPath(dir_okay=False), metavar="FILE", expose_value=False,
         help="A TOML file with values for these flags, such as memory = \"4GiB\". "
@@ -38,8 +45,22 @@ def config_option(command: F) -> F:
     )(command)  # fmt: skip
 
 
+@dataclass(frozen=True, slots=True)
+class _Sources:
+    """What the command line, the file at `path` and the last run say, by parameter name."""
+
+    given: Mapping[str, Any]
+    path: Path | None
+    in_file: Mapping[str, Any]
+    last_run: remembered.Flags  # by key
+
+    def of_default_map(self, name: str) -> str:
+        """Where a value in click's default map comes from."""
+        return str(self.path) if name in self.in_file else REMEMBERED
+
+
 class Configured(click.Command):
-    """A command whose options may also be in the file."""
+    """A command whose options may also be in the file, or remembered."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
@@ -47,23 +68,64 @@ class Configured(click.Command):
         asks_for_help = self.get_help_option(ctx)
         if ctx.resilient_parsing or (asks_for_help and given.get(str(asks_for_help.name))):
             return super().parse_args(ctx, args)
-        path = _path_of(given)
-        values = {} if path is None else read_config(path, self)
-        if "data_dir" in values and "config" not in given:
-            raise UsageError(f"{path}: data-dir can only be in a file that --config names")
+        sources = ctx.meta[_SOURCES] = self._read_sources(given)
+        options = {_key(option): option for option in _options(self)}
+        values = {
+            str(options[key].name): _as_given(Path(remembered.NAME), key, value, options[key])
+            for key, value in sources.last_run.items()
+            if key in options
+        }
         ctx.default_map = {
             name: value
-            for name, value in values.items()
+            for name, value in {**values, **sources.in_file}.items()
             if not os.environ.get(_VARIABLES.get(name, ""))
         }
-        ctx.meta[_GIVEN], ctx.meta[_FILE] = given, path
         try:
             return super().parse_args(ctx, args)
         except click.BadParameter as error:
-            param = error.param
-            if param is None or ctx.get_parameter_source(str(param.name)) is not FROM_FILE:
+            param, name = error.param, str(error.param and error.param.name)
+            if param is None or ctx.get_parameter_source(name) is not ParameterSource.DEFAULT_MAP:
                 raise
-            raise UsageError(f"{path}: {_key(param)}: {error.message}") from None
+            if name in sources.in_file:
+                raise UsageError(f"{sources.path}: {_key(param)}: {error.message}") from None
+            raise UsageError(f"{error.message.rstrip('.')}{how_to_forget(_key(param))}") from None
+
+    def _read_sources(self, given: Mapping[str, Any]) -> _Sources:
+        if "config" in given:  # an empty name is refused by click
+            path = Path(given["config"]).expanduser() if given["config"] else None
+            in_file = {} if path is None else read_config(path, self)
+            return _Sources(given, path, in_file, _last_run(given, _data_dir(given, in_file)))
+        data_dir = _data_dir(given, {})
+        last_run = _last_run(given, data_dir)
+        if "config" in last_run:
+            path = Path(str(last_run["config"]))
+            if not os.path.exists(path):
+                raise UsageError(f"{path} does not exist{how_to_forget('config')}")
+            in_file = read_config(path, self)
+            in_file.pop("data_dir", None)  # it has led to this one
+            return _Sources(given, path, in_file, last_run)
+        path = data_dir / NAME
+        if not os.path.exists(path):  # also for a name that is too long
+            return _Sources(given, None, {}, last_run)
+        if "data_dir" in (in_file := read_config(path, self)):
+            raise UsageError(f"{path}: data-dir can only be in a file that --config names")
+        return _Sources(given, path, in_file, last_run)
+
+
+def _data_dir(given: Mapping[str, Any], in_file: Mapping[str, Any]) -> Path:
+    named = given.get("data_dir") or os.environ.get(_VARIABLES["data_dir"])
+    return Path(named or in_file.get("data_dir") or default_data_dir()).expanduser()
+
+
+def _last_run(given: Mapping[str, Any], data_dir: Path) -> remembered.Flags:
+    forget = given["forget"] if isinstance(given.get("forget"), list) else []
+    flags = {} if remembered.ALL in forget else remembered.read(data_dir)
+    return {key: value for key, value in flags.items() if key not in forget}
+
+
+def how_to_forget(key: str) -> str:
+    """The end of an error message about a remembered flag."""
+    return f" (--{key} is remembered from the last run: give another value, or --forget {key})"
 
 
 def read_config(path: Path, command: click.Command) -> dict[str, Any]:
@@ -118,51 +180,51 @@ def _is_plain(value: object) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The value of one flag; `source`: flag, environment, default, or the file's path."""
+    """The value of one flag.
+
+    Attributes:
+        source: flag, environment, the file's path, remembered or default.
+        replaces: the value of the last run, if the file has another say; else None.
+    """
 
     key: str
     value: object
     source: str
+    replaces: object = None
 
 
 def settings_of(context: click.Context) -> list[Setting]:
-    """The value of each flag of a `Configured` command."""
-    given: Mapping[str, Any] = context.meta[_GIVEN]
+    """The value of each flag of a `Configured` command; of --config only if there is one."""
+    sources: _Sources = context.meta[_SOURCES]
     found = []
+    if "config" in sources.given or "config" in sources.last_run:
+        by = FLAG if "config" in sources.given else REMEMBERED
+        found.append(Setting("config", str(sources.path), by))
     for option in _options(context.command):
-        name = str(option.name)
+        key, name = _key(option), str(option.name)
         source = context.get_parameter_source(name)
         variable = os.environ.get(_VARIABLES.get(name, ""))
         if source is ParameterSource.COMMANDLINE:
-            setting = Setting(_key(option), given[name], "flag")
+            setting = Setting(key, sources.given[name], FLAG)
         elif source is ParameterSource.ENVIRONMENT or variable:
-            value = variable or context.params[name]
-            setting = Setting(_key(option), value, "environment")
-        elif source is FROM_FILE:
-            value = (context.default_map or {})[name]
-            setting = Setting(_key(option), value, str(context.meta[_FILE]))
+            setting = Setting(key, variable or context.params[name], ENVIRONMENT)
+        elif source is ParameterSource.DEFAULT_MAP:
+            value, before = (context.default_map or {})[name], sources.last_run.get(key)
+            replaces = None if before == value else before
+            setting = Setting(key, value, sources.of_default_map(name), replaces)
         else:
             written = option.default  # as people write it, such as 64GiB
             value = written if isinstance(written, str) else context.params[name]
             value = str(value) if isinstance(value, Path) else value
-            setting = Setting(_key(option), value, "default")
+            setting = Setting(key, value, DEFAULT)
         found.append(setting)
     return found
-
-
-def _path_of(given: Mapping[str, Any]) -> Path | None:
-    if given.get("config"):
-        return Path(given["config"]).expanduser()
-    if "config" in given:
-        return None  # an empty name, which click refuses
-    path = Path(given.get("data_dir") or default_data_dir()).expanduser() / NAME
-    return path if os.path.exists(path) else None  # also False for a name that is too long
 
 
 def _options(command: click.Command) -> list[click.Option]:
     """Those that the file may have."""
     options = (it for it in command.params if isinstance(it, click.Option) and not it.hidden)
-    return [it for it in options if it.name != "config"]
+    return [it for it in options if it.name not in ("config", "forget")]
 
 
 def _key(param: click.Parameter) -> str:

@@ -102,7 +102,9 @@ def stats(asked: Asked) -> None:
 
 def _peer_text(peer: dict[str, Any]) -> list[str]:
     """A peer with full multiaddrs, which --bootstrap accepts."""
-    addrs = [f"    {addr}/p2p/{peer['peer_id']}" for addr in peer["addrs"]]
+    from p2pnet.net.multiaddr import named
+
+    addrs = [f"    {addr}" for addr in named(peer["addrs"], peer["peer_id"])]
     return [peer["peer_id"], *(addrs or ["    no known address"])]
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
-from p2pnet.cli.config_file import Configured, config_option
+from p2pnet.cli.config_file import Configured, config_option, settings_of
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.options import AnyPath, Parsed, Real, Whole, data_dir_option, traces_option
 from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
@@ -31,10 +31,11 @@ RATE_MIN = 1e6 / 8  # bytes a second
 @click.option(
     "--bootstrap",
     multiple=True,
-    metavar="FILE|MULTIADDR",
-    help="Peers to start from; repeatable. hivemind:MULTIADDR[#NAME] finds them through a "
-    "hivemind swarm. Default: $P2PNET_BOOTSTRAP (comma-separated), else the packaged list. Peers "
-    "known from the last run are always tried too.",
+    metavar="SOURCE",
+    help="Peers to start from: a multiaddr, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, "
+    "or a join command in quotes; repeatable. hivemind:MULTIADDR[#NAME] finds them through a "
+    "hivemind swarm. Default: $P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of "
+    "the clone or the package. Peers known from the last run are always tried too.",
 )
 @click.option(
     "--listen",
@@ -211,6 +212,10 @@ def join(
     A second Ctrl-C ends it at once. Without anybody to start from, it looks on the local network,
     and begins a new swarm if nobody is there.
 
+    A plain `join` runs the node as before: it remembers the flags that say which swarm it joins,
+    whom it serves and what it contributes, but not --dedicated, --api, --dashboard and those for
+    output. `p2pnet config show` says what applies.
+
     In a terminal it also shows what this machine does; with --json, in a pipe, or with TERM=dumb or
     CI set, it only prints lines.
 
@@ -223,21 +228,21 @@ def join(
     \b
     JSON, one line each:
     {"event": "ready", "peer_id", "addrs", "grpc", "data_dir", "new_network", "device",
-     "service", "api", "dashboard", "metrics"}
+     "service", "api", "dashboard", "metrics", "remembered"}
     {"event": "joined", "peer_id"}: whom it has met on the local network
     {"event": "moved", "addrs"}: the machine has other addresses, as when its network is there
-    {"event": "relayed", "relays"}: nobody can dial it, but by these members
+    {"event": "relayed", "relays", "invitation"}: nobody can dial it, but by these members
     {"event": "paused", "reason"}, {"event": "resumed"}
     {"event": "left"}
 
     `new_network`: it began a new swarm. `service`, `api`, `dashboard` and `metrics` (URLs) are null
-    without these flags.
+    without these flags. `remembered`: the flags of the last run that apply, by name. `invitation`:
+    multiaddrs through which others can join from anywhere.
     """
     import trio
 
     from p2pnet.base.clock import wall_ms
-    from p2pnet.base.keys import is_peer_id
-    from p2pnet.bootstrap.sources import read_all
+    from p2pnet.cli.join_flags import JoinFlags, is_authority
     from p2pnet.cli.join_output import JoinOutput
     from p2pnet.client import tickets
     from p2pnet.client.demo.faults import Faults
@@ -253,17 +258,20 @@ def join(
     log_event = begin_log(log_level, log_format)
     begin_tracing(traces)
     share_heap()
+    context = click.get_current_context()
+    flags = JoinFlags(settings_of(context), bootstrap, data_dir)
+    context.with_resource(flags.explaining_errors())
     _check(announce, grpc_port, memory, state_url)
-    peers = read_all(bootstrap)
-    for problem in peers.problems:
-        logging.getLogger(__name__).warning("%s", problem)
-    authorities = tuple(it for it in members if is_peer_id(it) and not os.path.exists(it))
+    peers = flags.read_peers()
+    authorities = tuple(filter(is_authority, members))
     config = NodeConfig(
         data_dir=data_dir,
         listen=listen or everywhere(),
         announce=announce,
         grpc_port=grpc_port,
         bootstrap=peers.addrs,
+        bootstrap_sources=tuple(flags.absolute_sources()),
+        bootstrap_unread=bool(peers.remote),
         ways_in=peers.ways_in,
         cpus=cpus,
         threads=threads,
@@ -284,15 +292,15 @@ def join(
         relay_bytes_per_s=relay_rate,
         lan=not no_lan,
         maps_ports=not no_port_mapping,
-        joins_lan=not (bootstrap or os.environ.get("P2PNET_BOOTSTRAP")),
+        joins_lan=not flags.sources,
         faults=Faults if faults else None,
     )
     output = JoinOutput(
-        data_dir,
+        config,
+        flags,
         as_json=as_json,
         api_address=api_address,
         dashboard_address=dashboard_address,
-        closed=bool(config.authorities),
         log_event=log_event,
     )
     if not dedicated:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -14,10 +15,13 @@ from p2pnet.base.units import CPU
 from p2pnet.cli.options import Debug
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last
+from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.log.job_statements import OpenJob
-from p2pnet.node.node_config import NodeInfo, Notices
+from p2pnet.net.multiaddr import is_loopback, is_private, parse
+from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
 
 if TYPE_CHECKING:
+    from p2pnet.cli.join_flags import JoinFlags
     from p2pnet.client.feeder import Feeder
     from p2pnet.tui.live import LivePart
     from p2pnet.web.dashboard import NodeDashboard
@@ -30,23 +34,24 @@ class JoinOutput(Notices):
     Args:
         api_address, dashboard_address: [HOST]:PORT to serve at; "": not at all. The ports are taken
             at once: an error should come before others join us.
-        closed: whether whoever joins needs a credential.
         log_event: gets each event's name and its line of JSON.
     """
 
     def __init__(
         self,
-        data_dir: Path,
+        config: NodeConfig,
+        flags: JoinFlags,
         *,
         as_json: bool,
         api_address: str,
         dashboard_address: str,
-        closed: bool,
         log_event: Callable[[str, str], None] | None,
     ) -> None:
-        self._data_dir = data_dir
+        data_dir = self._data_dir = config.data_dir
+        self._config = config
+        self._flags = flags
         self._as_json = as_json
-        self._closed = closed
+        self._invitation: Sequence[str] = ()
         self._log_event = log_event
         self._live = None if as_json or Debug.on else _live()
         self._api = _api(api_address, data_dir) if api_address else None
@@ -54,7 +59,8 @@ class JoinOutput(Notices):
         self._feeder: Feeder | None = None
 
     def ready(self, info: NodeInfo) -> None:
-        """See `Notices`."""
+        """See `Notices`. Flags with which a node has started are worth remembering."""
+        self._flags.remember(info.service["id"] if info.service else "")
         if self._live is not None:
             self._live.begin(info.socket)
         if self._api is not None:
@@ -70,13 +76,19 @@ class JoinOutput(Notices):
 
     def addrs_changed(self, addrs: Sequence[str]) -> None:
         """See `Notices`."""
-        text = "This machine has other addresses now. Others can join with:"
-        self._print({"event": "moved", "addrs": list(addrs)}, [text, *self._commands(addrs)])
+        heading, *commands = self._own_invitation(addrs)
+        text = f"This machine has other addresses now. {heading}"
+        self._print({"event": "moved", "addrs": list(addrs)}, [text, *commands])
 
-    def reach_changed(self, text: str, relays: Sequence[str]) -> None:
+    def reach_changed(self, text: str, relays: Sequence[str], invitation: Sequence[str]) -> None:
         """See `Notices`."""
+        lines = [text]
+        if invitation and set(invitation) != set(self._invitation):
+            lines += ["From anywhere, others can join with:", *self._commands(invitation)]
+        self._invitation = invitation
         if relays or not self._as_json:
-            self._print({"event": "relayed", "relays": list(relays)}, text)
+            row = {"event": "relayed", "relays": list(relays), "invitation": list(invitation)}
+            self._print(row, lines)
 
     def lending_changed(self, why_not: str) -> None:
         """See `Notices`."""
@@ -130,26 +142,44 @@ class JoinOutput(Notices):
             "api": None if self._api is None else self._api.url,
             "dashboard": dashboard,
             "metrics": dashboard and f"{dashboard}/metrics",
+            "remembered": self._flags.recalled,
         }
 
     def _introduction(self, info: NodeInfo) -> Iterator[str]:
         yield f"This machine is PNode {info.peer_id} ({short(info.peer_id)})."
+        yield from self._flags.notes()
         if info.starts_new_network:
             yield "There are no peers to start from, so this is the first node of a new swarm."
         if info.device != CPU:
             yield f"It computes on {info.device}."
         yield _scope(info.service)
-        yield "Others can join with:"
-        yield from self._commands(info.addrs)
+        yield from self._own_invitation(info.addrs)
+        if info.starts_new_network and _are_local(info.addrs):
+            yield (
+                "For others to join from anywhere, forward two ports to this machine and give "
+                "--announce: see `p2pnet join --help`."
+            )
         if self._api is not None:
             yield f"Chat at {self._api.url}, or give programs the base URL {self._api.url}/v1"
         if self._dashboard is not None:
             yield f"Watch the swarm at {self._dashboard.url}"
         yield "`p2pnet members` lists the swarm. Ctrl-C leaves it."
 
+    def _own_invitation(self, addrs: Sequence[str]) -> list[str]:
+        where = "On this local network, others" if _are_local(addrs) else "Others"
+        return [f"{where} can join with:", *self._commands(addrs)]
+
     def _commands(self, addrs: Sequence[str]) -> list[str]:
-        credential = " --credential FILE" if self._closed else ""
-        return [f"    p2pnet join --bootstrap {addr}{credential}" for addr in addrs]
+        more = " --credential FILE" if self._config.authorities else ""
+        if self._config.kad_protocol != KAD_PROTOCOL:
+            more += f" --kad-protocol {shlex.quote(self._config.kad_protocol)}"
+        return [f"    p2pnet join --bootstrap {addr}{more}" for addr in addrs]
+
+
+def _are_local(addrs: Sequence[str]) -> bool:
+    """Whether only a local network reaches these addresses; loopback speaks for itself."""
+    hosts = [parse(addr).host for addr in addrs]
+    return all(map(is_private, hosts)) and not all(map(is_loopback, hosts))
 
 
 def _live() -> LivePart | None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,19 +15,21 @@ import trio
 from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import closed_to_us
-from p2pnet.base.keys import KeyPair, short
+from p2pnet.base.keys import short
+from p2pnet.base.texts import counted
 from p2pnet.base.units import AUTO, format_size
+from p2pnet.bootstrap.probe import probe
 from p2pnet.bootstrap.sources import read_all
 from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.net.interfaces import machine_ips
-from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.hardware import choose_device, local_capabilities
+from p2pnet.v1.control_pb2 import CheckReachReply
 
 DISK_BYTES_MIN = 1 << 30
 MEMORY_BYTES_MIN = 256 << 20
-DIAL_S = 5.0
+PROBES_AT_ONCE = 16
 WRITTEN_MS = 1_766_000_000_000  # December 2025: no right clock shows less
 
 
@@ -156,31 +157,46 @@ def _device() -> Finding:
     return Finding("device", f"computes on {device.title}")
 
 
-def of_bootstrap(sources: Sequence[str]) -> list[Finding]:
-    """Each peer to start from, and why it cannot be reached."""
-    peers = read_all(sources)
-    found = [Finding("bootstrap", it, "correct or remove that line") for it in peers.problems]
-    if not peers.addrs and not peers.ways_in:
+def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[Finding]:
+    """Each peer to start from, and why it cannot be reached.
+
+    Args:
+        members: the peer ids of the running node and of those that it sees alive.
+    """
+    peers = read_all(sources, optional=True)
+    found = [Finding("bootstrap", it, "correct or remove it") for it in peers.problems]
+    has_joined = len(members) > 1
+    if not (peers.addrs or peers.ways_in or peers.problems):
         advice = "name one with --bootstrap, unless this is the first node of a swarm"
-        return [*found, Finding("bootstrap", "no peers to start from are given", advice)]
+        return [
+            Finding("bootstrap", "no peers to start from are given", "" if has_joined else advice)
+        ]
+    results: dict[str, Finding] = {}
 
-    async def dial() -> None:
-        async with open_network(KeyPair.from_seed(os.urandom(32)), listen=()) as network:
+    async def test(addr: str, turns: trio.CapacityLimiter) -> None:
+        end = parse(addr)
+        result = Finding("bootstrap", f"{short(end.peer_id)} answers at {end.where}")
+        try:
+            async with turns:
+                if hole := await probe(addr):
+                    result = Finding("bootstrap", hole.problem, hole.advice)
+        except RemoteError as error:
+            result = Finding("bootstrap", str(error), _why_not(end))
+            if end.peer_id in members:  # a closed swarm admits the node, but not this probe
+                result = Finding("bootstrap", f"{short(end.peer_id)} is a member")
+        results[addr] = result
+
+    async def test_all() -> None:
+        turns = trio.CapacityLimiter(PROBES_AT_ONCE)
+        async with trio.open_nursery() as nursery:
             for addr in peers.addrs:
-                who = short(parse(addr).peer_id)
-                try:
-                    await network.identify(addr, timeout_s=DIAL_S)
-                    found.append(Finding("bootstrap", f"{who} answers at {parse(addr).where}"))
-                except RemoteError as error:
-                    found.append(Finding("bootstrap", str(error), _why_not(parse(addr))))
+                nursery.start_soon(test, addr, turns)
 
-    trio.run(dial)
-    if peers.addrs and all(it.advice for it in found):
-        found.append(
-            Finding(
-                "bootstrap", "none of them can be reached", "name others with --bootstrap", True
-            )
-        )
+    trio.run(test_all)
+    found += [results[addr] for addr in peers.addrs]
+    if not (has_joined or peers.ways_in) and all(it.advice for it in found):
+        advice = "see above, or name others with --bootstrap"
+        found.append(Finding("bootstrap", "none of them can be joined", advice, fatal=True))
     return found
 
 
@@ -196,8 +212,10 @@ def _why_not(end: Endpoint) -> str:
     )
 
 
-def of_swarm(me: str, members: Sequence[dict[str, Any]]) -> list[Finding]:
-    """How others reach a running node, and which versions are around."""
+def of_swarm(
+    me: str, members: Sequence[dict[str, Any]], *, announces: bool = False
+) -> list[Finding]:
+    """How others reach a running node, and each other. `announces`: it runs with --announce."""
     mine = next((row for row in members if row["peer_id"] == me), None)
     others = [row for row in members if row["peer_id"] != me and row["state"] == "alive"]
     if not others:
@@ -211,15 +229,61 @@ def of_swarm(me: str, members: Sequence[dict[str, Any]]) -> list[Finding]:
         case "relayed" if relays:
             found.append(Finding("reach", f"others reach this machine through {relays}"))
         case "relayed":
-            advice = "forward a port to this machine (--announce), or wait for a member that relays"
+            advice = (
+                "open or forward its two ports (see --announce), or wait for a member that relays"
+            )
             found.append(Finding("reach", "others cannot dial this machine", advice, fatal=True))
+        case _ if announces:
+            found.append(Finding("reach", "others dial the address of --announce"))
         case _:
             found.append(Finding("reach", "not known yet: ask again in a few seconds"))
-    kinds = Counter(row["capabilities"]["reach"] or "unknown" for row in others)
-    found.append(
-        Finding("others", ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items())))
-    )
-    return found
+    kinds = Counter(_reach_of(row["capabilities"]) for row in others)
+    advice = "they need a member that can be dialled and relays" if kinds[_NO_RELAY] else ""
+    detail = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
+    return [*found, Finding("others", detail, advice)]
+
+
+_NO_RELAY = "unreachable (no relay)"
+
+
+def _reach_of(capabilities: dict[str, Any]) -> str:
+    reach = str(capabilities["reach"] or "unknown")
+    return _NO_RELAY if reach == "relayed" and not capabilities["relays"] else reach
+
+
+def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
+    """What the running node's test connections say about its ports and about relaying."""
+    tried = [it for it in checked.ports if it.tried]
+    closed = [it.port for it in tried if 2 * it.reached < it.tried]
+    if closed and checked.public:
+        detail = f"members cannot dial TCP {_ports(closed)} of this machine"
+        advice = (
+            "allow incoming connections there, in its own firewall and in any before it; --listen "
+            "and --grpc-port fix the ports"
+        )
+        yield Finding("firewall", detail, advice)
+    elif tried and not closed:
+        yield Finding("firewall", f"members can dial TCP {_ports([it.port for it in tried])}")
+    for route in checked.relays:
+        if not route.works:
+            detail = f"a test connection through {short(route.peer_id)} does not reach this machine"
+            yield Finding("relay", detail, "ask that member's operator to run `p2pnet doctor`")
+        else:
+            yield Finding("relay", f"a test connection came through {short(route.peer_id)}")
+    if lost := [short(route.peer_id) for route in checked.relayed if not route.works]:
+        detail = f"a test connection through this node does not reach {' and '.join(lost)}"
+        yield Finding("relaying", detail, "if that lasts, have them run `p2pnet doctor`")
+    elif checked.relayed:
+        members = counted(len(checked.relayed), "member")
+        yield Finding("relaying", f"for {members}; a test connection reached each")
+    elif checked.not_relaying:
+        yield Finding("relaying", f"for nobody: {checked.not_relaying}")
+    else:
+        yield Finding("relaying", "for nobody at present")
+
+
+def _ports(ports: Sequence[int]) -> str:
+    return f"port{'s' if len(ports) > 1 else ''} {' and '.join(map(str, ports))}"
 
 
 def unreachable(error: P2PNetError) -> Finding:

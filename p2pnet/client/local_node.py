@@ -47,6 +47,9 @@ def control_socket(
         raise UsageError(f"there is no usable bootstrap peer in {', '.join(bootstrap)}{problem}")
     for problem in peers.problems:
         logger.warning("%s", problem)
+    for flag in peers.flags:
+        if flag != "--kad-protocol" or not kad_protocol:
+            logger.warning("%s has no effect inside of --bootstrap", flag)
     with (
         tempfile.TemporaryDirectory(prefix="p2pnet-client-") as directory,
         _node_of_our_own(Path(directory), addrs, kad_protocol) as socket,

@@ -20,6 +20,7 @@ from p2pnet.v1 import kept_pb2 as pb
 KIND = b"peer"
 VERSION = 1
 KNOWN_MAX = 256
+GONE_MS = 30 * 24 * 3600 * 1000  # for which a member that left or failed is remembered
 FILE_BYTES_MAX = KNOWN_MAX * (ADVERT_BYTES_MAX + 256)
 
 
@@ -32,25 +33,39 @@ class Known:
 
 
 def choose(
-    members: Iterable[Member], me: str, now: float, wall_ms: int, group_of: GroupOf = ip_group
+    members: Iterable[Member],
+    me: str,
+    now: float,
+    wall_ms: int,
+    earlier: Iterable[Known] = (),
+    group_of: GroupOf = ip_group,
 ) -> list[Known]:
     """The members to remember for a restart, best first, at most 256.
 
-    Live members come before failed ones. Within these, one of each IP group comes before a second
-    of any, as the peers of a subnet often fail together. Within a group, those come first that
-    have been alive for longest, and so will probably stay (Maymounkov and Mazieres 2002, section
-    2.2), or that failed last.
+    Live members come before those that failed or left: a server that was shut down before this
+    node may be the only one that it can dial. Within these, one of each IP group comes before a
+    second of any, as the peers of a subnet often fail together. Within a group, those come first
+    that have been alive for longest, and so will probably stay (Maymounkov and Mazieres 2002,
+    section 2.2), or that went last.
+
+    Args:
+        earlier: those chosen before. The membership forgets them sooner than this list.
     """
-    others = [m for m in members if m.peer_id != me and m.advert.addrs and not m.advert.left]
-    here = [m for m in others if m.state.live]
-    failed = [m for m in others if m.state is State.FAILED]
-    here.sort(key=lambda m: (m.since, m.peer_id))
-    failed.sort(key=lambda m: (-m.since, m.peer_id))
-    chosen = [*_diverse(here, group_of), *_diverse(failed, group_of)][:KNOWN_MAX]
-    return [
-        Known(m.advert, wall_ms if m.state.live else wall_ms - round((now - m.since) * 1000))
-        for m in chosen
+    others = {m.peer_id: m for m in members if m.peer_id != me and m.advert.addrs}
+    live = sorted((m for m in others.values() if m.state.live), key=lambda m: (m.since, m.peer_id))
+    here = [Known(m.advert, wall_ms) for m in live]
+    gone = [
+        Known(m.advert, wall_ms - round((now - m.since) * 1000))
+        for m in others.values()
+        if not m.state.live
     ]
+    gone += [
+        k
+        for k in earlier
+        if k.advert.peer_id not in others and k.advert.addrs and wall_ms - k.heard_at_ms < GONE_MS
+    ]
+    gone.sort(key=lambda k: (-k.heard_at_ms, k.advert.peer_id))
+    return [*_diverse(here, group_of), *_diverse(gone, group_of)][:KNOWN_MAX]
 
 
 def recalled(known: Known, now: float, wall_ms: int) -> Member:
@@ -80,14 +95,13 @@ def parse(data: bytes) -> tuple[list[Known], int]:
             advert = open_advert(peer.advert)
         except RemoteError:
             continue
-        if not advert.left:
-            found.setdefault(advert.peer_id, Known(advert, peer.heard_at_ms))
+        found.setdefault(advert.peer_id, Known(advert, peer.heard_at_ms))
     return list(found.values()), len(kept.peers) - len(found)
 
 
-def _diverse(members: Iterable[Member], group_of: GroupOf) -> list[Member]:
-    groups: dict[str, list[Member]] = {}
-    for member in members:
-        groups.setdefault(group_of(member.peer_id, member.advert.addrs[0]), []).append(member)
+def _diverse(peers: Iterable[Known], group_of: GroupOf) -> list[Known]:
+    groups: dict[str, list[Known]] = {}
+    for peer in peers:
+        groups.setdefault(group_of(peer.advert.peer_id, peer.advert.addrs[0]), []).append(peer)
     rounds = zip_longest(*groups.values())
-    return [member for one_of_each in rounds for member in one_of_each if member is not None]
+    return [peer for one_of_each in rounds for peer in one_of_each if peer is not None]

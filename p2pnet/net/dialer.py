@@ -23,6 +23,7 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import Causality
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, UnreachableError
+from p2pnet.net import tunnel
 from p2pnet.net.caller_proof import PROTOCOL_VERSIONS, SESSION_METADATA, make_proof, version_range
 from p2pnet.net.channel import (
     CHANNEL_OPTIONS,
@@ -332,19 +333,23 @@ class TcpDialer:
 
     async def _reach_target(self, contact: PeerContact, target: str) -> tuple[Channel, _Session]:
         try:
-            uri = target_uri(target)
+            uri = target_uri(address := target.removeprefix(tunnel.TARGET_PREFIX))
         except MalformedError as error:  # the others may be right
             raise UnreachableError(str(error)) from None
-        return await self._reach(contact, uri, f"at {target}")
+        if address == target:
+            return await self._reach(contact, uri, f"at {target}")
+        uri = f"dns:{tunnel.authority(contact.peer_id, tunnel.GRPC)}"  # only the proxy resolves it
+        return await self._reach(contact, uri, f"through the relay at {address}", proxy=address)
 
-    async def _reach(self, contact: PeerContact, uri: str, where: str) -> tuple[Channel, _Session]:
-        """Opens a channel and a session; raises as `_dial`."""
-        root = pem_of(contact.certificate_der)
-        raw = grpc.aio.secure_channel(
-            uri,
-            grpc.ssl_channel_credentials(root),
-            options=(*CHANNEL_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME)),
-        )
+    async def _reach(
+        self, contact: PeerContact, uri: str, where: str, proxy: str = ""
+    ) -> tuple[Channel, _Session]:
+        """Opens a channel and a session, through an HTTP `proxy` if any; raises as `_dial`."""
+        options = dict(CHANNEL_OPTIONS) | {"grpc.ssl_target_name_override": SERVER_NAME}
+        if proxy:
+            options |= {"grpc.enable_http_proxy": 1, "grpc.http_proxy": f"http://{proxy}"}
+        credentials = grpc.ssl_channel_credentials(pem_of(contact.certificate_der))
+        raw = grpc.aio.secure_channel(uri, credentials, options=tuple(options.items()))
         channel = Channel(
             raw, f"{_who(contact)} {where}", causality=self._causality, peer_id=contact.peer_id
         )

@@ -74,7 +74,6 @@ _IDENTIFY_S = 10.0
 _ADDRS_MAX = 16  # kept per peer
 _PROTOCOLS_MAX = 1024
 _PROTOCOL_CHARS_MAX = 16 << 10  # over all protocols of a peer
-_PING_BYTES = 32
 _TURNED_AWAY_S = 1.0
 _TOLD_MAX = 100  # peers that refuse this node
 _AGENT = "p2pnet"
@@ -259,6 +258,27 @@ class Libp2pNetwork(Swarm):
         connection = self._connections.best(peer_id)
         return connection.identity.addrs if connection and connection.identity else ()
 
+    async def ping(self, peer_id: str, size_bytes: int, *, timeout_s: float) -> bool:
+        """Whether a connected peer echoes so many bytes, a multiple of 32, in time.
+
+        Raises:
+            UnreachableError: the connection ends, or the peer does not speak libp2p's ping.
+        """
+        if (connection := self._connections.best(peer_id)) is None:
+            raise UnreachableError(f"peer {short(peer_id)} is not connected")
+        with trio.move_on_after(timeout_s) as patience:
+            stream = await connection.muxed.open_stream()
+            try:
+                echo = await propose(stream, _PING)
+                await stream.write(bytes(size_bytes))
+                if await echo.exactly(size_bytes) is None:
+                    raise UnreachableError(f"peer {short(peer_id)} ended a ping")
+            except MalformedError as error:
+                raise UnreachableError(f"peer {short(peer_id)}: {error}") from error
+            finally:
+                await stream.reset()
+        return not patience.cancelled_caught
+
     def serve_libp2p(self) -> None:
         """Serves the protocols of every libp2p peer (github.com/libp2p/specs: identify, ping)."""
         self._handlers[_IDENTIFY] = self._identify_us
@@ -372,8 +392,11 @@ async def _read_identity(talk: Conversation, peer_id: str) -> Identity:
 
 
 async def _echo(talk: Conversation, peer_id: str) -> None:
-    while (data := await talk.exactly(_PING_BYTES)) is not None:
+    """Echoes all that has arrived at once, so that large packets are tested in both directions."""
+    data = talk.unparsed()
+    while data or (data := await talk.stream.read()):
         await talk.stream.write(data)
+        data = b""
 
 
 @asynccontextmanager

@@ -27,10 +27,11 @@ import trio
 
 from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, UnreachableError
+from p2pnet.net import tunnel
 from p2pnet.net.multiaddr import Endpoint, of_socket, parse
 from p2pnet.net.network import NEXT_DIAL_S
 from p2pnet.net.relay import join
-from p2pnet.net.swarm import PLAIN, Swarm
+from p2pnet.net.swarm import Swarm
 from p2pnet.v1 import reach_pb2
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 MEET = "/p2pnet/meet/1"
+PLAIN = b"\0"  # the first byte of these connections
 CALLED_BACK, PUNCHED = "called back", "punched"
 MEET_S = 5.0
 AGAIN_S = 0.25  # between tries to punch, of which there are few: the address may be a stranger's
@@ -88,7 +90,7 @@ class Meetings:
         self._served: Counter[str] = Counter()
         self._mirroring = 0
         network.serve(MEET, self._asked)
-        network.serve_plain(self._come)
+        network.serve_plain(PLAIN, self._come)
 
     @property
     def served(self) -> int:
@@ -117,13 +119,13 @@ class Meetings:
         except UnreachableError:
             return False
 
-    async def leads_here(self, host: str, port: int) -> bool:
-        """Whether a port that a relay has lent reaches this node, past any firewall."""
+    async def leads_here(self, host: str, port: int, behind: str = "") -> bool:
+        """Whether a relay's port, or its tunnel to the peer `behind` it, leads to a node."""
         try:
             with trio.fail_after(MIRROR_S):
-                async with await trio.open_tcp_stream(host, port) as stream:
+                async with await tunnel.open_stream(host, port, behind) as stream:
                     await stream.send_all(PLAIN + _NOBODY)
-                    return bool(await _line(stream))  # says our own mirror
+                    return bool(await _line(stream))  # says that node's mirror
         except (OSError, UnreachableError, trio.BrokenResourceError, trio.TooSlowError):
             return False
 

@@ -168,6 +168,11 @@ def in_url(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
+def named(addrs: Iterable[str], peer_id: str) -> tuple[str, ...]:
+    """A peer's multiaddrs with /p2p/, through which others can join. A relay's keeps its own."""
+    return tuple(addr if "/p2p/" in addr else f"{addr}/p2p/{peer_id}" for addr in addrs)
+
+
 def of_socket(host: str, port: int) -> str:
     """The multiaddr of an IP address (a scope such as %eth0 is dropped) and a port."""
     ip = ipaddress.ip_address(host.partition("%")[0])
@@ -286,6 +291,14 @@ def is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:  # a name
         return False
+
+
+def is_private(host: str) -> bool:
+    """Whether that host cannot be reached from the internet."""
+    try:
+        return not ipaddress.ip_address(host).is_global
+    except ValueError:  # a name
+        return host == "localhost"
 
 
 # IP groups

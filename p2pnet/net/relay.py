@@ -1,9 +1,11 @@
-"""Relays: members that lend ports to peers that nobody can dial, as behind a home router.
+"""Relays: members that forward connections to peers that nobody can dial, as behind NAT.
 
-    caller ──► port of the relay ══ connection that the peer has opened ══► the peer's own port
+    caller ──► the relay ══ connection that the peer has opened ══► the peer's own port
 
-The relay only copies bytes. Callers dial it as if it were the peer, so TLS and Noise stay between
-them and the peer, and a relay can neither read nor change anything. Runs on trio.
+The relay only copies bytes, so TLS and Noise stay between caller and peer, and a relay can neither
+read nor change anything. Callers come through a tunnel at its libp2p port (`p2pnet.net.tunnel`), or
+to random ports that it lends to the peer. A firewall usually closes those, but any libp2p peer and
+any earlier version can dial them. Runs on trio.
 """
 
 from __future__ import annotations
@@ -11,19 +13,21 @@ from __future__ import annotations
 import fcntl
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import trio
 
 from p2pnet.base.keys import parse_message, short
 from p2pnet.errors import MalformedError, RemoteError, UnreachableError
+from p2pnet.net import tunnel
 from p2pnet.net.connections import watch_for_death
-from p2pnet.net.multiaddr import parse
+from p2pnet.net.multiaddr import in_url, of_socket, parse
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.relay_rules import KEPT_S, refusal
+from p2pnet.net.swarm import Swarm
 from p2pnet.v1 import reach_pb2
 
 RELAY, RELAYED = "/p2pnet/relay/1", "/p2pnet/relayed/1"
@@ -33,10 +37,8 @@ CHUNK_BYTES = 256 << 10
 BULK_BYTES = 64 << 10  # at once, from which on more is expected ...
 BULK_OVER_S = 0.1  # ... until nothing has come for so long
 _ID_BYTES = 16
+_FETCH = b"\1"  # the first byte of an id, and so of a connection that fetches a caller
 _RATE_MAX = 1 << 40  # that is told
-
-
-_Fetched = tuple[trio.SocketStream, trio.Event]  # the event: it is no longer needed
 
 
 class Pace:
@@ -79,7 +81,7 @@ class Relay:
 
     def __init__(
         self,
-        network: Network,
+        network: Swarm,
         nursery: trio.Nursery,
         pace: Pace,
         willing: Callable[[], str] = lambda: "",
@@ -89,10 +91,11 @@ class Relay:
         self._pace = pace
         self._willing = willing
         self._lent: dict[str, _Lent] = {}
-        self._coming: dict[bytes, trio.MemorySendChannel[_Fetched]] = {}
-        self._meet = 0  # the port; 0: not open yet
+        self._coming: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
         self._opening = trio.Lock()
         network.serve(RELAY, self._ask)
+        network.serve_plain(tunnel.CONNECT, self._connect)
+        network.serve_plain(_FETCH, self._come)
         network.watch(self._connection_changed)
 
     @property
@@ -112,8 +115,6 @@ class Relay:
         if lent is None:
             if no := refusal(ports, self.peers, self._pace.bytes_per_s) or self._willing():
                 return reach_pb2.RelayReply(refusal=no)
-            if not self._meet:
-                self._meet = await self._listen(self._come)
             lent = self._lent[peer_id] = _Lent(now)
             for number in range(ports):
                 serve = partial(self._call, peer_id, lent, number)
@@ -122,12 +123,17 @@ class Relay:
             self._nursery.start_soon(self._expire, peer_id, lent)
         lent.asked_at = now
         rate = int(min(self._pace.bytes_per_s, _RATE_MAX))
-        return reach_pb2.RelayReply(ports=lent.ports, meet=self._meet, bytes_per_s=rate)
+        port = self._own_port(peer_id)
+        return reach_pb2.RelayReply(ports=lent.ports, meet=port, bytes_per_s=rate, tunnels=True)
+
+    def _own_port(self, peer_id: str) -> int:
+        """The libp2p port that this node announces, for the IP version that a peer uses."""
+        own = [parse(addr) for addr in self._network.own_addrs()]
+        seen = self._network.seen_at(peer_id)
+        return next((end for end in own if seen.startswith(f"/{end.kind}/")), own[0]).port
 
     async def _listen(
-        self,
-        serve: Callable[[trio.SocketStream], object],
-        scope: trio.CancelScope | None = None,
+        self, serve: Callable[[trio.SocketStream], Awaitable[None]], scope: trio.CancelScope
     ) -> int:
         """Opens a port on all addresses of this machine at which it can be reached."""
         hosts = dict.fromkeys(parse(addr).host for addr in self._network.addrs())
@@ -144,8 +150,8 @@ class Relay:
             port = listeners[0].socket.getsockname()[1]
 
         async def run() -> None:
-            with scope or trio.CancelScope():
-                await trio.serve_listeners(serve, listeners)  # type: ignore[arg-type]
+            with scope:
+                await trio.serve_listeners(serve, listeners)
 
         self._nursery.start_soon(run)
         return port
@@ -170,31 +176,41 @@ class Relay:
         if lent is not None and not change.connected:
             self._end(change.peer_id, lent)  # it could not be told of callers
 
+    async def _connect(self, caller: trio.SocketStream) -> None:
+        """Serves a request for a tunnel."""
+        peer_id, number = tunnel.parse_request(await tunnel.read_head(caller))
+        lent = self._lent.get(peer_id)
+        if lent is None or number >= len(lent.ports):
+            await caller.send_all(tunnel.NOT_RELAYED)
+            return
+        await caller.send_all(tunnel.ACCEPTED)
+        self._nursery.start_soon(self._call, peer_id, lent, number, _kept(caller))
+
     async def _call(
         self, peer_id: str, lent: _Lent, number: int, caller: trio.SocketStream
     ) -> None:
-        """Somebody has dialled a lent port: asks the peer to fetch the connection."""
-        if lent.calls >= CALLS_MAX:
-            return
-        lent.calls += 1
-        key = os.urandom(_ID_BYTES)
-        send, receive = trio.open_memory_channel[_Fetched](1)
+        """Somebody calls a peer: asks it to fetch the connection, and closes that in the end."""
+        key = _FETCH + os.urandom(_ID_BYTES - len(_FETCH))
+        send, receive = trio.open_memory_channel[trio.SocketStream](1)
         self._coming[key] = send
+        lent.calls += 1
         try:
+            if lent.calls > CALLS_MAX:
+                return
             with trio.move_on_after(MEET_S) as patience:
                 call = reach_pb2.RelayedCall(id=key, number=number).SerializeToString()
                 await self._network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
-                peer, done = await receive.receive()
-                patience.deadline = math.inf
-                try:
+                async with await receive.receive() as peer:
+                    patience.deadline = math.inf
                     await join(caller, peer, self._pace)
-                finally:
-                    done.set()
         except (RemoteError, trio.BrokenResourceError, OSError):
             pass  # the caller sees a closed connection
         finally:
             lent.calls -= 1
             self._coming.pop(key, None)
+            caller.socket.close()
+            with suppress(trio.WouldBlock):  # it came too late
+                receive.receive_nowait().socket.close()
 
     async def _come(self, peer: trio.SocketStream) -> None:
         """A connection that a peer has opened to fetch a caller."""
@@ -202,11 +218,13 @@ class Relay:
         with trio.move_on_after(MEET_S):
             while len(key) < _ID_BYTES and (more := await peer.receive_some(_ID_BYTES - len(key))):
                 key += more
-        coming = self._coming.pop(key, None)
-        if coming is not None:
-            done = trio.Event()
-            await coming.send((peer, done))
-            await done.wait()  # trio closes it when this returns
+        if (coming := self._coming.pop(key, None)) is not None:
+            coming.send_nowait(_kept(peer))
+
+
+def _kept(stream: trio.SocketStream) -> trio.SocketStream:
+    """A copy of a connection, which stays open when its listener closes the original."""
+    return trio.SocketStream(stream.socket.dup())
 
 
 async def join(one: trio.SocketStream, other: trio.SocketStream, pace: Pace | None = None) -> None:
@@ -271,13 +289,36 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """Ports of a relay, forwarded to this node, in the order of its own."""
+    """How a relay forwards connections to this node.
+
+    Attributes:
+        ports: those that it lends, in the order of this node's own.
+        meet: its port at which this node fetches callers.
+        tunnels: whether it also opens tunnels at that port.
+        tunnelled: whether callers take these, as the lent ports are closed.
+    """
 
     relay: str  # peer id
     host: str
     ports: tuple[int, ...]
     meet: int
     bytes_per_s: int = 0  # that it lends; 0: it does not say
+    tunnels: bool = False
+    tunnelled: bool = False
+
+    @property
+    def addr(self) -> str:
+        """The multiaddr that leads to libp2p of this node."""
+        if self.tunnelled:
+            return f"{of_socket(self.host, self.meet)}/p2p/{self.relay}"
+        return of_socket(self.host, self.ports[tunnel.LIBP2P])
+
+    @property
+    def target(self) -> str:
+        """The target that leads to gRPC of this node."""
+        if self.tunnelled:
+            return f"{tunnel.TARGET_PREFIX}{in_url(self.host)}:{self.meet}"
+        return f"{in_url(self.host)}:{self.ports[tunnel.GRPC]}"
 
 
 @dataclass(slots=True)
@@ -323,8 +364,14 @@ class Relayed:
         except RemoteError:
             self._ways.pop(relay, None)
             raise
-        way = self._ways[relay] = Way(relay, host, ports, reply.meet, reply.bytes_per_s)
+        tunnelled = relay in self._ways and self._ways[relay].tunnelled
+        way = Way(relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled)
+        self._ways[relay] = way
         return way
+
+    def use_tunnel(self, relay: str) -> None:
+        """Has callers take the tunnel of a relay, instead of the ports that it lends."""
+        self._ways[relay] = replace(self._ways[relay], tunnelled=True)
 
     def leave(self, relay: str) -> None:
         """Stops using a relay, which then closes its ports."""

@@ -28,7 +28,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.net import multiaddr
+from p2pnet.net import multiaddr, tunnel
 from p2pnet.net.connections import Connection, Connections, watch_for_death
 from p2pnet.net.crowd import group_of
 from p2pnet.net.interfaces import is_offline, reachable_addrs
@@ -37,8 +37,6 @@ from p2pnet.net.muxed import MuxedConnection
 from p2pnet.net.network import MESSAGE_BYTES_MAX, NEXT_DIAL_S, ConnectionChange, Handler
 from p2pnet.net.newcomers import Newcomers
 from p2pnet.net.streams import ByteStream, NotSpokenError, StreamHandler, answer, answering
-
-PLAIN = b"\0"  # with which no libp2p connection begins
 
 _log = logging.getLogger(__name__)
 
@@ -115,7 +113,7 @@ class Swarm:
         self._addrs: tuple[str, ...] = ()
         self._bound: list[tuple[str, int]] = []  # empty: addresses to announce were given
         self._via: tuple[str, ...] = ()
-        self._take_plain: Callable[[trio.SocketStream], Awaitable[None]] | None = None
+        self._plain: dict[bytes, Callable[[trio.SocketStream], Awaitable[None]]] = {}
         self.listening: tuple[tuple[str, int], ...] = ()
         """The (host, port) pairs on which this node accepts connections."""
 
@@ -161,12 +159,15 @@ class Swarm:
 
         self._handlers[protocol] = answering(in_turn)
 
-    def serve_plain(self, handler: Callable[[trio.SocketStream], Awaitable[None]]) -> None:
-        """Passes connections that begin with PLAIN to `handler`; they are closed when it returns.
+    def serve_plain(
+        self, first_byte: bytes, handler: Callable[[trio.SocketStream], Awaitable[None]]
+    ) -> None:
+        """Passes connections to `handler` that begin with a byte with which libp2p's never do.
 
-        So they need no port of their own, which a router or firewall would have to open, too.
+        So they need no port of their own, which a router or firewall would have to open, too. The
+        handler has as long as a handshake; then the socket is closed, but not a `dup()` of it.
         """
-        self._take_plain = handler
+        self._plain[first_byte] = handler
 
     def watch(self, callback: Callable[[ConnectionChange], None]) -> None:
         """Calls `callback` when a peer's first connection opens and its last one closes."""
@@ -326,12 +327,11 @@ class Swarm:
     async def _dial(self, dial: _Dial) -> None:
         peer_id, addr = dial.peer_id, dial.addr
         end = multiaddr.parse(addr)
-        if end.peer_id not in ("", peer_id):
-            raise UnreachableError(f"this is an address of peer {short(end.peer_id)}")
+        is_relay = end.peer_id not in ("", peer_id)
         peer_id_bytes(peer_id)
         self._connections.make_room()
         try:
-            tcp = await trio.open_tcp_stream(end.host, end.port)
+            tcp = await tunnel.open_stream(end.host, end.port, peer_id if is_relay else "")
         except OSError as error:
             raise UnreachableError(_reason(error)) from error
         except ValueError as error:  # an invalid host name
@@ -355,7 +355,7 @@ class Swarm:
                 tcp.socket.close()
         if not connection.live:
             raise UnreachableError("the peer closed the connection immediately")
-        self._connections.remember(peer_id, end.where)
+        self._connections.remember(peer_id, addr if is_relay else end.where)
 
     # Serving
 
@@ -404,8 +404,8 @@ class Swarm:
         try:
             with self._newcomers.handshake(group):
                 watch_for_death(tcp)
-                if await tcp.socket.recv(1, socket.MSG_PEEK) == PLAIN and self._take_plain:
-                    await self._take_plain(tcp)
+                if handler := self._plain.get(await tcp.socket.recv(1, socket.MSG_PEEK)):
+                    await handler(tcp)
                     return
                 muxed = await self._upgrade(tcp, None)
         except Exception as error:

@@ -9,14 +9,20 @@ import trio
 
 from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.meeting import Meetings
+from p2pnet.net.multiaddr import can_dial, is_private, named, parse
 from p2pnet.net.pcp import PcpClient
 from p2pnet.net.port_mapping import Router
 from p2pnet.net.relay import Pace, Relay, Relayed
+from p2pnet.net.tunnel import LIBP2P
+from p2pnet.node.dial_back import PORTS, DialBack, serve_dialling
 from p2pnet.node.doors import Doors
-from p2pnet.node.reach import DIRECT, Reach, serve_dialling
+from p2pnet.node.reach import DIRECT, THROUGH, Reach
+from p2pnet.v1.control_pb2 import CheckReachReply
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode
+
+INVITATION_ADDRS = 2
 
 
 class Connectivity:
@@ -27,10 +33,13 @@ class Connectivity:
 
     def __init__(self, node: PNode, nursery: trio.Nursery) -> None:
         network, config = node.network, node.config
+        self._node = node
+        self._dial_back = DialBack(network, node.gossip, node.rng)
         self.reach: Reach | None = None
         serve_dialling(network)
         host, _, port = node.grpc.rpartition(":")
         ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
+        self._ports = ports
         self.meetings = Meetings(
             network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
         )
@@ -50,7 +59,7 @@ class Connectivity:
             router,
             rng=node.rng,
             changed=lambda: node.advert.reach_changed(reach),
-            tell=node.notices.reach_changed,
+            tell=lambda text, relays: node.notices.reach_changed(text, relays, self._invitation()),
             can_meet=self.meetings.can_punch,
             leads_here=self.meetings.leads_here,
         )
@@ -69,6 +78,64 @@ class Connectivity:
         """This machine's addresses have changed."""
         if self.reach is not None:
             self.reach.addrs_changed()
+
+    async def check(self) -> CheckReachReply:
+        """Tests this node's ports from outside, and each route through a relay, all at once."""
+        node, me = self._node, self._node.network.peer_id
+        reply = CheckReachReply(
+            announces=self.reach is None,
+            public=self.reach is None or self._has_public_addr,
+            not_relaying=self._why_not_relay() if self._relaying.bytes_per_s else "--relay is 0",
+        )
+
+        async def test(route: CheckReachReply.Route, host: str, port: int, behind: str) -> None:
+            route.works = await self.meetings.leads_here(host, port, behind)
+
+        async with trio.open_nursery() as nursery:
+            for way in () if self.reach is None else self.reach.ways:
+                route, end = reply.relays.add(peer_id=way.relay), parse(way.addr)
+                nursery.start_soon(test, route, end.host, end.port, me if way.tunnelled else "")
+            for member in node.gossip.members():
+                if member.state.live and me in member.advert.capabilities.relays:
+                    route = reply.relayed.add(peer_id=member.peer_id)
+                    nursery.start_soon(test, route, *self._ports[LIBP2P], member.peer_id)
+            ports = self._outside_ports()
+            answers = await self._dial_back.reached([port for port in ports if port in PORTS])
+        for port in ports:
+            tried = len(answers) if port in PORTS else 0
+            reply.ports.add(port=port, tried=tried, reached=sum(port in it for it in answers))
+        return reply
+
+    def _outside_ports(self) -> Sequence[int]:
+        """Those that others dial: libp2p's, then gRPC's."""
+        if self.reach is not None:
+            return self.reach.ports
+        return parse(self._node.network.own_addrs()[0]).port, self._ports[-1][1]
+
+    @property
+    def _has_public_addr(self) -> bool:
+        own = [parse(addr) for addr in self._node.network.own_addrs()]
+        ip4 = [end for end in own if end.kind == "ip4"]  # NAT hides these, even beside IPv6
+        return any(not is_private(end.host) for end in ip4 or own)
+
+    def _invitation(self) -> tuple[str, ...]:
+        """Multiaddrs to join through from anywhere; none if this node's own serve, or none do.
+
+        Those of a port mapping, else those of members that can be dialled, relays first.
+        """
+        assert self.reach is not None
+        network, gossip = self._node.network, self._node.gossip
+        if self.reach.how == DIRECT and (self.reach.addrs() or self._has_public_addr):
+            return named(self.reach.addrs(), network.peer_id)
+        relays = [way.relay for way in self.reach.ways]
+        found: list[str] = []
+        for peer_id in dict.fromkeys((*relays, *self._dial_back.direct_members())):
+            advert, seen = gossip.advert_of(peer_id), network.seen_at(peer_id)
+            if advert is None or advert.capabilities.reach == THROUGH:
+                continue
+            public = [it for it in advert.addrs if can_dial(it) and not is_private(parse(it).host)]
+            found += named(public[:1] or ([seen] if seen and peer_id in relays else []), peer_id)
+        return tuple(found[:INVITATION_ADDRS])
 
     async def close(self) -> None:
         """Ends what others have lent."""

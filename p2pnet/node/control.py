@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import json
 import math
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -35,6 +35,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops.peers import MemberView
 from p2pnet.log.network_log import open_log
+from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.server import Caller, Method, served
 from p2pnet.node.peers import view_of
@@ -80,6 +81,7 @@ class Control:
             **self._crossing(
                 self._members, self._find_network, self._where_is, self._peer, self._find_peer,
                 self._get_records, self._find_providers, self._dht_stats, self._service,
+                self._check_reach,
             ),
             **served(
                 self._info, self._read_log, self._trace, self._leave, self._answer_neighbour,
@@ -233,6 +235,14 @@ class Control:
             await self._node.finder.joining.tried.wait()
         return pb.DhtStatsReply(json=json.dumps(self._node.dht.stats()))
 
+    async def _check_reach(
+        self, request: pb.CheckReachRequest, caller: Caller
+    ) -> pb.CheckReachReply:
+        reply = pb.CheckReachReply(bootstrap=self._node.config.bootstrap_sources)
+        if self._node.connectivity is not None:
+            reply.MergeFrom(await self._node.connectivity.check())
+        return reply
+
     async def _ask_dht(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Asks the DHT, with retries. Times out before the caller does."""
         with trio.move_on_after(GET_TIMEOUT_S):
@@ -327,7 +337,7 @@ class Control:
         introduction = make_introduction(
             self._node.keypair,
             name=request.name,
-            addrs=self._node.network.addrs(),
+            addrs=[addr for addr in self._node.network.addrs() if not parse(addr).peer_id],
             kad_protocol=self._node.config.kad_protocol,
             valid_s=request.valid_s,
             wall_ms=wall_ms(),
@@ -399,11 +409,6 @@ class Control:
         return await self._node.bridge.to_trio(
             async_fn, *args, timeout_s=_CROSSING_S + DHT_TIMEOUT_S
         )
-
-
-def named(addrs: Sequence[str], peer_id: str) -> tuple[str, ...]:
-    """Multiaddrs with /p2p/, through which others can join."""
-    return tuple(f"{addr}/p2p/{peer_id}" for addr in addrs)
 
 
 def _to_message(peer: PeerInfo) -> pb.PeerAddrs:

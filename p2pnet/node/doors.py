@@ -20,7 +20,8 @@ from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.statements import OpenAdvert
 from p2pnet.net.meeting import Meetings
 from p2pnet.net.relay import join
-from p2pnet.node.ways import GRPC, near_targets
+from p2pnet.net.tunnel import GRPC, TARGET_PREFIX, open_stream
+from p2pnet.node.ways import near_targets
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +90,8 @@ class Doors:
         if advert is None:
             raise UnreachableError("it is no member any more")
         relays = len(advert.capabilities.relays)
-        if (stream := await _first(near_targets(advert.grpc_targets[relays:]))) is not None:
+        near = near_targets(advert.grpc_targets[relays:])
+        if (stream := await _first(peer_id, near)) is not None:
             return stream
         if trio.current_time() >= self._meet_at.get(peer_id, -math.inf):
             with trio.move_on_after(MEET_S):
@@ -98,18 +100,20 @@ class Doors:
                 except RemoteError as error:
                     logger.info("%s", error)
             keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, DOORS_MAX)
-        if (stream := await _first(advert.grpc_targets[:relays])) is None:
+        if (stream := await _first(peer_id, advert.grpc_targets[:relays])) is None:
             raise UnreachableError("its relays do not answer")
         return stream
 
 
-async def _first(targets: Sequence[str]) -> trio.SocketStream | None:
-    """A connection with the first "host:port" that answers."""
+async def _first(peer_id: str, targets: Sequence[str]) -> trio.SocketStream | None:
+    """A connection with the first of a peer's targets that answers."""
     for target in targets:
-        host, _, port = target.rpartition(":")
-        with trio.move_on_after(DIAL_S / len(targets)):
+        behind = peer_id if target.startswith(TARGET_PREFIX) else ""
+        host, _, port = target.removeprefix(TARGET_PREFIX).rpartition(":")
+        round_trips = 2 if behind else 1
+        with trio.move_on_after(round_trips * DIAL_S / len(targets)):
             try:
-                return await trio.open_tcp_stream(host.strip("[]"), int(port))
-            except OSError:
+                return await open_stream(host.strip("[]"), int(port), behind, GRPC)
+            except (OSError, UnreachableError):
                 continue
     return None

@@ -64,7 +64,8 @@ class MachineWatch:
 
 def _is_here(member: MemberView) -> bool:
     """Whether a node runs on this machine: it has no address that this machine lacks."""
-    return all(map(is_our_host, (multiaddr.parse(addr).host for addr in member.addrs)))
+    addrs = filter(multiaddr.can_dial, member.addrs)  # a peer may announce anything
+    return all(is_our_host(multiaddr.parse(addr).host) for addr in addrs)
 
 
 def _cpu_s() -> tuple[float, float]:

@@ -33,6 +33,10 @@ class NodeConfig:
     """0: as for `listen`."""
     bootstrap: tuple[str, ...] = ()
     """Multiaddrs with /p2p/ to start from, in addition to the members of the last run."""
+    bootstrap_sources: tuple[str, ...] | None = None
+    """What `read_all` got for `bootstrap`, to read it again while the node is alone."""
+    bootstrap_unread: bool = False
+    """Whether some of them could not be read, so that there may be a swarm without `bootstrap`."""
     ways_in: tuple[WayIn, ...] = ()
     """Hivemind swarms with introductions of nodes to start from."""
     cpus: float | None = None
@@ -119,8 +123,11 @@ class Notices:
     def addrs_changed(self, addrs: Sequence[str]) -> None:
         """Others now join through these addresses; see `NodeInfo`."""
 
-    def reach_changed(self, text: str, relays: Sequence[str]) -> None:
-        """A sentence on how others reach this node, and the relays that this takes."""
+    def reach_changed(self, text: str, relays: Sequence[str], invitation: Sequence[str]) -> None:
+        """A sentence on how others reach this node, and the relays that this takes.
+
+        `invitation`: multiaddrs to join through from anywhere, if the node's own are of no use.
+        """
 
     def lending_changed(self, why_not: str) -> None:
         """The node hosts nothing, for this reason; "": it hosts again. Called on any thread."""

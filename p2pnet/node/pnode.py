@@ -46,11 +46,11 @@ from p2pnet.net.bandwidth import Bandwidth
 from p2pnet.net.bridge import Bridge, open_bridge
 from p2pnet.net.dialer import TcpDialer
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.multiaddr import parse
+from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.server import RpcServer
 from p2pnet.node.closed_swarm import ClosedSwarm
 from p2pnet.node.connectivity import Connectivity
-from p2pnet.node.control import Control, named
+from p2pnet.node.control import Control
 from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import what_to_lend

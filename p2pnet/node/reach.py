@@ -1,8 +1,8 @@
 """Finds out how others reach this node, and asks members to relay if nobody can dial it.
 
 Three members of different IP groups dial back; most of them decide. A node that cannot be dialled
-asks two members for ports that lead to it, and announces these as its own. So nobody else has to
-know that it is relayed. Then it asks its router for ports, which do without relays.
+asks two members to relay, and announces their addresses as its own. Then it asks its router for
+ports, which do without relays.
 """
 
 from __future__ import annotations
@@ -15,62 +15,26 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 
 from p2pnet.base.core import keep_latest
-from p2pnet.base.keys import parse_message, short
-from p2pnet.errors import MalformedError, RemoteError, UnreachableError
+from p2pnet.base.keys import short
+from p2pnet.errors import RemoteError, UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
-from p2pnet.net.interfaces import in_our_networks
-from p2pnet.net.multiaddr import in_url, ip_group, is_loopback, of_socket, parse
+from p2pnet.net.multiaddr import in_url, of_socket
 from p2pnet.net.network import ConnectionChange, Network
 from p2pnet.net.port_mapping import LEASE_S, Mapped, Router
 from p2pnet.net.relay import Relayed, Way
 from p2pnet.net.relay_rules import ASK_EVERY_S, RELAYS, SOON_S, to_ask
-from p2pnet.v1 import reach_pb2
+from p2pnet.net.tunnel import GRPC, LIBP2P
+from p2pnet.node.dial_back import DialBack
 
 logger = logging.getLogger(__name__)
 
-REACH = "/p2pnet/reach/1"
-JUDGES = 3
-DIAL_S = 2.0
-ASK_S = 4.0
 LATER_S = 120.0
+LACKING_S = 5.0  # without a relay, until the user is told
 MAP_EVERY_S = LEASE_S / 3
 MAP_AGAIN_S = 10.0  # at least, however short the lease
-PORTS_MAX = 4
 CLOSED_S, CLOSED_MAX = 600.0, 1024
 
 DIRECT, THROUGH, UNKNOWN = "direct", "relayed", ""
-
-
-def serve_dialling(network: Network) -> None:
-    """Tells peers whether they can be dialled, at the address that they come from."""
-
-    async def dial(peer_id: str, message: bytes) -> bytes:
-        ports = list(parse_message(reach_pb2.ReachRequest, message).ports)
-        if len(ports) > PORTS_MAX or not all(1024 <= port < 65536 for port in ports):
-            raise MalformedError("a peer asks to be dialled at invalid ports")
-        reached: list[int] = []
-
-        async def dial_one(host: str, port: int) -> None:
-            if await _answers(host, port):
-                reached.append(port)
-
-        if seen := network.seen_at(peer_id):
-            async with trio.open_nursery() as nursery:
-                for port in ports:
-                    nursery.start_soon(dial_one, parse(seen).host, port)
-        return reach_pb2.ReachReply(reached=reached).SerializeToString()
-
-    network.serve(REACH, dial)
-
-
-async def _answers(host: str, port: int) -> bool:
-    try:
-        with trio.fail_after(DIAL_S):
-            stream = await trio.open_tcp_stream(host, port)
-    except (OSError, trio.TooSlowError):
-        return False
-    await stream.aclose()
-    return True
 
 
 class Reach:
@@ -81,7 +45,7 @@ class Reach:
         changed: called when its addresses have changed.
         tell: called with a sentence for this machine's user, when that changes.
         can_meet: whether it can meet others that nobody can dial either.
-        leads_here: whether a host's port leads to libp2p of this node.
+        leads_here: see `Meetings.leads_here`.
     """
 
     def __init__(
@@ -95,15 +59,16 @@ class Reach:
         changed: Callable[[], None],
         tell: Callable[[str, Sequence[str]], None],
         can_meet: Callable[[], Awaitable[bool]],
-        leads_here: Callable[[str, int], Awaitable[bool]],
+        leads_here: Callable[[str, int, str], Awaitable[bool]],
     ) -> None:
         self.how = UNKNOWN
         self.meets = False
         self._can_meet = can_meet
         self._leads_here = leads_here
-        self._closed: dict[str, float] = {}  # relays whose ports nobody reaches: when to ask again
+        self._closed: dict[str, float] = {}  # relays that nobody reaches: when to ask again
+        self._firewalled: dict[str, float] = {}  # those with only a tunnel: likewise
         self._network = network
-        self._gossip = gossip
+        self._dial_back = DialBack(network, gossip, rng)
         self._relayed = relayed
         self._router = router
         self._mapped: Mapped | None = None
@@ -112,6 +77,7 @@ class Reach:
         self._changed = changed
         self._tell = tell
         self._told = UNKNOWN
+        self._lacking_since = math.inf
         self._wake = trio.Event()
         network.watch(self._connection_changed)
 
@@ -132,11 +98,15 @@ class Reach:
 
     def addrs(self) -> tuple[str, ...]:
         """Multiaddrs of relays, or a router, that lead to libp2p here."""
-        return tuple(of_socket(it.host, it.ports[0]) for it in self._doors)
+        if self._mapped is not None:
+            return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P]),)
+        return tuple(way.addr for way in self.ways)
 
     def targets(self) -> tuple[str, ...]:
         """gRPC's targets of relays, or a router, that lead here."""
-        return tuple(f"{in_url(it.host)}:{it.ports[1]}" for it in self._doors)
+        if self._mapped is not None:
+            return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC]}",)
+        return tuple(way.target for way in self.ways)
 
     def mirrors(self) -> list[str]:
         """Multiaddrs of members that can be dialled: our relays."""
@@ -160,7 +130,7 @@ class Reach:
             if self._wake.is_set() or self.how == UNKNOWN or now >= asked_at + LATER_S:
                 self._wake = trio.Event()
                 asked_at = now
-                self.how = await self._judge(self._ports) or self.how
+                self.how = await self._judge(self.ports) or self.how
             if self._router_due_in_s <= 0:
                 await self._ask_router()
             if self.how == THROUGH:
@@ -194,7 +164,7 @@ class Reach:
             await self._router.close()
 
     @property
-    def _ports(self) -> Sequence[int]:
+    def ports(self) -> Sequence[int]:
         """Those at which others would have to reach this node from outside."""
         ports = [port for _, port in self._relayed.ports]
         return ports if self._mapped is None else self._mapped.ports
@@ -218,76 +188,69 @@ class Reach:
 
     async def _judge(self, ports: Sequence[int]) -> str:
         """What most members say that try; UNKNOWN if there are none."""
-        request = reach_pb2.ReachRequest(ports=ports).SerializeToString()
-        answers: list[bool] = []
-
-        async def ask(peer_id: str) -> None:
-            try:
-                reply = await self._network.request(peer_id, REACH, request, timeout_s=ASK_S)
-                reached = parse_message(reach_pb2.ReachReply, reply).reached
-            except RemoteError:  # an earlier version, or gone
-                return
-            answers.append(all(port in reached for port in ports))
-
-        async with trio.open_nursery() as nursery:
-            for peer_id in self._judges():
-                nursery.start_soon(ask, peer_id)
+        answers = [set(ports) <= set(it) for it in await self._dial_back.reached(ports)]
         if not answers:
             return UNKNOWN
         return DIRECT if 2 * sum(answers) >= len(answers) else THROUGH
 
-    def _judges(self) -> list[str]:
-        """Connected members, of different IP groups if possible."""
-        connected = self._others()
-        # Most others come by IPv4. Who sees us by IPv6 is asked if nobody else does.
-        connected = [it for it in connected if ":" not in self._host(it)] or connected
-        # What those on the same local network reach says nothing about others.
-        connected = [it for it in connected if not in_our_networks(self._host(it))] or connected
-        self._rng.shuffle(connected)
-        by_group = {ip_group(it, self._network.seen_at(it)): it for it in connected}
-        return list(dict.fromkeys((*by_group.values(), *connected)))[:JUDGES]
-
-    def _others(self) -> list[str]:
-        """Connected members, but for those that came through a relay: they seem to be here."""
-        members = {it.peer_id for it in self._gossip.members() if it.state.live}
-        connected = [it for it in self._network.connected() if it in members and self._host(it)]
-        if all(is_loopback(parse(addr).host) for addr in self._network.addrs()):
-            return connected
-        return [it for it in connected if not is_loopback(self._host(it))]
-
-    def _host(self, peer_id: str) -> str:
-        seen = self._network.seen_at(peer_id)
-        return parse(seen).host if seen else ""
-
     async def _keep_relays(self) -> None:
-        """Asks the relays in use again, and others if there are too few."""
+        """Asks the relays in use again, and others if there are too few.
+
+        Earlier versions cannot take tunnels. So each time, one more member is asked whether it has
+        open ports to replace a tunnel with.
+        """
         using = [way.relay for way in self.ways]
         now = trio.current_time()
-        others = [it for it in self._others() if self._closed.get(it, now) <= now]
+        others = [it for it in self._dial_back.direct_members() if self._closed.get(it, now) <= now]
         for peer_id in to_ask(using, others, self._rng):
             if peer_id in using or len(self.ways) < RELAYS:
-                try:
-                    way = await self._relayed.ask(peer_id)
-                except RemoteError as error:
-                    logger.info("no relay: %s", error)
-                    continue
-                if peer_id not in using and not await self._leads_here(way.host, way.ports[0]):
-                    logger.info("no relay: a firewall closes the ports of peer %s", short(peer_id))
-                    self._relayed.leave(peer_id)
-                    keep_latest(self._closed, peer_id, now + CLOSED_S, CLOSED_MAX)
+                await self._ask_relay(peer_id, is_new=peer_id not in using)
+        tunnelled = [way.relay for way in self.ways if way.tunnelled]
+        spare = [it for it in others if it not in using and self._firewalled.get(it, now) <= now]
+        if tunnelled and spare and [way.relay for way in self.ways] == using:
+            await self._ask_relay(self._rng.choice(spare), is_new=True)
+            if len(self.ways) > RELAYS:
+                newest = self.ways[-1]
+                self._relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
+
+    async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
+        """Asks a member to relay; a new one is used only if a test connection comes through."""
+        try:
+            way = await self._relayed.ask(peer_id)
+        except RemoteError as error:
+            logger.info("no relay: %s", error)
+            return
+        if not is_new or await self._leads_here(way.host, way.ports[LIBP2P], ""):
+            return
+        again_at = trio.current_time() + CLOSED_S
+        if way.tunnels and await self._leads_here(way.host, way.meet, self._network.peer_id):
+            self._relayed.use_tunnel(peer_id)
+            keep_latest(self._firewalled, peer_id, again_at, CLOSED_MAX)
+        else:
+            logger.info("no relay: a firewall closes the ports of peer %s", short(peer_id))
+            self._relayed.leave(peer_id)
+            keep_latest(self._closed, peer_id, again_at, CLOSED_MAX)
 
     def _report(self) -> None:
         relays = [way.relay for way in self.ways]
         now = f"{self.how} {self.lends} {' '.join(sorted(relays))}"
-        if now == self._told or self.how == UNKNOWN or self._lacks_relays:
+        at = trio.current_time()
+        self._lacking_since = min(self._lacking_since, at) if self._lacks_relays else math.inf
+        is_seeking = self._lacks_relays and at < self._lacking_since + LACKING_S
+        if now == self._told or self.how == UNKNOWN or is_seeking:
             return
         self._told = now
-        names = " and ".join(map(short, relays))
-        self._tell(
-            "Others reach this machine directly"
-            + (", by ports that its router has opened." if self._mapped else ".")
-            if self.how == DIRECT
-            else f"Others cannot dial this machine: they reach it through {names}, which cannot "
-            "read what passes.",
-            relays,
-        )
+        if self.how == DIRECT:
+            by = ", by ports that its router has opened" if self._mapped else ""
+            text = f"Others reach this machine directly{by}."
+        elif relays:
+            text = (
+                "Others cannot dial this machine: they reach it through "
+                f"{' and '.join(map(short, relays))}, which cannot read what passes."
+            )
+        else:
+            text = (
+                "Others cannot dial this machine, and no member relays for it yet: "
+                "`p2pnet doctor` says what to do."
+            )
+        self._tell(text, relays)

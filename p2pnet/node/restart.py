@@ -158,6 +158,7 @@ class Remembered:
         self._records = _Pace(now())
         self._peers = _Pace(now())
         self._adverts: list[OpenAdvert] = []  # as last written
+        self._known: list[Known] = []  # as last read or chosen
         self._adverts_at = now() - PEERS_EVERY_S
         self._member_changes = 0
         gossip.watch(self._member_changed)
@@ -179,6 +180,7 @@ class Remembered:
             return []
         if dropped:
             self._warn(self._peers_file, f"{self._peers_file} has {dropped} invalid adverts")
+        self._known = found
         return found
 
     async def restore(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -240,7 +242,8 @@ class Remembered:
         members, changes, now = self._gossip.members(), self._member_changes, self._now()
         if len(members) > _CHOSEN_FROM_MAX:
             members = self._rng.sample(members, _CHOSEN_FROM_MAX)
-        chosen = known.choose(members, self._peer_id, now, self._wall_ms())
+        chosen = known.choose(members, self._peer_id, now, self._wall_ms(), self._known)
+        self._known = chosen
         adverts = [peer.advert for peer in chosen]
         data, done = b"", True
         # Never overwritten by an empty list: this node may only be cut off for a moment.

@@ -16,11 +16,11 @@ from p2pnet.net.channel import socket_uri, target_uri
 from p2pnet.net.dialer import PeerContact
 from p2pnet.net.interfaces import in_our_networks
 from p2pnet.net.meeting import MEET_S, Meetings
+from p2pnet.net.tunnel import GRPC
 from p2pnet.node.event_bus import EventBus
 
 LOCAL, RELAYED = "local", "relayed"
 AT_ONCE = 4  # peers that we look for
-GRPC = 1  # its place among a node's ports
 
 
 class NodeWays:

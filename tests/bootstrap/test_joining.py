@@ -358,6 +358,26 @@ async def test_alone_it_goes_on_trying_those_it_knew() -> None:
         await world.settle([0, 1], 60)
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_member_that_left_is_found_when_it_returns(restarts: bool) -> None:
+    """It knows nobody here, as a server cannot dial those behind NAT."""
+    async with a_world() as world:
+        for n in (0, 1, 2):
+            await world.start(n, [0])
+        await world.settle([0, 1, 2], 60)
+        for n in (0, 1):  # the bootstrap peer for good
+            await world.nodes[n].gossip.leave(2)
+            world.kill(n)
+        await world.settle([2], 60)
+        if restarts:
+            remembered = saved(world.nodes[2])
+            world.kill(2)
+            await world.start(2, [], remembered)
+        await trio.sleep(100)
+        await world.start(1, [])
+        await world.settle([1, 2], 60)
+
+
 class Elsewhere:
     """Where nodes introduce themselves; `listed` are they, None: it cannot be reached."""
 

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from p2pnet.client import doctor
-from p2pnet.client.doctor import Finding, of_bootstrap, of_machine, of_swarm
+from p2pnet.client.doctor import Finding, of_bootstrap, of_machine, of_reach, of_swarm
 from p2pnet.net.multiaddr import parse
+from p2pnet.v1.control_pb2 import CheckReachReply
 
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWJ4aVKaXFY7TscaN2jrx1utZbpKQupvuhfxSYfqf53v1n"
 
@@ -95,3 +96,28 @@ def test_how_others_reach_this_node(mine: dict[str, Any], says: str, fatal: bool
     found = {it.check: it for it in of_swarm("me", [mine, member("other", "direct")])}
     assert says in found["reach"].detail
     assert found["reach"].fatal == fatal
+
+
+def test_members_without_a_relay_do_not_count_as_relayed() -> None:
+    members = [member("me", ""), member("a", "relayed"), member("b", "relayed", "me")]
+    found = {it.check: it for it in of_swarm("me", members, announces=True)}
+    assert found["others"].detail == "1 relayed, 1 unreachable (no relay)"
+    assert found["others"].advice
+    assert "--announce" in found["reach"].detail
+
+
+@pytest.mark.parametrize("public", [True, False])
+def test_failed_test_connections_get_advice(public: bool) -> None:
+    checked = CheckReachReply(public=public)
+    checked.ports.add(port=4001, tried=3, reached=2)
+    checked.ports.add(port=4002, tried=3, reached=1)
+    checked.relays.add(peer_id="relay", works=False)
+    checked.relayed.add(peer_id="home", works=False)
+    found = {it.check: it.detail for it in of_reach(checked) if it.advice}
+    assert found.keys() - {"firewall"} == {"relay", "relaying"}
+    assert ("port 4002" in found.get("firewall", "")) == public, "behind NAT that is normal"
+
+
+def test_a_lost_bootstrap_peer_does_not_stop_a_node_that_has_joined() -> None:
+    assert advised(of_bootstrap([NOBODY], ["me", "other"])) == {"bootstrap": False}
+    assert advised(of_bootstrap([NOBODY], ["me", parse(NOBODY).peer_id])) == {}

@@ -42,16 +42,24 @@ def kept(*ns: int) -> list[Known]:
     return [Known(advert(n), 1000 + n) for n in ns]
 
 
-def test_who_is_here_comes_before_who_failed_and_who_left_is_not_kept() -> None:
+def test_live_members_come_before_those_that_failed_or_left() -> None:
     members = [
         member(1, State.FAILED, since=5.0),
-        member(2, State.LEFT),
+        member(2, State.LEFT, since=6.0),
         member(3, since=9.0),
         member(4, State.SUSPECT, since=1.0),
         member(5, State.FAILED, since=8.0),
         Member(ME, State.ALIVE, advert(0), 0.0),
     ]
-    assert numbers(members) == [4, 3, 5, 1]
+    assert numbers(members) == [4, 3, 5, 2, 1]
+
+
+def test_members_that_the_membership_has_forgotten_are_kept_for_a_month() -> None:
+    earlier = [Known(advert(1, left=True), 1001), Known(advert(2), 1000), Known(advert(3), 1001)]
+    wall_ms = 1000 + snapshot.GONE_MS
+    chosen = choose([member(3)], ME, 100.0, wall_ms, earlier)
+    assert chosen == [Known(advert(3), wall_ms), earlier[0]]
+    assert parse(serialise(chosen)) == (chosen, 0)
 
 
 def test_one_of_each_neighbourhood_before_a_second_of_any() -> None:
@@ -92,10 +100,9 @@ def test_who_changes_the_file_sends_nobody_astray() -> None:
     adverts[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", adverts[3].payload))
     adverts[4].payload = b"\xff"
     file.peers.add().advert.CopyFrom(adverts[5])
-    file.peers.add().advert.CopyFrom(advert(8, left=True).signed)
     found, dropped = parse(seal(snapshot.KIND, 1, file.SerializeToString()))
     assert found == kept(0, 5)
-    assert dropped == 6
+    assert dropped == 5
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,8 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
 from p2pnet.net import meeting
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.meeting import CALLED_BACK, MEET, Meetings
+from p2pnet.net.meeting import CALLED_BACK, MEET, PLAIN, Meetings
 from p2pnet.net.multiaddr import of_socket
-from p2pnet.net.swarm import PLAIN
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")

@@ -13,7 +13,7 @@ import trio.lowlevel
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
-from p2pnet.net import relay
+from p2pnet.net import relay, tunnel
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.relay import Pace, Relay, Relayed
 
@@ -65,6 +65,45 @@ async def test_a_caller_reaches_a_peer_through_a_relay() -> None:
             addr = f"/ip4/{way.host}/tcp/{way.ports[1]}"
             await caller_too.connect(other.peer_id, [addr], timeout_s=5)  # whose key is checked
             assert caller_too.connected() == (other.peer_id,)
+
+
+async def test_a_tunnel_needs_no_port_but_the_relays_own() -> None:
+    async with peers() as (one, other, nursery):
+        Relay(one, nursery, Pace(RATE))
+        here = await nursery.start(trio.serve_tcp, echo, 0)
+        ports = [other.listening[0], ("127.0.0.1", here[0].socket.getsockname()[1])]
+        relayed = Relayed(other, nursery, ports)
+        await relayed.ask(one.peer_id)
+        relayed.use_tunnel(one.peer_id)
+        way = await relayed.ask(one.peer_id)
+        assert way.addr == f"{one.addrs()[0]}/p2p/{one.peer_id}"
+        async with await tunnel.open_stream(*one.listening[0], other.peer_id, 1) as caller:
+            await caller.send_all(b"x")
+            assert await caller.receive_some() == b"x"
+        async with open_network(key("caller"), listen=()) as caller_too:
+            await caller_too.connect(other.peer_id, [way.addr], timeout_s=5)
+            assert caller_too.connected() == (other.peer_id,)
+            with pytest.raises(UnreachableError, match="does not relay for that peer"):
+                await caller_too.connect(key("nobody").peer_id, [way.addr], timeout_s=5)
+
+
+@pytest.mark.parametrize(
+    ("head", "answer"),
+    [
+        ("CONNECT localhost:1 HTTP/1.1\r\n\r\n", tunnel.NOT_RELAYED),
+        (f"CONNECT {key('home').peer_id}:2 HTTP/1.1\r\n\r\n", tunnel.NOT_RELAYED),
+        ("CONNECT 127.0.0.1:1 HTTP/1.1\r\n\r\n", b""),
+        ("C" * 1024, b""),
+    ],
+    ids=["a host name", "a further listener", "an address", "endless"],
+)
+async def test_a_tunnel_leads_only_to_relayed_listeners(head: str, answer: bytes) -> None:
+    async with peers() as (one, other, nursery):
+        Relay(one, nursery, Pace(RATE))
+        await Relayed(other, nursery, [other.listening[0]]).ask(one.peer_id)
+        async with await trio.open_tcp_stream(*one.listening[0]) as caller:
+            await caller.send_all(head.encode())
+            assert await caller.receive_some() == answer
 
 
 @pytest.mark.parametrize("fails", ["never", "reading", "writing"])
@@ -121,9 +160,10 @@ async def test_strangers_cannot_take_callers(monkeypatch: pytest.MonkeyPatch) ->
         Relay(one, nursery, Pace(RATE))
         way = await Relayed(other, nursery, [("127.0.0.1", 1)]).ask(one.peer_id)
         async with await trio.open_tcp_stream(way.host, way.meet) as stranger:
-            await stranger.send_all(b"x" * 16)
+            await stranger.send_all(b"\1" * 16)
             assert await stranger.receive_some() == b""
         async with await trio.open_tcp_stream(way.host, way.meet) as silent:
+            await silent.send_all(b"\1")
             assert await silent.receive_some() == b""
 
 

@@ -17,8 +17,9 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.network import ConnectionChange
 from p2pnet.net.port_mapping import Mapped
 from p2pnet.net.relay import RELAY, RELAYED, Relayed
-from p2pnet.node import reach
-from p2pnet.node.reach import DIRECT, REACH, THROUGH, Reach
+from p2pnet.node import dial_back
+from p2pnet.node.dial_back import REACH
+from p2pnet.node.reach import DIRECT, THROUGH, Reach
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -40,15 +41,19 @@ class Members:
     def __init__(self, *open_ports: int) -> None:
         self.open_ports = open_ports
         self.firewalls: tuple[str, ...] = ()
+        self.tunnels = False
+        self.relayed: dict[str, str] = {}  # members that we reach at this address of a relay
         self.asked: set[tuple[str, str]] = set()
         self.gone: set[str] = set()
 
     async def can_meet(self) -> bool:
         return True
 
-    async def leads_here(self, host: str, port: int) -> bool:
-        assert port == 6001
-        return host not in self.firewalls
+    peer_id = "home"
+
+    async def leads_here(self, host: str, port: int, behind: str) -> bool:
+        assert (port, behind) in ((6001, ""), (6003, "home"))
+        return bool(behind) or host not in self.firewalls
 
     def addrs(self) -> tuple[str, ...]:
         return ("/ip4/192.168.1.2/tcp/4001",)
@@ -60,7 +65,15 @@ class Members:
         return SEEN[peer_id]
 
     def members(self) -> list[Any]:
-        return [SimpleNamespace(peer_id=it, state=SimpleNamespace(live=True)) for it in SEEN]
+        return [
+            SimpleNamespace(peer_id=it, state=SimpleNamespace(live=True), advert=self.advert(it))
+            for it in SEEN
+        ]
+
+    def advert(self, peer_id: str) -> Any:
+        relays = ("far",) if peer_id in self.relayed else ()
+        addrs = (self.relayed.get(peer_id, SEEN[peer_id]),)
+        return SimpleNamespace(addrs=addrs, capabilities=SimpleNamespace(relays=relays))
 
     def watch(self, callback: Callable[[ConnectionChange], None]) -> None:
         self.tell = callback
@@ -81,7 +94,8 @@ class Members:
             raise UnreachableError("it is gone")
         if peer_id == "beside":
             return reach_pb2.RelayReply(refusal="it cannot be dialled itself").SerializeToString()
-        return reach_pb2.RelayReply(ports=[6001, 6002], meet=6003).SerializeToString()
+        reply = reach_pb2.RelayReply(ports=[6001, 6002], meet=6003, tunnels=self.tunnels)
+        return reply.SerializeToString()
 
 
 class Router:
@@ -128,7 +142,7 @@ async def settled(members: Members, router: Router, how: str, relays: int) -> Re
 
 @pytest.fixture(autouse=True)
 def at_home(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reach, "in_our_networks", lambda host: host.startswith("192.168.1."))
+    monkeypatch.setattr(dial_back, "in_our_networks", lambda host: host.startswith("192.168.1."))
 
 
 async def test_only_members_outside_judge_and_relay() -> None:
@@ -179,6 +193,60 @@ async def test_relays_behind_a_firewall_are_not_used() -> None:
     members.firewalls = ("11.0.1.2",)
     found = await settled(members, Router(None), THROUGH, 1)
     assert [way.relay for way in found.ways] == ["farther"]
+
+
+async def test_members_that_are_reached_through_a_relay_do_not_dial_back() -> None:
+    """They see this node at their own loopback address."""
+    members = Members()
+    members.relayed = {"farther": SEEN["farther"]}
+    await settled(members, Router(None), THROUGH, 1)
+    assert {peer for what, peer in members.asked if what == REACH} == {"far"}
+
+
+@pytest.mark.runs_on("virtual trio", limit_s=7200)
+async def test_tunnels_pass_firewalls_until_open_ports_are_found(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    members = Members()
+    members.firewalls, members.tunnels = ("11.0.1.2", "11.0.2.2"), True
+    async with trio.open_nursery() as nursery:
+        network: Any = members
+        found = Reach(
+            network, network, Relayed(network, nursery, PORTS), None,
+            rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
+            can_meet=members.can_meet, leads_here=members.leads_here,
+        )  # fmt: skip
+        nursery.start_soon(found.run)
+        await trio.sleep(100)
+        assert sorted(found.addrs()) == [
+            "/ip4/11.0.1.2/tcp/6003/p2p/far",
+            "/ip4/11.0.2.2/tcp/6003/p2p/farther",
+        ]
+        assert sorted(found.targets()) == ["relay:11.0.1.2:6003", "relay:11.0.2.2:6003"]
+        monkeypatch.setitem(SEEN, "open", "/ip4/11.0.3.2/tcp/4001")
+        await trio.sleep(300)
+        assert len(found.ways) == 2
+        assert "11.0.3.2:6002" in found.targets(), "earlier versions can dial this one"
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.runs_on("virtual trio", limit_s=7200)
+async def test_the_user_is_told_once_that_nobody_relays() -> None:
+    members = Members()
+    members.gone = {"far", "farther"}
+    told: list[str] = []
+    async with trio.open_nursery() as nursery:
+        network: Any = members
+        found = Reach(
+            network, network, Relayed(network, nursery, PORTS), None,
+            rng=random.Random(1), changed=lambda: None, tell=lambda text, _: told.append(text),
+            can_meet=members.can_meet, leads_here=members.leads_here,
+        )  # fmt: skip
+        nursery.start_soon(found.run)
+        await trio.sleep(60)
+        nursery.cancel_scope.cancel()
+    (text,) = told
+    assert "no member relays for it yet" in text
 
 
 async def test_a_relay_that_goes_is_replaced_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,125 @@
+"""What `join` makes of its settings: the peers to start from, and the flags to remember."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from p2pnet.base.keys import is_peer_id
+from p2pnet.base.texts import counted
+from p2pnet.bootstrap import sources
+from p2pnet.cli import remembered
+from p2pnet.cli.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting, how_to_forget
+from p2pnet.errors import P2PNetError, ResourceError, UsageError
+
+logger = logging.getLogger(__name__)
+
+
+def is_authority(member_source: str) -> bool:
+    """Whether a value of --members is an authority's key, and not a file."""
+    return is_peer_id(member_source) and not os.path.exists(member_source)
+
+
+class JoinFlags:
+    """The settings of one run of `join`.
+
+    Attributes:
+        sources: the bootstrap sources that are given; none for the default list.
+        recalled: the flags that apply because they are remembered.
+    """
+
+    def __init__(
+        self, settings: Sequence[Setting], bootstrap: Sequence[str], data_dir: Path
+    ) -> None:
+        self._settings = {it.key: it for it in settings}
+        self._data_dir = data_dir.expanduser()
+        self.sources = sources.given(bootstrap)
+        self._clone_list = None if self.sources else sources.clone_list()
+        self._peers = sources.Bootstrap(())
+        self.recalled = {it.key: it.value for it in settings if it.source == REMEMBERED}
+
+    def absolute_sources(self) -> list[str]:
+        """`sources`, as they mean the same in any working directory."""
+        return [it for source in self.sources for it in sources.absolute(source)]
+
+    def read_peers(self) -> sources.Bootstrap:
+        """Reads the bootstrap sources, and logs their problems.
+
+        A node that has run before starts even if a list cannot be read, as before the network is
+        up: it has its former members, and reads the list again.
+
+        Raises:
+            UsageError: a source is invalid, or has flags that the user may take to apply.
+        """
+        if "bootstrap" not in self.recalled:
+            for source in self.sources:
+                sources.read(source)  # mistakes in what was just typed are errors
+        has_run = "bootstrap" in self.recalled or os.path.exists(self._data_dir / "peers")
+        peers = self._peers = sources.read_all(self.sources, optional=has_run)
+        for flag in peers.flags:
+            setting = self._settings.get(flag.removeprefix("--"))
+            if setting is not None and setting.source == DEFAULT:
+                raise UsageError(
+                    f"{flag} has no effect inside of --bootstrap: run that command itself, or "
+                    f"give {flag} as a flag of this one"
+                )
+        for problem in peers.problems:
+            logger.warning("%s", problem)
+        return peers
+
+    def remember(self, service_id: str) -> None:
+        """Stores the flags for the next run. The node must hold the data dir's lock."""
+        flags = {
+            key: self._durable(setting, service_id)
+            for key, setting in self._settings.items()
+            if key in remembered.KEYS and setting.source in (FLAG, ENVIRONMENT, REMEMBERED)
+        }
+        try:
+            remembered.write(self._data_dir, {key: value for key, value in flags.items() if value})
+        except ResourceError as error:
+            logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
+
+    def _durable(self, setting: Setting, service_id: str) -> object:
+        """A value that means the same in another working directory."""
+        values = remembered.texts_of(setting.value)
+        match setting.key:
+            case "service":
+                return service_id  # the node keeps the list itself, so the file may go
+            case "bootstrap":
+                return self.absolute_sources()
+            case "config":
+                return os.path.abspath(str(setting.value))
+            case "credential":
+                return [os.path.abspath(it) for it in values]
+            case "members":
+                return [it if is_authority(it) else os.path.abspath(it) for it in values]
+        return setting.value
+
+    def notes(self) -> Iterator[str]:
+        """What applies although it is not on the command line."""
+        if self.recalled:
+            yield f"Remembered from the last run: {remembered.as_typed(self.recalled)}"
+            yield "`p2pnet join --forget FLAG` drops one of these, `--forget all` all."
+        for it in self._settings.values():
+            if it.replaces is not None:
+                before = remembered.as_typed({it.key: it.replaces})
+                yield f"{it.key} in {it.source} replaces {before} of the last run."
+        if self._clone_list is not None:
+            peers = counted(len(self._peers.addrs), "bootstrap peer")
+            yield f"Read {peers} from this clone's {self._clone_list}."
+
+    @contextmanager
+    def explaining_errors(self) -> Iterator[None]:
+        """Has an error say so if it is about a remembered flag, which the user has not typed."""
+        try:
+            yield
+        except P2PNetError as error:
+            for key, value in self.recalled.items():
+                marks = [f"--{key}", *(it for it in remembered.texts_of(value) if "/" in it)]
+                if any(mark in str(error) for mark in marks):
+                    error.args = (f"{error}{how_to_forget(key)}",)
+                    break
+            raise

@@ -1,0 +1,82 @@
+"""The flags that `join` remembers in the data dir, so that a plain `join` runs the node as before.
+
+They say which swarm it joins, whom it serves and what it contributes. Flags that open endpoints or
+lift limits (--api, --dashboard, --dedicated), and those for output, count for one run.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+
+from p2pnet.base.datadir import closed_to_us, is_newer, read_whole, write_whole
+from p2pnet.errors import NewerError, ResourceError
+
+NAME = "join.json"
+BYTES_MAX = 1 << 20
+ALL = "all"
+KEYS = (
+    "config", "bootstrap", "kad-protocol", "listen", "announce", "grpc-port", "no-lan",
+    "no-port-mapping", "service", "members", "credential", "state", "memory", "cpus", "threads",
+    "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device",
+)  # fmt: skip
+
+Flags = Mapping[str, object]  # by key; True, a text or a list of texts, as in config.toml
+
+
+def read(data_dir: Path) -> Flags:
+    """The flags of the last run in a data dir.
+
+    Raises:
+        ResourceError: they cannot be read. A node must not start without its restrictions.
+    """
+    path = data_dir / NAME
+    try:
+        if not path.is_file():
+            return {}
+    except OSError:  # the data dir is unusable, which the node reports
+        return {}
+    try:
+        data = read_whole(path, BYTES_MAX) or b""
+    except ResourceError as error:
+        raise ResourceError(closed_to_us(data_dir) or str(error)) from None
+    if is_newer(data):
+        raise ResourceError(str(NewerError(str(path))))
+    try:
+        flags = json.loads(data)
+    except (ValueError, RecursionError):
+        flags = None
+    if not isinstance(flags, dict) or not all(it in KEYS and _is_value(flags[it]) for it in flags):
+        raise ResourceError(
+            f"{path}, with the flags of the last run, is damaged or of a newer p2pnet: give them "
+            f"again, together with --forget {ALL}"
+        )
+    return flags
+
+
+def write(data_dir: Path, flags: Flags) -> None:
+    """Replaces what is remembered; raises ResourceError."""
+    path, data = data_dir / NAME, json.dumps(flags, indent=2).encode() + b"\n"
+    if (flags or path.exists()) and read_whole(path, BYTES_MAX) != data:
+        write_whole(path, data)
+
+
+def texts_of(value: object) -> list[str]:
+    """The values of a flag, which may be repeatable."""
+    return [str(it) for it in (value if isinstance(value, list) else [value])]
+
+
+def as_typed(flags: Flags) -> str:
+    """Flags as on a command line."""
+    words = []
+    for key, value in flags.items():
+        for text in texts_of(value):
+            words += [f"--{key}"] if value is True else [f"--{key}", text]
+    return shlex.join(words)
+
+
+def _is_value(value: object) -> bool:
+    several = value if isinstance(value, list) else [value]
+    return value is True or all(isinstance(it, str) for it in several)

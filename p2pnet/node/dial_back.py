@@ -1,0 +1,114 @@
+"""Members dial each other back, to tell whether a node's ports can be reached. Runs on trio."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+import trio
+
+from p2pnet.base.keys import parse_message
+from p2pnet.errors import MalformedError, RemoteError
+from p2pnet.gossip.gossip_events import Member
+from p2pnet.gossip.gossip_shell import Gossip
+from p2pnet.net.interfaces import in_our_networks
+from p2pnet.net.multiaddr import can_dial, ip_group, is_loopback, parse
+from p2pnet.net.network import Network
+from p2pnet.v1 import reach_pb2
+
+REACH = "/p2pnet/reach/1"
+JUDGES = 3
+DIAL_S = 2.0
+ASK_S = 4.0
+PORTS_MAX = 4
+PORTS = range(1024, 65536)  # that members dial
+
+
+def serve_dialling(network: Network) -> None:
+    """Tells peers whether they can be dialled, at the address that they come from."""
+
+    async def dial(peer_id: str, message: bytes) -> bytes:
+        ports = list(parse_message(reach_pb2.ReachRequest, message).ports)
+        if len(ports) > PORTS_MAX or not all(port in PORTS for port in ports):
+            raise MalformedError("a peer asks to be dialled at invalid ports")
+        reached: list[int] = []
+
+        async def dial_one(host: str, port: int) -> None:
+            if await _answers(host, port):
+                reached.append(port)
+
+        if seen := network.seen_at(peer_id):
+            async with trio.open_nursery() as nursery:
+                for port in ports:
+                    nursery.start_soon(dial_one, parse(seen).host, port)
+        return reach_pb2.ReachReply(reached=reached).SerializeToString()
+
+    network.serve(REACH, dial)
+
+
+async def _answers(host: str, port: int) -> bool:
+    try:
+        with trio.fail_after(DIAL_S):
+            stream = await trio.open_tcp_stream(host, port)
+    except (OSError, trio.TooSlowError):
+        return False
+    await stream.aclose()
+    return True
+
+
+class DialBack:
+    """Asks members to dial this node."""
+
+    def __init__(self, network: Network, gossip: Gossip, rng: random.Random) -> None:
+        self._network = network
+        self._gossip = gossip
+        self._rng = rng
+
+    async def reached(self, ports: Sequence[int]) -> list[Sequence[int]]:
+        """For each member that tried, which of these ports it reached."""
+        request = reach_pb2.ReachRequest(ports=ports).SerializeToString()
+        answers: list[Sequence[int]] = []
+
+        async def ask(peer_id: str) -> None:
+            try:
+                reply = await self._network.request(peer_id, REACH, request, timeout_s=ASK_S)
+                answers.append(parse_message(reach_pb2.ReachReply, reply).reached)
+            except RemoteError:  # an earlier version, or gone
+                pass
+
+        async with trio.open_nursery() as nursery:
+            for peer_id in self._judges():
+                nursery.start_soon(ask, peer_id)
+        return answers
+
+    def direct_members(self) -> list[str]:
+        """Members that are connected without a relay: the others cannot see our address."""
+        members = {it.peer_id: it for it in self._gossip.members() if it.state.live}
+        connected = [
+            peer_id
+            for peer_id in self._network.connected()
+            if peer_id in members and self._host(peer_id) and not self._via_relay(members[peer_id])
+        ]
+        if all(is_loopback(parse(addr).host) for addr in self._network.addrs()):
+            return connected
+        return [it for it in connected if not is_loopback(self._host(it))]  # through our relay
+
+    def _via_relay(self, member: Member) -> bool:
+        relayed = member.advert.addrs[: len(member.advert.capabilities.relays)]
+        seen = self._network.seen_at(member.peer_id)
+        return any(can_dial(addr) and parse(addr).where == seen for addr in relayed)
+
+    def _judges(self) -> list[str]:
+        """Connected members, of different IP groups if possible."""
+        connected = self.direct_members()
+        # Most others come by IPv4. Who sees us by IPv6 is asked if nobody else does.
+        connected = [it for it in connected if ":" not in self._host(it)] or connected
+        # What those on the same local network reach says nothing about others.
+        connected = [it for it in connected if not in_our_networks(self._host(it))] or connected
+        self._rng.shuffle(connected)
+        by_group = {ip_group(it, self._network.seen_at(it)): it for it in connected}
+        return list(dict.fromkeys((*by_group.values(), *connected)))[:JUDGES]
+
+    def _host(self, peer_id: str) -> str:
+        seen = self._network.seen_at(peer_id)
+        return parse(seen).host if seen else ""

@@ -1,0 +1,186 @@
+"""A plain `join` runs a node with the flags of its last run, and says so."""
+
+from __future__ import annotations
+
+import importlib
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+from click.testing import CliRunner, Result
+
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.leftovers import left_in
+from p2pnet.cli import cli, remembered
+from p2pnet.cli.join_output import JoinOutput
+from p2pnet.errors import P2PNetError
+from p2pnet.node import machine
+from p2pnet.node.node_config import NodeConfig, NodeInfo
+from p2pnet.vnode import executor
+
+PEER_ID = KeyPair.from_seed(bytes(32)).peer_id
+PEER = f"/ip4/192.0.2.1/tcp/4001/p2p/{PEER_ID}"
+SERVICE = "0123456789abcdef" * 2
+LIMITS = (
+    "--service", SERVICE, "--memory", "1GiB", "--cpus", "1", "--disk", "2GiB", "--relay", "0",
+    "--bandwidth-up", "2Mbit", "--bandwidth-down", "3Mbit", "--hours", "22:00-07:00",
+    "--device", "cpu", "--no-lan", "--no-port-mapping", "--members", PEER_ID,
+    "--listen", "/ip4/127.0.0.1/tcp/4001", "--announce", "/ip4/192.0.2.9/tcp/4001",
+    "--grpc-port", "4002", "--kad-protocol", "/ours/kad/1.0.0", "--bootstrap", PEER,
+)  # fmt: skip
+FOR_ONE_RUN = {
+    "data-dir", "forget", "dedicated", "api", "dashboard", "log-level", "log-format", "traces",
+    "json",
+}  # fmt: skip
+
+join_module = importlib.import_module("p2pnet.cli.join")  # the package has the command by that name
+Join = Callable[..., tuple[NodeConfig, str]]
+
+
+def invoke(*args: str) -> Result:
+    result = CliRunner().invoke(cli, args, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result
+
+
+@pytest.fixture
+def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
+    """Runs `join` up to where a node behind NAT is ready; tests/cluster has real nodes."""
+    configs: list[NodeConfig] = []
+
+    async def run(config: NodeConfig, output: JoinOutput, *_: bool) -> None:
+        await trio.lowlevel.checkpoint()
+        configs.append(config)
+        service = config.service and {"id": config.service.service_id, "version": 0}
+        own = (f"/ip4/192.168.1.2/tcp/4001/p2p/{PEER_ID}",)
+        output.ready(NodeInfo(PEER_ID, own, "", "", Path(), False, "cpu", service))
+        output.reach_changed("Relayed.", [PEER_ID], [PEER])
+
+    for name in ("P2PNET_BOOTSTRAP", "P2PNET_DEDICATED", "P2PNET_KAD_PROTOCOL"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("P2PNET_DATA_DIR", str(tmp_path))
+    monkeypatch.setattr(join_module, "_run", run)
+    # These would change the process that runs the tests.
+    monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
+    monkeypatch.setattr(machine, "let_others_go_first", lambda: None)
+    monkeypatch.setattr(executor, "share_heap", lambda: None)
+
+    def join(*flags: str) -> tuple[NodeConfig, str]:
+        output = invoke("join", *flags).output
+        return configs[-1], output
+
+    return join
+
+
+def shown(*flags: str) -> dict[str, tuple[Any, str]]:
+    rows = json.loads(invoke("config", "show", "--json", *flags).output)
+    return {row["key"]: (row["value"], row["from"]) for row in rows}
+
+
+def test_every_flag_is_either_remembered_or_for_one_run() -> None:
+    keys = {it.opts[0][2:] for it in join_module.join.params if not getattr(it, "hidden", False)}
+    assert keys - FOR_ONE_RUN == set(remembered.KEYS)
+
+
+def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path: Path) -> None:
+    first, said = join(*LIMITS, "--dedicated")
+    assert "Remembered" not in said
+    for _ in range(2):
+        again, said = join()
+        differ = {it for it in NodeConfig.__slots__ if getattr(first, it) != getattr(again, it)}
+        assert differ == {"dedicated", "tickets"}  # the latter is a function
+    assert f"Remembered from the last run: --bootstrap {PEER} --listen" in said
+    assert f"--service {SERVICE}" in said
+    assert shown()["memory"] == ("1GiB", "remembered")
+    (tmp_path / "identity").write_bytes(bytes(32))
+    assert tmp_path / remembered.NAME in left_in(tmp_path), "`purge` deletes it"
+
+
+def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None:
+    join(*LIMITS)
+    join("--memory", "2GiB", "--forget", "no-lan", "--forget", "hours")
+    config, _ = join()
+    assert (config.memory_bytes, config.lan, config.hours) == (2 << 30, True, None)
+    assert config.service is not None
+    assert shown("--forget", "service")["service"] == ("", "default")
+    assert join()[0].service is not None, "`config show` changes nothing"
+    join("--forget", "all", "--cpus", "1")
+    assert [key for key, (_, source) in shown().items() if source == "remembered"] == ["cpus"]
+
+
+def test_the_file_goes_before_the_last_run_which_is_said(join: Join, tmp_path: Path) -> None:
+    file = tmp_path / "config.toml"
+    join("--memory", "1GiB")
+    file.write_text('memory = "3GiB"\ndisk = "1GiB"')
+    config, said = join()
+    assert config.memory_bytes == 3 << 30
+    assert f"memory in {file} replaces --memory 1GiB of the last run." in said
+    file.unlink()
+    assert remembered.read(tmp_path) == {}
+
+
+def test_paths_and_variables_hold_in_another_shell(
+    join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "peers.txt").write_text(PEER)
+    (tmp_path / "members.txt").write_text(PEER_ID)
+    (tmp_path / "club.toml").write_text(f'service = "{SERVICE}"')
+    with monkeypatch.context() as shell:
+        shell.chdir(tmp_path)
+        shell.setenv("P2PNET_BOOTSTRAP", "peers.txt")
+        join("--members", "members.txt", "--config", "club.toml")
+    config, _ = join()
+    assert (config.bootstrap, len(config.members), config.joins_lan) == ((PEER,), 1, False)
+    assert config.service is not None
+    (tmp_path / "peers.txt").unlink()
+    assert join()[0].bootstrap == (), "it still has its former members"
+    for name, key in (("members.txt", "members"), ("club.toml", "config")):
+        (tmp_path / name).unlink()
+        with pytest.raises(P2PNetError, match=f"remembered from the last run.*--forget {key}"):
+            join()
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"memory": 1}', '{"later": "1"}'])
+def test_a_node_does_not_start_without_restrictions_that_it_cannot_read(
+    join: Join, tmp_path: Path, content: str
+) -> None:
+    (tmp_path / remembered.NAME).write_text(content)
+    with pytest.raises(P2PNetError, match="together with --forget all"):
+        join()
+    join("--forget", "all")
+    join()
+
+
+def test_flags_of_a_failed_start_are_not_remembered(join: Join) -> None:
+    with pytest.raises(P2PNetError, match="no VNode fits"):
+        join("--memory", "1KiB")
+    assert join()[0].memory_bytes is None
+
+
+def test_a_restriction_in_a_pasted_command_is_not_dropped(join: Join) -> None:
+    pasted = f"p2pnet join --bootstrap {PEER} --service {SERVICE}"
+    with pytest.raises(P2PNetError, match="--service has no effect inside of --bootstrap"):
+        join("--bootstrap", pasted)
+    assert join("--bootstrap", pasted, "--service", SERVICE)[0].bootstrap == (PEER,)
+
+
+def test_a_clones_list_is_named(
+    join: Join, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "p2pnet").mkdir()
+    for name in ("setup.py", "p2pnet/__init__.py", "bootstrap_peers.txt"):
+        (tmp_path / name).write_text(PEER)
+    monkeypatch.chdir(tmp_path)
+    config, said = join()
+    assert config.bootstrap == (PEER,)
+    assert f"Read 1 bootstrap peer from this clone's {tmp_path}/bootstrap_peers.txt." in said
+
+
+def test_an_invitation_says_from_where_it_works(join: Join) -> None:
+    _, said = join("--kad-protocol", "/ours")
+    assert "local network, others can join with:\n    p2pnet join --bootstrap /ip4/192.168." in said
+    command = f"p2pnet join --bootstrap {PEER} --kad-protocol /ours"
+    assert f"From anywhere, others can join with:\n    {command}\n" in said
