@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import csv
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -264,9 +265,13 @@ class Asked:
     bootstrap: tuple[str, ...]
     as_json: bool
 
-    def connect(self) -> Client:
+    @contextmanager
+    def connect(self) -> Iterator[Client]:
         """A client, to be used in a `with` statement."""
-        return connect(self.data_dir, self.bootstrap)
+        from p2pnet.client.node_health import advising_restart
+
+        with connect(self.data_dir, self.bootstrap) as client, advising_restart(client):
+            yield client
 
     def print(self, value: Any, text: str | Iterable[str], none: str = "") -> None:
         """See `print_result`."""
