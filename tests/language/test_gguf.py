@@ -1,32 +1,54 @@
 """GGUF files, written as llama.cpp's converter writes them."""
 
+import io
 import json
 from pathlib import Path
 from typing import Any
 
 import gguf
+import gguf_files
 import numpy as np
 import pytest
 import torch
 from gguf import GGMLQuantizationType as Type
-from test_families import MODELS, TOKENS, outputs, runner, saved
+from test_families import ENCODERS, LONGROPE, MODELS, TOKENS, outputs, runner, saved
 from test_tokenizer import KINDS, WORDS, files
 from test_tokenizer import TEXT as LONG
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from p2pnet.client.checkpoints import States, network_of
+from p2pnet.client.checkpoints import States, network_of, write_checkpoint
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.kernels.packing import plain, unpack
 from p2pnet.language.checkpoint import open_checkpoint
 from p2pnet.language.design import Source
 from p2pnet.language.gguf_config import llama3_scaling
+from p2pnet.language.gguf_header import read_header
 from p2pnet.language.gguf_tokens import tokenizer_files
 from p2pnet.language.tokenizer import Published
-from p2pnet.vnode.state import decode_state
+from p2pnet.vnode.state import decode_state, weights_of
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"
 ROPE = {"rope_type": "default", "rope_theta": 10_000.0}
 TEMPLATE = "{% for m in messages %}<s>{{ m.role }}\n{{ m.content }}</s>{% endfor %}<s>assistant\n"
+# What GGUF has no keys for is as the published models have it.
+FAMILIES = {
+    **{
+        name: MODELS[name]
+        for name in MODELS
+        if name.startswith(("llama,", "yarn", "qwen3", "gpt", "phi3", "gemma4"))
+    },
+    "qwen3, a mixture": ("qwen3_moe", MODELS["qwen3, a mixture"][1] | {"mlp_only_layers": []}),
+    "gemma3": (
+        "gemma3_text",
+        {
+            "head_dim": 12, "query_pre_attn_scalar": 12, "sliding_window": 5,
+            "num_hidden_layers": 7, "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+        },
+    ),
+    "longrope": ("phi3", LONGROPE),
+    "bert": ("bert", {}),
+    "roberta": ENCODERS["roberta"],
+}  # fmt: skip
 
 
 def trained() -> Tokenizer:
@@ -46,18 +68,12 @@ def trained() -> Tokenizer:
 def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes: Any) -> None:
     """A model as GGUF, with matrices of 4 bits where `quantised`, and in `parts`."""
     quantised = changes.pop("quantised", None)
-    config: Any = model.config
-    writer = gguf.GGUFWriter(
-        path, changes.pop("architecture", "llama"), split_max_tensors=changes.pop("parts", 0)
-    )
-    writer.add_context_length(config.max_position_embeddings)
-    writer.add_embedding_length(config.hidden_size)
-    writer.add_block_count(config.num_hidden_layers)
-    writer.add_feed_forward_length(config.intermediate_size)
-    writer.add_head_count(config.num_attention_heads)
-    writer.add_head_count_kv(config.num_key_value_heads)
-    writer.add_layer_norm_rms_eps(config.rms_norm_eps)
-    writer.add_rope_freq_base(10_000.0)
+    family = model.config.model_type  # type: ignore[union-attr]
+    own = gguf_files.ARCHITECTURES.get(family, family)
+    architecture = changes.pop("architecture", own)
+    writer = gguf.GGUFWriter(path, architecture, split_max_tensors=changes.pop("parts", 0))
+    for key, value in (gguf_files.metadata(model, own) | changes.pop("metadata", {})).items():
+        writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
     words = sorted(tokenizer.get_vocab().items(), key=lambda it: it[1])
     writer.add_tokenizer_model(changes.pop("model_type", "gpt2"))
     writer.add_tokenizer_pre("gpt-2")
@@ -65,31 +81,21 @@ def written(path: Path, model: torch.nn.Module, tokenizer: Tokenizer, **changes:
     writer.add_token_types([3 if word in ("<s>", "</s>") else 1 for word, _ in words])
     merges = json.loads(tokenizer.to_str())["model"]["merges"]
     writer.add_token_merges([" ".join(merge) for merge in merges])
+    writer.add_bos_token_id(0)
     writer.add_eos_token_id(1)
     if changes.pop("embeds", False):  # as Qwen3-Embedding
         writer.add_add_eos_token(True)
         writer.add_pooling_type(gguf.PoolingType.LAST)
     writer.add_chat_template(TEMPLATE)
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
-    for name, tensor in model.state_dict().items():
-        if name == "lm_head.weight":
-            continue  # tied
-        stem, _, kind = name.rpartition(".")
-        new = names.get_name(stem) or stem
-        array = tensor.float().numpy()
-        if new.endswith(("attn_q", "attn_k")):  # as in convert_hf_to_gguf.py
-            heads = config.num_attention_heads if new[-1] == "q" else config.num_key_value_heads
-            halves = array.reshape(heads, 2, -1, *array.shape[1:])
-            array = halves.swapaxes(1, 2).reshape(array.shape)
+    for name, array in [*gguf_files.tensors(model, own), *changes.pop("tensors", {}).items()]:
         if quantised == Type.Q4_K and array.ndim == 2:
             # as llama-quantize: more bits for what counts most
-            type = Type.Q6_K if new.endswith(("attn_v", "ffn_down")) else quantised
-            writer.add_tensor(f"{new}.{kind}", _blocks(array.shape, type), raw_dtype=type)
-        elif quantised and array.ndim == 2 and array.shape[1] % 32 == 0:
-            data = gguf.quantize(array, quantised)
-            writer.add_tensor(f"{new}.{kind}", data, raw_dtype=quantised)
+            type = Type.Q6_K if "attn_v" in name or "ffn_down" in name else quantised
+            writer.add_tensor(name, _blocks(array.shape, type), raw_dtype=type)
+        elif quantised and array.ndim > 1 and array.shape[-1] % 32 == 0 and "_inp" not in name:
+            writer.add_tensor(name, gguf.quantize(array, quantised), raw_dtype=quantised)
         else:
-            writer.add_tensor(f"{new}.{kind}", array)
+            writer.add_tensor(name, array)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -125,6 +131,81 @@ def test_the_logits_and_tokens_are_the_models(kind: str, tmp_path: Path) -> None
     said = "<s>user\nJa?</s><s>assistant"  # jinja drops the last line break
     assert asked == tokenizer.encode(said).ids
     assert published.ends == {1}
+
+
+def computed(model: Any) -> Any:
+    with torch.no_grad():
+        return model(TOKENS)[0].numpy()
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_each_family_is_read_and_exported(name: str, tmp_path: Path) -> None:
+    from transformers import AutoModel
+
+    model, path = saved(tmp_path / "in", *FAMILIES[name]), tmp_path / "model.gguf"
+    written(path, model, trained())
+    np.testing.assert_allclose(outputs(runner(path), TOKENS), computed(model), atol=1e-4)
+
+    checkpoint = open_checkpoint(path)
+    graph, plan = network_of(checkpoint, "lm")
+    weights: dict[str, Any] = {}
+    for vnode, state in States(graph, checkpoint, plan).items():
+        weights |= weights_of(vnode, decode_state(state)[0])
+    write_checkpoint(tmp_path / "out", weights, checkpoint.files)
+    again = (AutoModel if name in ENCODERS else type(model)).from_pretrained(tmp_path / "out")
+    np.testing.assert_allclose(computed(again), computed(model), atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("name", "more"),
+    [
+        ("phi3", {"intermediate_size": 64}),  # rows of one tensor
+        ("gemma4 E2B", {}),  # columns
+        ("gemma4 26B", {"moe_intermediate_size": 32}),  # experts
+        ("qwen3.5", {"linear_value_head_dim": 32}),  # rows and columns in another order
+    ],
+)
+def test_pieces_of_four_bit_tensors_are_not_rounded_again(
+    name: str, more: dict[str, Any], tmp_path: Path
+) -> None:
+    kind, settings = FAMILIES[name]
+    path = tmp_path / "model.gguf"
+    written(path, saved(tmp_path / "in", kind, settings | more), trained(), quantised=Type.Q4_0)
+    checkpoint = open_checkpoint(path)
+    packed, whole = (
+        States(graph, checkpoint, plan)
+        for graph, plan in (network_of(checkpoint, "lm", weights=it) for it in ("", "float32"))
+    )
+    compared = 0
+    for vnode, state in packed.items():
+        tensors, wanted = decode_state(state)[0], decode_state(whole[vnode])[0]
+        for param in (key.removesuffix(":int4") for key in tensors if key.endswith(":int4")):
+            np.testing.assert_array_equal(plain(tensors)[param], wanted[param])
+            compared += 1
+    assert compared > 15
+
+
+def test_experts_in_mxfp4_become_bfloat16(tmp_path: Path) -> None:
+    kind, settings = FAMILIES["gpt-oss"]
+    model = saved(tmp_path / "in", kind, settings | {"intermediate_size": 32})
+    written(tmp_path / "model.gguf", model, trained(), quantised=Type.MXFP4)
+    checkpoint = open_checkpoint(tmp_path / "model.gguf")
+    assert checkpoint.weights == "bfloat16"
+    down = dict(gguf_files.tensors(model, "gpt-oss"))["blk.1.ffn_down_exps.weight"][2]
+    wanted = gguf.dequantize(gguf.quantize(down, Type.MXFP4), Type.MXFP4)
+    np.testing.assert_array_equal(checkpoint.read("blk.1.ffn_down_exps.weight", 2), wanted)
+
+
+def test_only_layers_that_draft_tokens_are_left_out(tmp_path: Path) -> None:
+    model, path = saved(tmp_path / "in", *FAMILIES["qwen3.5"]), tmp_path / "model.gguf"
+    more = {"blk.3.nextn.enorm.weight": np.ones(32, np.float32)}
+    written(
+        path, model, trained(), tensors=more, metadata={"nextn_predict_layers": 1, "block_count": 4}
+    )
+    np.testing.assert_allclose(outputs(runner(path), TOKENS), computed(model), atol=1e-4)
+    written(path, model, trained(), tensors=more)
+    with pytest.raises(SpecError, match=r"has blk\.3\.nextn"):
+        runner(path)
 
 
 def test_a_model_for_embeddings_says_how_they_are_made(tmp_path: Path) -> None:
@@ -232,6 +313,48 @@ def test_tokens_are_those_of_the_models_own_tokenizer(kind: str, more: dict[str,
     assert found.ends == ({2, 5} if kind == "Llama 3" else {2})
 
 
+def test_gemma_4_lists_its_merges_and_answers_end_with_a_turn() -> None:
+    model = KINDS["Llama 2"]()
+    given = fields(model, model="gemma4", scores=None)
+    found = Published(tokenizer_files(given.get, embeds=False, ends=("</a>", "<absent>")))
+    assert found.encode(LONG) == Published(files(model)).encode(LONG)
+    assert found.ends == {2, model.token_to_id("</a>")}
+
+
+@pytest.mark.parametrize("kind", ["bert", "t5"])
+def test_the_tokenizers_of_encoders(kind: str) -> None:
+    special = ["<s>", "<pad>", "</s>", "<unk>"]
+    if kind == "bert":
+        own = Tokenizer(models.WordPiece(unk_token="<unk>"))
+        own.normalizer, own.pre_tokenizer = (
+            normalizers.BertNormalizer(),
+            pre_tokenizers.BertPreTokenizer(),
+        )
+        trainer: Any = trainers.WordPieceTrainer(
+            vocab_size=80, special_tokens=special, show_progress=False
+        )
+    else:
+        own = Tokenizer(models.Unigram())
+        own.pre_tokenizer = pre_tokenizers.Sequence(
+            [pre_tokenizers.WhitespaceSplit(), pre_tokenizers.Metaspace()]
+        )
+        trainer = trainers.UnigramTrainer(
+            special_tokens=special, unk_token="<unk>", show_progress=False
+        )
+    own.train_from_iterator([TEXT] * 9, trainer)
+    words = [own.id_to_token(number) for number in range(own.get_vocab_size())]
+    more = {"bos_token_id": 0, "seperator_token_id": 2, "unknown_token_id": 3, "model": kind}
+    if kind == "bert":
+        words[4:] = [word[2:] if word[:2] == "##" else f"\u2581{word}" for word in words[4:]]
+    else:
+        more["scores"] = [score for _, score in json.loads(own.to_str())["model"]["vocab"]]
+    more |= {"tokens": words, "token_type": [3 if word in special else 1 for word in words]}
+    given = {f"tokenizer.ggml.{key}": value for key, value in more.items()}
+    found = Published(tokenizer_files({"general.architecture": "bert", **given}.get, embeds=True))
+    text = f"{TEXT} Unseen \u732b"
+    assert found.encode(text) == [0, *own.encode(text).ids, 2]
+
+
 @pytest.mark.parametrize("pre", [None, "default", "unheard-of"])
 def test_an_unknown_way_to_split_texts_is_refused(pre: str | None) -> None:
     given = fields(KINDS["GPT-2"](), model="gpt2", pre=pre)
@@ -248,12 +371,33 @@ def test_how_llama_3_came_to_longer_texts(tmp_path: Path) -> None:
         llama3_scaling(np.linspace(1, 8, 32), 500_000.0, 64)
 
 
+def test_a_damaged_header_is_refused_or_harmless(tmp_path: Path) -> None:
+    path = tmp_path / "model.gguf"
+    written(path, saved(tmp_path / "in", *FAMILIES["gemma4 26B"]), trained())
+    data, random = path.read_bytes(), np.random.default_rng(1)
+    size, refused = read_header(io.BytesIO(data).read, "").size_bytes, 0
+    for place in random.integers(size, size=150):
+        damaged = bytearray(data)
+        damaged[place] ^= 1 << random.integers(8)
+        (copy := tmp_path / f"{place}.gguf").write_bytes(damaged)
+        try:
+            checkpoint = open_checkpoint(copy)
+            graph, plan = network_of(checkpoint, "lm")
+            States(graph, checkpoint, plan)
+        except (SpecError, UsageError):
+            refused += 1
+        copy.unlink()
+    assert refused > 50
+
+
 def test_what_is_not_supported_is_named(tmp_path: Path) -> None:
     tokenizer = trained()
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
     for changes, said in (
         ({"architecture": "mamba"}, "architecture 'mamba' are not supported"),
+        ({"metadata": {"expert_count": 8}}, "llama.expert_count=8 of this GGUF file"),
+        ({"metadata": {"attention.head_count": [4, 2, 4]}}, r"head_count=\[4, 2, 4\]"),
         ({"model_type": "rwkv"}, "or the checkpoint's directory"),
     ):
         written(tmp_path / "model.gguf", model, tokenizer, **changes)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +15,8 @@ import huggingface_hub
 import pytest
 from huggingface_hub.utils import filter_repo_objects
 from talkative import config, tokenizer_files
+from test_families import MODELS, saved
+from test_gguf import trained, written
 
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.language import hub
@@ -113,6 +118,41 @@ def test_a_repository_of_gguf_files(get: Get) -> None:
     parts = {f"Q8/model-0000{part}-of-00002.gguf": "" for part in (1, 2)}
     with pytest.raises(UsageError, match=r"3 GGUF files.* such as owner/name/model.Q4_K_M.gguf"):
         get({"model.Q4_K_M.gguf": "", **parts}, "owner/name")
+
+
+@pytest.fixture
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The files of `get` are also on loopback, where headers are read."""
+    there = tmp_path / "there"
+    there.mkdir()
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", False)
+    handler = partial(SimpleHTTPRequestHandler, directory=str(there))
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(huggingface_hub, "hf_hub_url", lambda _, file, **__: f"{url}/{file}")
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.usefixtures("served")
+def test_a_gguf_file_is_checked_by_its_header_first(get: Get, tmp_path: Path) -> None:
+    model, there = saved(tmp_path / "in", *MODELS["llama"]), tmp_path / "there"
+    for changes, said in (
+        ({"architecture": "mamba"}, "architecture 'mamba'"),
+        ({"model_type": "rwkv"}, "the tokenizer of this GGUF file"),
+        ({"metadata": {"logit_scale": 2.0}}, "logit_scale"),
+    ):
+        written(there / "other.gguf", model, trained(), **changes)
+        with pytest.raises(SpecError, match=said):
+            get({}, "owner/name/other.gguf")
+        assert not list((tmp_path / "here").iterdir())
+    written(there / "model.gguf", model, trained(), parts=20)
+    path, came = get({}, "owner/name/model-00002-of-00002.gguf")
+    assert path.name == "model-00001-of-00002.gguf"
+    assert came == [path.name, "model-00002-of-00002.gguf"]
 
 
 def test_a_repository_without_safe_weights(get: Get) -> None:
