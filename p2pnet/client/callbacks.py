@@ -227,10 +227,9 @@ def all_callbacks(
 def epoch_line(row: Mapping[str, Any]) -> str:
     """An epoch in a line."""
     accuracy = "" if row["accuracy"] is None else f", accuracy {row['accuracy']:.4f}"
-    return (
-        f"epoch {row['epoch']}: loss {row['loss']:.4f}{accuracy}, "
-        f"{row['samples_per_s']:.0f} samples/s"
-    )
+    # Nobody has timed the first step of a job, which may be all of an epoch.
+    speed = "" if row["samples_per_s"] is None else f", {row['samples_per_s']:.0f} samples/s"
+    return f"epoch {row['epoch']}: loss {row['loss']:.4f}{accuracy}{speed}"
 
 
 def score_line(score: Mapping[str, Any]) -> str:
