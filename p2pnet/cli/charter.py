@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -23,14 +24,11 @@ from p2pnet.cli.options import (
     json_option,
 )
 from p2pnet.cli.output import show_key
-from p2pnet.errors import UsageError
-
-if TYPE_CHECKING:
-    from p2pnet.client import Client
+from p2pnet.errors import NotFoundError, UsageError
 
 charter_option = click.option(
     "--charter", "charter_id", default="", metavar="ID",
-    help="Default: the one that `p2pnet charter show ID` has named last.",
+    help="Default: the one that you last began, signed, forked to, or named to `charter show`.",
 )  # fmt: skip
 why_option = click.option(
     "--why", default="", metavar="TEXT", help="Shown to everybody; up to 200 characters."
@@ -80,23 +78,17 @@ def new(
 ) -> None:
     """Begin a charter. It holds once enough governors have signed it.
 
-    JSON: as of `proposals`, and the `charter`'s id.
+    JSON: as of `proposals`.
     """
-    from p2pnet.client import charters
-    from p2pnet.dht.charter import Changes
-    from p2pnet.dht.service_file import public_key_of
-
-    keys = [public_key_of(it) for it in governors]
-    changes = Changes(access=access_of(may_train, may_infer, may_export))
+    access = access_of(may_train, may_infer, may_export)
     with asked.connect() as client:
-        founder = client.owner()
-        if founder.public_key not in keys:
-            raise UsageError(f"you found it, so name yourself, too: --governor {founder.peer_id}")
-        row = client.run(
-            charters.begin(client.session, founder, name, keys, threshold, why=why, changes=changes)
-        )
-    charters.choose(asked.data_dir, row["charter"])
+        row = client.new_charter(name, governors, threshold, access=access, why=why)
     lines = [f"Charter {row['charter']}", *_proposal_text(row)]
+    if row["changes"]["train"]["would_be"] == "anyone":
+        lines += [
+            "Anyone in the swarm may train its model on any data, and so ruin it. `p2pnet propose "
+            "--train owner` leaves training to the governors, `--train-on DATA` fixes the data."
+        ]
     if row["missing"]:
         lines += [f"Other governors: p2pnet sign {row['id']} --charter {row['charter']}"]
     asked.print(row, lines)
@@ -117,16 +109,15 @@ def show(charter_id: str, only_key: bool, asked: Asked) -> None:
     "owners", "release_key", "contradiction"}; `contradiction`: another decision that cannot hold
     beside this one, or null.
     """
-    from p2pnet.client import charters, release_keys
+    from p2pnet.client.charters import WORDS
 
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        _, seen = client.run(charters.find_charter(client.session, chosen))
-        charters.choose(asked.data_dir, chosen)
-        row = charters.charter_json(seen)
-    if only_key:
-        click.echo(release_keys.pem_of(seen), nl=False)
-        return
+        if charter_id:
+            client.choose_charter(charter_id)
+        if only_key:
+            click.echo(client.release_key(), nl=False)
+            return
+        row = client.charter()
     lines = [
         f"{row['name']}  {row['id']}",
         f"  decided    {_decision(row)}",
@@ -134,7 +125,7 @@ def show(charter_id: str, only_key: bool, asked: Asked) -> None:
         *(f"             {governor}" for governor in row["governors"]),
     ]
     for what in ("train", "infer", "export", "datasets", "release", "networks"):
-        lines += [f"  {charters.WORDS.get(what, what)}: {_plain(row[what])}"]
+        lines += [f"  {WORDS.get(what, what)}: {_term(what, row[what])}"]
     if clash := row["contradiction"]:
         lines += [
             f"Governors have also signed {_decision(clash)}, which contradicts this. Ask them: a "
@@ -152,14 +143,8 @@ def history(charter_id: str, asked: Asked) -> None:
     JSON: a list of {"name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
     "changes"}; `changes`: {"is", "would_be"} by what they change.
     """
-    from p2pnet.client import charters
-    from p2pnet.client.lists import find_all
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        lists, seen = client.run(charters.find_charter(client.session, chosen))
-        last = charters.standing_list(seen)
-        rows = charters.history_json(client.run(find_all(client.session, lists, last)))
+        rows = client.charter_history(charter_id)
     lines = (
         line
         for row in rows
@@ -172,12 +157,19 @@ def history(charter_id: str, asked: Asked) -> None:
 @click.option("--release", "step", type=Whole(1), metavar="STEP",
               help="Release the weights after this step, for who names the charter.")  # fmt: skip
 @click.option("--of", default="", metavar="NETWORK",
-              help="With --release: what was trained. Default: as last time.")  # fmt: skip
+              help="For --release and --train-on. Default: as last time.")  # fmt: skip
+@click.option("--as", "name", default="", metavar="NAME",
+              help="With --release: its name. Default: NETWORK-STEP.")  # fmt: skip
+@click.option("--allow", multiple=True, metavar="PEER",
+              help="With --release: only this peer may orchestrate it; repeatable. Default: as for "
+              "NETWORK.")  # fmt: skip
 @click.option("--add-governor", "add", multiple=True, metavar="KEY", help="Repeatable.")
 @click.option("--remove-governor", "remove", multiple=True, metavar="KEY", help="Repeatable.")
 @click.option("--threshold", type=Whole(1), help="How many governors must sign from then on.")
-@click.option("--train-on", "datasets", multiple=True, metavar="DATASET",
-              help="What the model is trained on, instead of before; repeatable.")  # fmt: skip
+@click.option("--train-on", "datasets", multiple=True, metavar="DATA",
+              help="Allow training only on this data, instead of that before; repeatable. A "
+              "dataset, or as for `train --data`.")  # fmt: skip
+@click.option("--train-on-any", "any_data", is_flag=True, help="Allow training on any data again.")
 @click.option("--host", "networks", multiple=True, metavar="NETWORK",
               help="Have volunteers host this network, too; repeatable.")  # fmt: skip
 @click.option("--drop", multiple=True, metavar="NETWORK", help="No longer; repeatable.")
@@ -196,10 +188,13 @@ def history(charter_id: str, asked: Asked) -> None:
 def propose(
     step: int | None,
     of: str,
+    name: str,
+    allow: tuple[str, ...],
     add: tuple[str, ...],
     remove: tuple[str, ...],
     threshold: int | None,
     datasets: tuple[str, ...],
+    any_data: bool,
     networks: tuple[str, ...],
     drop: tuple[str, ...],
     key_file: Path | None,
@@ -216,45 +211,46 @@ def propose(
     It holds once enough governors have signed it. New governors must sign, too: enough of those
     until then, and enough of those from then on. JSON: as of `proposals`.
     """
-    from p2pnet.client import charters, release_keys, releases
-    from p2pnet.dht.charter import Changes
-    from p2pnet.dht.service_file import public_key_of
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
+    if datasets and any_data:
+        raise UsageError("--train-on-any allows all data: leave it out, or --train-on")
     with asked.connect() as client:
-        session, me = client.session, client.owner()
-
-        def id_of(name: str) -> str:
-            return client.network(name).info.network_id
-
-        release = None
-        if step is not None:
-            _, seen = client.run(charters.find_charter(session, chosen))
-            network = client.network(of or charters.governed_network(seen))
-            release = client.run(
-                releases.release(session, me, network.info, step, charters.access_terms(seen)),
-                RELEASE_S,
-            )
-            made = client.network(release.network_id).info
-            client.run(charters.apply(session, me, made, chosen))
-        changes = Changes(
-            add=tuple(map(public_key_of, add)),
-            remove=tuple(map(public_key_of, remove)),
+        row = client.propose(
+            charter_id,
+            release=step,
+            of=of,
+            name=name,
+            allow=allow,
+            add_governors=add,
+            remove_governors=remove,
             threshold=threshold,
             access=access_of(may_train, may_infer, may_export),
-            datasets=tuple(client.dataset(it)["dataset_id"] for it in datasets) or None,
-            networks=tuple(map(id_of, networks)),
-            drop=tuple(map(id_of, drop)),
-            release=release,
-            release_key=release_keys.read_public(key_file) if key_file else None,
-        )
-        row = client.run(
-            charters.propose(session, me, chosen, changes, why=why, lapse_ms=round(for_s * 1000))
+            train_on=datasets if datasets or any_data else None,
+            host=networks,
+            drop=drop,
+            release_key=key_file or "",
+            why=why,
+            lapses_in_s=for_s,
         )
     asked.print(row, _proposal_text(row))
 
 
-RELEASE_S = 3600.0
+@charter.command()
+@click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
+                type=AnyPath(exists=True, path_type=Path))  # fmt: skip
+@click.option("--step", type=Whole(1), help="Of an earlier release. Default: the last one.")
+@charter_option
+@client_options
+def verify(path: Path | None, step: int | None, charter_id: str, asked: Asked) -> None:
+    """Verify weights against the digest that governors signed.
+
+    FILE (.safetensors) or DIRECTORY is what `p2pnet export CHARTER` wrote; by default the weights
+    in the swarm are verified. Exits with 1 if they differ.
+
+    JSON: the release, {"name", "network_id", "step", "of", "model_digest"}.
+    """
+    with asked.connect() as client:
+        release = client.verify_release(path or "", charter_id, step=step)
+    asked.print(release, f"{path or 'The swarm'} has what the governors signed: {_plain(release)}")
 
 
 @charter.command()
@@ -267,14 +263,11 @@ def apply(name: str, charter_id: str, asked: Asked) -> None:
     Later decisions reach its hosts by themselves; if they could not, anybody can do this again.
     JSON: {"train", "infer", "export"}.
     """
-    from p2pnet.client import charters
+    from p2pnet.client.charters import WORDS
 
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        network = client.network(name)
-        work = charters.apply(client.session, client.owner(), network.info, chosen)
-        access = client.run(work)
-    asked.print(access, (f"{charters.WORDS[use]}: {_plain(who)}" for use, who in access.items()))
+        access = client.apply_charter(name, charter_id)
+    asked.print(access, (f"{WORDS[use]}: {_term(use, who)}" for use, who in access.items()))
 
 
 @click.command()
@@ -284,18 +277,21 @@ def apply(name: str, charter_id: str, asked: Asked) -> None:
 def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
     """Show what governors are asked to sign: what would change, beside what is.
 
-    JSON: a list of {"id", "name", "decision", "stage", "proposed_at_ms", "lapses_at_ms",
-    "proposer", "why", "signatures", "missing", "objections", "changes"}; `stage`: open, decided,
-    rejected, overtaken or lapsed; `missing`: which signatures; `objections`: reasons by governor.
+    JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms",
+    "lapses_at_ms", "proposer", "why", "signatures", "missing", "objections", "changes"}; `stage`:
+    open, decided, rejected, overtaken or lapsed; `missing`: which signatures; `objections`: reasons
+    by governor.
     """
-    from p2pnet.client import charters
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        _, seen = client.run(charters.find_charter(client.session, chosen))
-    rows = charters.proposals_json(seen, whole=whole)
-    lines = chain.from_iterable(map(_proposal_text, rows))
-    asked.print(rows, lines, "There is nothing to decide.")
+        rows = client.proposals(charter_id, closed=whole)
+        if rows:
+            lines = [f"{rows[0]['name']}  {rows[0]['charter']}"]
+        else:
+            lines = ["There is nothing to decide."]
+            with suppress(NotFoundError):  # its first list has lapsed
+                holds = client.charter(charter_id)
+                lines.insert(0, f"{holds['name']}  {holds['id']}")
+    asked.print(rows, chain(lines, *map(_proposal_text, rows)))
 
 
 @click.command()
@@ -305,18 +301,12 @@ def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
 def sign(proposal: str, charter_id: str, asked: Asked) -> None:
     """Sign a proposal, as a governor. A signature cannot be taken back.
 
-    JSON: as of `proposals`.
+    The weights of a release are fetched and verified first. JSON: as of `proposals`.
     """
-    from p2pnet.client import charters
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        row = client.run(charters.sign(client.session, client.owner(), chosen, proposal))
-        late = [] if row["missing"] else _pass_on(client, chosen)
-    charters.choose(asked.data_dir, chosen)
+        row = client.sign(proposal, charter_id)
+        client.choose_charter(row["charter"])
     asked.print(row, _proposal_text(row))
-    for problem in late:
-        click.echo(f"`p2pnet charter apply` has to tell network {problem}", err=True)
 
 
 @click.command("object")
@@ -329,11 +319,8 @@ def object_(proposal: str, why: str, charter_id: str, asked: Asked) -> None:
 
     If so many object that too few are left to sign, it is rejected. JSON: as of `proposals`.
     """
-    from p2pnet.client import charters
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        row = client.run(charters.oppose(client.session, client.owner(), chosen, proposal, why))
+        row = client.object_to(proposal, why, charter_id)
     asked.print(row, _proposal_text(row))
 
 
@@ -348,32 +335,20 @@ def fork(name: str, of: str, step: int | None, charter_id: str, asked: Asked) ->
     """Go on with a model on your own, under a charter of your own.
 
     NAME is that of the new network and of the new charter, which keeps the history and the credits
-    of the old one. Whoever may export a network can do this; nobody needs to agree.
+    of the old one. Whoever may export a network can do this; nobody needs to agree. Other verbs
+    mean the new charter from then on.
 
-    JSON: {"charter", "network_id", "name", "step"}.
+    JSON: {"charter", "network_id", "name", "step", "forked_from"}.
     """
-    from p2pnet.client import charters, credited, releases
-
-    chosen = charters.chosen_id(asked.data_dir, charter_id)
     with asked.connect() as client:
-        session, me = client.session, client.owner()
-        _, seen = client.run(charters.find_charter(session, chosen))
-        network = client.network(of or charters.governed_network(seen))
-        credits = client.run(credited.credits(session, asked.data_dir, network.info))
-        info, at = client.run(releases.copy_of(session, me, network.info, name, step), RELEASE_S)
-        origin = charters.origin_of(chosen, network.info, at, credits)
-        began = client.run(charters.begin_fork(session, me, seen, info, origin))
-    charters.choose(asked.data_dir, began["charter"])
-    row = {"charter": began["charter"], "network_id": info.network_id, "name": name, "step": at}
-    text = f"{name} ({info.network_id}) goes on from step {at}, under your charter"
-    asked.print(row, f"{text} {began['charter']}.")
-
-
-def _pass_on(client: Client, charter_id: str) -> list[str]:
-    from p2pnet.client import charters
-
-    work = charters.apply_to_all(client.session, client.owner(), charter_id)
-    return client.run(work, RELEASE_S)
+        row = client.fork(name, charter_id, of=of, step=step)
+    lines = [
+        f"{name} ({row['network_id']}) goes on from step {row['step']}, under your charter "
+        f"{row['charter']}.",
+        "`proposals`, `propose` and `sign` mean that charter from now on. `p2pnet charter show "
+        f"{row['forked_from']}` returns to the one that you forked.",
+    ]
+    asked.print(row, lines)
 
 
 def _proposal_text(row: dict[str, Any]) -> Iterator[str]:
@@ -398,6 +373,13 @@ def _changes_text(changes: dict[str, Any]) -> Iterator[str]:
                         yield f"    {WORDS.get(what, what)} {sign} {it}"
         else:
             yield f"    {WORDS.get(what, what)}: {_plain(is_)} -> {_plain(would_be)}"
+
+
+def _term(what: str, value: Any) -> str:
+    """What a term of a charter means."""
+    if what in ("train", "infer", "export") and value != "anyone":
+        return ", ".join(["the governors", *([] if value == "owner" else value)])
+    return "any data" if what == "datasets" and not value else _plain(value)
 
 
 def _plain(value: Any) -> str:

@@ -33,6 +33,7 @@ def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
     \b
     JSON: {"step", "samples", "loss", "accuracy", "perplexity", "mean_absolute_error",
         "answers", "classes", "confusion"}; null where it does not apply
+    step: for a charter, that of its release
     answers: one a sample, or a token
     classes: their names; empty if they are numbers
     confusion: with --confusion, a row for each class, with how often it was taken for each
@@ -46,7 +47,8 @@ def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
         raise UsageError(f"{name} does not tell up to 1,000 classes: leave out --confusion")
     figures = ("loss", "accuracy", "perplexity", "mean_absolute_error")
     said = [f"{it.replace('_', ' ')} {found[it]:.4f}" for it in figures if found[it] is not None]
-    where = f"after step {found['step']}, on {found['samples']} samples"
+    step = f"after step {found['step']}, " if found["step"] else ""  # an imported model has none
+    where = f"{step}on {found['samples']} samples"
     lines = [f"{name} {where}: {', '.join(said)}"]
     if confusion:
         count = len(found["confusion"])

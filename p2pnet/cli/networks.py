@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -98,19 +98,12 @@ def submit(
 
     JSON: {"network_id", "name", "vnodes", "orchestrator", "micro_batches", "batch_max"}.
     """
-    from p2pnet.client import charters
     from p2pnet.client.open_settings import explain
     from p2pnet.graph.spec import load_spec, with_access
 
-    access: Mapping[str, str | Sequence[str]] = access_of(may_train, may_infer, may_export)
-    if access and charter_id:
-        raise UsageError("a charter says who may use it: leave out --train, --infer and --export")
+    access = access_of(may_train, may_infer, may_export)
     graph = with_access(load_spec(spec), access)  # reports an invalid spec before connecting
     with asked.connect() as client:
-        if charter_id:
-            by = charters.terms_for(client.session, client.owner(), charter_id)
-            access = client.run(by)
-            graph = with_access(graph, access)
         network = client.submit(
             spec,
             name=name,
@@ -122,15 +115,13 @@ def submit(
             expires_in_s=expires,
             access=access,
             keep=keep or 0,
+            charter=charter_id,
         )
-        if charter_id:
-            info = network.info
-            client.run(charters.apply(client.session, client.owner(), info, charter_id))
         made = network.graph
     info = network.info
     row = {"network_id": info.network_id, "name": info.name, "vnodes": list(info.vnodes)}
     placed = f"{info.name} ({info.network_id}) is placed: {len(info.vnodes)} VNodes."
-    lines = [f"{placed} {_what_next(made)}", *_who_may(graph.access.shown())]
+    lines = [f"{placed} {_what_next(made)}", *_who_may(made.access.shown())]
     lines += explain(graph, made)
     chosen = {"micro_batches": made.micro_batches, "batch_max": made.batch_max}
     asked.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
@@ -259,12 +250,17 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
     Names are VNODE.PARAM. Of an adapter, the output may also be a directory, for peft. An ONNX file
     has the network's inputs by their names, takes any number of samples, and gives "output".
 
-    JSON: {"tensors", "model_digest"}. The digest is SHA-256 over the tensors in the order of their
-    names: name, dtype and shape, each with a zero byte after it, and little-endian data.
+    A release is first verified against the digest that its governors signed, and `p2pnet charter
+    verify` does that for what was written.
+
+    JSON: {"tensors", "model_digest", "release_digest"}. The digest is SHA-256 over the tensors in
+    the order of their names: name, dtype and shape, each with a zero byte after it, and
+    little-endian data. `release_digest`: the signed one, or null; it also covers the weights that
+    an adapter's directory leaves out.
     """
-    from p2pnet.client import charters, release_keys
-    from p2pnet.client.network import ONNX, check_weights_path, write_weights
-    from p2pnet.dht.manifest import is_network_id
+    from p2pnet.client.network import ONNX, check_weights_path
+    from p2pnet.client.release_checks import signed_digest
+    from p2pnet.client.release_keys import signature_of
     from p2pnet.vnode.state import model_digest
 
     if not output.is_dir():
@@ -275,22 +271,22 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
         check_onnx()
     with asked.connect() as client:
         network = client.network(name)
-        if key_file is not None:
-            charter = charters.find_charter(
-                client.session, charters.chosen_id(asked.data_dir, name)
-            )
-            key = release_keys.read_private(key_file, client.run(charter)[1])
-        if step and is_network_id(name) and name != network.info.network_id:  # a charter's
-            network, step = client.network(f"{name}@{step}"), None
-        whole = output.is_dir() or output.suffix.lower() == ONNX
-        whole = whole or (not output.suffix and bool(network.graph.tokenizer))
-        weights = network.export(output, step) if whole else network.weights(step)
-    if not whole:
-        write_weights(output, weights)
-    signature = "" if key_file is None else f" Signed: {release_keys.sign(output, key)}."
-    digest = model_digest(weights)
-    text = f"{len(weights)} tensors written to {output}. Model digest {digest}.{signature}"
-    asked.print({"tensors": len(weights), "model_digest": digest}, text)
+        if step and network.info.charter:
+            network, step = client.network(f"{name.partition('@')[0]}@{step}"), None
+        weights = network.export(output, step, sign=key_file or "")
+    digest, signed = model_digest(weights), signed_digest(network.info)
+    signature = "" if key_file is None else f" Signed: {signature_of(output)}."
+    lines = [f"{len(weights)} tensors written to {output}. Model digest {digest}.{signature}"]
+    if signed:
+        whose = "its governors signed" if network.info.charter else "its manifest names"
+        lines += [
+            f"They are the release {network.name}, with the digest that {whose}."
+            if digest == signed
+            else f"They are the adapter of the release {network.name}. With its base model they "
+            f"have the digest that {whose}: {signed}."
+        ]
+    row = {"tensors": len(weights), "model_digest": digest, "release_digest": signed or None}
+    asked.print(row, lines)
 
 
 @click.command()

@@ -16,7 +16,15 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import checkpoints, kept_datasets, names, tickets, training_jobs
+from p2pnet.client import (
+    checkpoints,
+    governed_networks,
+    kept_datasets,
+    names,
+    tickets,
+    training_jobs,
+)
+from p2pnet.client.charter_calls import CharterCalls
 from p2pnet.client.describe import member_json
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.client.local_node import control_socket
@@ -85,9 +93,10 @@ class SubmitOptions(ModelSettings, total=False):
     access: Mapping[str, str | Sequence[str]]
     keep: int
     exist_ok: bool
+    charter: str
 
 
-class AsyncClient:
+class AsyncClient(CharterCalls):
     """A client of a swarm, through the local node or with `bootstrap`.
 
     Use it in an `async with`; it then belongs to the running event loop.
@@ -192,6 +201,7 @@ class AsyncClient:
         access: Mapping[str, str | Sequence[str]] | None = None,
         keep: int = 0,
         exist_ok: bool = False,
+        charter: str = "",
         **settings: Unpack[ModelSettings],
     ) -> AsyncNetwork:
         """Submits a network and waits until it is placed.
@@ -216,6 +226,7 @@ class AsyncClient:
                 as there.
             exist_ok: if this network was submitted before, it is returned as it is now, with what
                 it has learned.
+            charter: the id of one whose governors say who may use it, instead of `access`.
 
         Raises:
             SpecError: the network is invalid; says where.
@@ -225,6 +236,13 @@ class AsyncClient:
         from p2pnet.graph.groups import is_same, regrouped
         from p2pnet.graph.spec import load_spec, with_access
 
+        if charter:
+            if access:
+                raise UsageError(
+                    "a charter says who may use it: leave out --train, --infer and --export"
+                )
+            charter = self._charter_id(charter)
+            access = await limited(governed_networks.terms_for(self.session, self.owner(), charter))
         states: dict[str, bytes] = {}
         if isinstance(model, (str, Path, Mapping)):
             if settings:
@@ -263,11 +281,16 @@ class AsyncClient:
             there = await network.graph()
             if not is_same(there, finished({key: getattr(there, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
-            return network
-        graph, _ = await limited(choose(self.session, finished), SUBMIT_TIMEOUT_S)
-        terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
-        submitting = self.session.submit(graph, self.owner(), states, orchestrator, terms)
-        return AsyncNetwork(self, await limited(submitting, SUBMIT_TIMEOUT_S))
+        else:
+            graph, _ = await limited(choose(self.session, finished), SUBMIT_TIMEOUT_S)
+            terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
+            submitting = self.session.submit(graph, self.owner(), states, orchestrator, terms)
+            network = AsyncNetwork(self, await limited(submitting, SUBMIT_TIMEOUT_S))
+        if charter:
+            await limited(
+                governed_networks.apply(self.session, self.owner(), network.info, charter)
+            )
+        return network
 
     async def import_model(
         self,

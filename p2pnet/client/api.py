@@ -257,6 +257,19 @@ class Client:
     drop_data = blocking(AsyncClient.drop_data)
     jobs = blocking(AsyncClient.jobs)
 
+    new_charter = blocking(AsyncClient.new_charter)
+    choose_charter = blocking(AsyncClient.choose_charter)
+    charter = blocking(AsyncClient.charter)
+    charter_history = blocking(AsyncClient.charter_history)
+    release_key = blocking(AsyncClient.release_key)
+    apply_charter = blocking(AsyncClient.apply_charter)
+    proposals = blocking(AsyncClient.proposals)
+    propose = blocking(AsyncClient.propose)
+    sign = blocking(AsyncClient.sign)
+    object_to = blocking(AsyncClient.object_to)
+    verify_release = blocking(AsyncClient.verify_release)
+    fork = blocking(AsyncClient.fork)
+
     def submit(
         self, model: str | Path | Mapping[str, Any] | nn.Module, **options: Unpack[SubmitOptions]
     ) -> Network:
@@ -332,6 +345,7 @@ class Network:
         return self._wait(self._twin.graph())
 
     samples = blocking(AsyncNetwork.samples)
+    register_data = blocking(AsyncNetwork.register_data)
     inputs = blocking(AsyncNetwork.inputs)
     classes = blocking(AsyncNetwork.classes)
 

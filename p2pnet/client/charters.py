@@ -7,7 +7,6 @@ local node knows what it has seen, so all of it can be read while nobody else is
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.dht import pinned, publish
 from p2pnet.client.lists import find, find_all
-from p2pnet.client.networks import check_owner
+from p2pnet.client.releases import check_proposed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.dht import charter as charters
 from p2pnet.dht import governing
@@ -26,10 +25,7 @@ from p2pnet.dht.lists import Lists
 from p2pnet.dht.manifest import is_network_id
 from p2pnet.dht.proposals import open_any, version_id
 from p2pnet.dht.service import Service, missing
-from p2pnet.errors import NotFoundError, RemoteError, UsageError
-from p2pnet.graph.access import Access
-from p2pnet.log.governed import governed, owners_terms, pass_on
-from p2pnet.log.new_entries import new_access
+from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.v1 import log_pb2, records_pb2
 
 WORDS = {  # where people say it otherwise than JSON
@@ -139,6 +135,7 @@ def proposal_json(seen: Governed, proposal: Service) -> dict[str, Any]:
     was = seen.standing[0] if seen.standing else None
     return {
         "id": version_id(proposal.payload)[:SHORT],
+        "charter": seen.charter_id,
         "name": proposal.name,
         **_decision_json(proposal),
         "stage": str(seen.stage_of(proposal, wall_ms())),
@@ -153,6 +150,26 @@ def proposals_json(seen: Governed, *, whole: bool = False) -> list[dict[str, Any
     """What governors can sign; `whole`: and what can no longer be decided."""
     rows = [proposal_json(seen, it) for it in seen.proposals]
     return [row for row in rows if whole or row["stage"] == Stage.OPEN]
+
+
+def awaits(seen: Governed, governor: KeyPair) -> bool:
+    """Whether a charter has an open proposal that a governor has not signed or objected to."""
+    me = governor.public_key
+    return any(
+        me in standing_list(seen).governors
+        and me not in (*proposal.signers, *proposal.objections)
+        and seen.stage_of(proposal, wall_ms()) is Stage.OPEN
+        for proposal in seen.proposals
+    )
+
+
+async def left_by_fork(session: Session, lists: Lists, seen: Governed) -> Governed | None:
+    """The charter that this one was forked from; None if there is none, or nobody knows it."""
+    for each in await find_all(session, lists, seen.standing[0]) if seen.standing else ():
+        if each.charter is not None and (left := each.charter.origin.charter_id):
+            found = Governed(await find(session, left), left)
+            return found if found.standing else None
+    return None
 
 
 async def whole_json(session: Session, data_dir: Path) -> dict[str, Any] | None:
@@ -186,7 +203,7 @@ async def begin(
     threshold: int,
     **more: Any,
 ) -> dict[str, Any]:
-    """Proposes a new charter; returns its first list, as a proposal with the `charter`'s id.
+    """Proposes a new charter; returns its first list, as a proposal.
 
     `more`: see `p2pnet.dht.governing.begin`.
     """
@@ -196,7 +213,7 @@ async def begin(
     first = open_any(signed)
     await publish(session, signed)
     seen = Governed(lists, first.service_id)
-    return {"charter": first.service_id, **proposal_json(seen, first)}
+    return proposal_json(seen, first) | {"changes": changes_json(None, first)}  # if it holds, too
 
 
 async def propose(
@@ -218,11 +235,27 @@ async def propose(
 async def sign(
     session: Session, governor: KeyPair, charter_id: str, proposal: str
 ) -> dict[str, Any]:
-    """Signs a proposal, whose id begins so; returns it as it is then."""
+    """Signs a proposal, whose id begins so; returns it as it is then.
+
+    Raises:
+        ForgedError: it releases other weights than it says; nothing is signed.
+    """
     _, seen = await find_charter(session, charter_id)
-    signed = seen.sign(seen.find(proposal).signed, governor, wall_ms())
+    found = seen.find(proposal)
+    signed = seen.sign(found.signed, governor, wall_ms())
+    release = _new_release(seen, found)
+    if release is not None and governor.public_key not in found.signers:
+        await check_proposed(session, release)
     await publish(session, signed)
     return proposal_json(seen, open_any(signed))
+
+
+def _new_release(seen: Governed, proposal: Service) -> records_pb2.Release | None:
+    """What a proposal releases, unless that holds already."""
+    assert proposal.charter is not None
+    release = proposal.charter.release
+    holds = any(it.charter is not None and it.charter.release == release for it in seen.standing)
+    return release if proposal.charter.HasField("release") and not holds else None
 
 
 async def oppose(
@@ -287,77 +320,6 @@ def governed_network(seen: Governed) -> str:
     if len(last.networks) == 1:
         return last.networks[0]
     raise UsageError(f"which network of {last.name}? Name it with --of NETWORK")
-
-
-async def apply(
-    session: Session, user: KeyPair, network: NetworkInfo, charter_id: str
-) -> Mapping[str, str | list[str]]:
-    """Has the governors of a charter say who may use a network; returns what they say.
-
-    At first only its owner can leave that to them, for good. Later anybody can pass on what they
-    have decided since.
-
-    Raises:
-        UsageError: `user` is not its owner, or it is under another charter.
-        RemoteError: there is no orchestrator, or the log cannot be written.
-    """
-    lists, seen = await find_charter(session, charter_id)
-    last = standing_list(seen)
-    status = await session.status(network)
-    by = governed(status.access) if status.HasField("access") else None
-    if by is None:
-        check_owner(network, user, "leave it to a charter who may use it")
-        access = Access().changed(access_terms(seen))
-        before = log_pb2.AccessTerms.FromString(status.access.payload)
-        access = replace(access, revoked=tuple(sorted(before.revoked.items())))
-        at_ms = max(wall_ms(), before.issued_at_ms + 1)
-        signed = [last.signed.SerializeToString(deterministic=True)]
-        terms = new_access(user, network.network_id, access, at_ms, charter=signed)
-        await session.write_access(network, terms)
-    elif by.newest.version < last.version:
-        since = [
-            it for it in await find_all(session, lists, last) if it.version > by.newest.version
-        ]
-        needed = [it for it in since[::-1] if it.before_id or it == last]
-        known = [lists.of(version_id(it.payload))[0].signed for it in needed]
-        data = [it.SerializeToString(deterministic=True) for it in known]
-        owners = log_pb2.AccessTerms.FromString(owners_terms(status.access).payload)
-        data = [*by.lists[len(owners.charter) :], *data]
-        await session.write_access(network, pass_on(user, status.access, data))
-    return access_terms(seen)
-
-
-async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> list[str]:
-    """Tells the networks that a charter lists what was decided; returns where that failed."""
-    _, seen = await find_charter(session, charter_id)
-    problems = []
-    for network_id in standing_list(seen).networks:
-        try:
-            if (network := await session.look_up(network_id)) is not None:
-                status = await session.status(network)
-                if status.HasField("access") and governed(status.access) is not None:
-                    await apply(session, user, network, charter_id)
-        except (RemoteError, UsageError) as error:
-            problems.append(f"{network_id[:SHORT]}: {error}")
-    return problems
-
-
-async def terms_for(
-    session: Session, submitter: KeyPair, charter_id: str
-) -> Mapping[str, str | list[str]]:
-    """Who may use a network that is submitted under a charter, as in a spec.
-
-    Raises:
-        UsageError: its volunteers would not host what this user submits.
-    """
-    _, seen = await find_charter(session, charter_id)
-    last = standing_list(seen)
-    if submitter.public_key not in last.owners:
-        raise UsageError(
-            f"volunteers host for {last.name} what its governors submit, and you are none: ask one "
-            "of them, or submit it without --charter, and have them `propose --host` it"
-        )
-    return access_terms(seen)
 
 
 def access_terms(seen: Governed) -> Mapping[str, str | list[str]]:

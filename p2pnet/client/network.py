@@ -12,15 +12,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.client import checkpoints, inference, release_checks
+from p2pnet.client import checkpoints, inference, kept_datasets, release_checks, release_keys
 from p2pnet.client.adapters import AdapterFile, adapt, write_adapter
 from p2pnet.client.asked_network import AskedNetwork
+from p2pnet.client.charters import find_charter
 from p2pnet.client.open_network import STEP_TIMEOUT_S, limited
 from p2pnet.client.owned_network import OwnedNetwork
 from p2pnet.client.passes import Passes
 from p2pnet.client.releases import copy_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.trained_network import TrainedNetwork
+from p2pnet.client.training_data import Data
 from p2pnet.errors import ForgedError, RemoteError, ResourceError, UsageError
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
@@ -135,6 +137,24 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         copied, _ = await copy_of(session, owner, self.info, name, to=to)
         return AsyncNetwork(self._client, copied, self._tokenizer)
 
+    async def register_data(self, data: Data) -> str:
+        """Has peers keep data for good, as a job of this network reads it; returns its id.
+
+        That is a registered dataset's own id, unless the network needs it converted, as to tokens.
+
+        Raises:
+            UsageError: the data does not fit.
+        """
+        session, owner, graph = self._client.session, self._client.owner(), await self.graph()
+        dataset_id, _ = await (await self._named(data)).kept(session, owner, graph)
+        dataset, holders = await limited(kept_datasets.existing(session, dataset_id))
+        if not dataset.about.expires_at_ms:
+            return dataset_id
+        found = await kept_datasets.download(session, dataset, holders)
+        name, source = f"{self.name[:50]}-{dataset_id[:8]}", dataset.about.source
+        named = kept_datasets.register(session, owner, name, found.x, found.y, source, found.names)
+        return (await named).dataset_id
+
     async def weights(self, step: int | None = None) -> dict[str, Array]:
         """The last commit's parameters and buffers as numpy arrays, by VNODE.PARAM.
 
@@ -169,35 +189,56 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
             await limited(check, STEP_TIMEOUT_S)
         return await super()._open_passes()
 
-    async def export(self, directory: str | Path, step: int | None = None) -> dict[str, Array]:
-        """Writes an imported model as a directory that transformers can load.
+    async def export(
+        self, directory: str | Path, step: int | None = None, *, sign: str | Path = ""
+    ) -> dict[str, Array]:
+        """Writes the weights, as `p2pnet export`; returns them by the same names as `weights`.
 
-        Of an adapter only its own weights, which `peft` can load. Any network can become a file:
-        of its weights if the name ends in .safetensors, .npz or .pt, or for programs that compute
-        it if in .onnx. Returns what it has written, by the same names as `weights`.
+        A name that ends in .safetensors, .npz or .pt is a file of weights, one in .onnx a file for
+        programs that compute the network. An imported model can become a directory that
+        transformers loads; an adapter one with only its own weights, which `peft` loads.
+
+        Args:
+            sign: a PEM file with the private release key, if the network was found by its charter.
 
         Raises:
             UsageError: the network was not imported, or the directory has files; for ONNX a package
                 is missing, or torch cannot export it.
+            ForgedError: it is a release, and has other weights than were signed.
         """
-        if Path(directory).suffix.lower() == ONNX:
-            return await self._export_onnx(Path(directory), step)
-        if Path(directory).suffix.lower() in WEIGHT_FILES:
-            check_weights_path(Path(directory))
+        path, key = Path(directory), None
+        if sign:
+            if not self.info.charter:
+                raise UsageError("only a release is signed: name the model by its charter's id")
+            charter = find_charter(self._client.session, self.info.charter.partition("@")[0])
+            key = release_keys.read_private(Path(sign), (await limited(charter))[1])
+        is_imported = bool((await self.graph()).tokenizer)
+        if await asyncio.to_thread(path.is_dir) or (
+            is_imported and path.suffix.lower() not in (*WEIGHT_FILES, ONNX)
+        ):
+            weights = await self._export_checkpoint(path, step)
+        elif path.suffix.lower() == ONNX:
+            weights = await self._export_onnx(path, step)
+        else:
+            check_weights_path(path)
             weights = await self.weights(step)
-            await asyncio.to_thread(write_weights, Path(directory), weights)
-            return weights
-        checkpoints.check_directory(Path(directory))  # before anything is fetched
+            await asyncio.to_thread(write_weights, path, weights)
+        if key is not None:
+            await asyncio.to_thread(release_keys.sign, path, key)
+        return weights
+
+    async def _export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:
+        checkpoints.check_directory(directory)  # before anything is fetched
         graph = await self.graph()
         files = await checkpoints.files_of(self._client.session, graph)
         checkpoints.check_imported(graph, files)
         if adapters := [node.id for node in adapters_of(graph).values()]:
             states = await self._verified_states(step)
             weights = await self._fetch({vnode: states[vnode] for vnode in adapters})
-            await asyncio.to_thread(write_adapter, Path(directory), graph, weights, files)
+            await asyncio.to_thread(write_adapter, directory, graph, weights, files)
         else:
             weights = await self.weights(step)
-            await asyncio.to_thread(checkpoints.write_checkpoint, Path(directory), weights, files)
+            await asyncio.to_thread(checkpoints.write_checkpoint, directory, weights, files)
         return weights
 
     async def _export_onnx(self, path: Path, step: int | None) -> dict[str, Array]:

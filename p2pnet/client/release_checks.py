@@ -14,6 +14,7 @@ from p2pnet.dht.manifest import open_manifest
 from p2pnet.errors import ForgedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import NO_ACCESS
+from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import Pin, States, frozen_states, pin_of, with_frozen
 from p2pnet.vnode.state import decode_state, hash_weights, weights_of
 
@@ -49,7 +50,7 @@ async def digest_of(session: Session, network: NetworkInfo, states: States) -> s
     """The `model_digest` of states. It fetches all of them, but holds only a few at a time."""
     digest = hashlib.sha256()
     for vnodes in _in_order_of_names(states):
-        weights = {}
+        weights: dict[str, Array] = {}
         for vnode in vnodes:
             tensors, _ = decode_state(await session.fetch(states[vnode], network.state_url))
             weights |= await asyncio.to_thread(weights_of, vnode, tensors)
@@ -91,6 +92,17 @@ async def check_states(session: Session, network: NetworkInfo, states: States) -
         check_digest(network, await digest_of(session, network, states))
 
 
+async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
+    """The graph of a release; raises ForgedError if it is not frozen."""
+    graph = CompiledGraph.from_json((await session.status(release)).graph)
+    if graph.trainable:
+        raise ForgedError(
+            f"the release {release.name} can be trained, so its weights may change: do not use it, "
+            "and tell its governors"
+        )
+    return graph
+
+
 async def check_hosted(session: Session, network: NetworkInfo) -> None:
     """If the network is a charter's release, verifies the weights that its hosts load.
 
@@ -103,12 +115,7 @@ async def check_hosted(session: Session, network: NetworkInfo) -> None:
     """
     if network.release is None:
         return
-    graph = CompiledGraph.from_json((await session.status(network)).graph)
-    if graph.trainable:
-        raise ForgedError(
-            f"the release {network.name} can be trained, so its weights may change: do not use it, "
-            "and tell its governors"
-        )
+    graph = await frozen_graph(session, network)
     if (pin := _pin(network)) is not None:
         check_digest(network, pin.model_digest)
         return

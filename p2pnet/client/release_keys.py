@@ -22,6 +22,7 @@ from p2pnet.client.charters import standing_list
 from p2pnet.dht.governing import Governed
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 
+SIGNATURE_FILE = "model.sig"  # in a directory
 _PEM_BYTES_MAX = 4096
 _STATEMENT = "application/vnd.in-toto+json"
 
@@ -76,9 +77,14 @@ def read_private(path: Path, seen: Governed) -> ec.EllipticCurvePrivateKey:
     return key
 
 
+def signature_of(path: Path) -> Path:
+    """Where the signature of a file or directory is."""
+    return path / SIGNATURE_FILE if path.is_dir() else path.with_name(f"{path.name}.sig")
+
+
 def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
     """Signs a file, or all in a directory; returns where the signature is."""
-    signature = path / "model.sig" if path.is_dir() else path.with_name(f"{path.name}.sig")
+    signature = signature_of(path)
     files = sorted(it for it in path.rglob("*") if it.is_file()) if path.is_dir() else [path]
     digests = {it.relative_to(path).as_posix(): _sha256(it) for it in files if it != signature}
     whole = hashlib.sha256(b"".join(map(bytes.fromhex, digests.values()))).hexdigest()

@@ -11,7 +11,7 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names
 from p2pnet.client.adapters import frozen_states
 from p2pnet.client.networks import access_of
-from p2pnet.client.release_checks import check_states, committed, digest_of
+from p2pnet.client.release_checks import check_states, committed, digest_of, frozen_graph
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import NAMELESS
 from p2pnet.dht.manifest import Terms, open_manifest
@@ -62,7 +62,7 @@ async def release(
         if allow and _orchestrators(known) != allow:
             raise UsageError(taken)
         try:
-            await _check_frozen_copy(session, made, graph)
+            await _verify_new(session, made, graph)
         except ForgedError:
             raise UsageError(taken) from None
         return made
@@ -76,7 +76,7 @@ async def release(
         state_url=network.state_url or None,
     )  # fmt: skip
     made.network_id = known.network_id
-    await _check_frozen_copy(session, made, graph)
+    await _verify_new(session, made, graph)
     labels = await names.find(session, network, graph)
     if labels != NAMELESS:
         await names.keep(session, known.network_id, owner, labels)
@@ -94,7 +94,7 @@ async def check_proposed(session: Session, proposed: Release) -> None:
     trained, graph = await session.look_up(proposed.of), None
     if trained is not None:
         graph = CompiledGraph.from_json((await session.status(trained)).graph)
-    await _check_frozen_copy(session, proposed, graph)
+    await _verify_new(session, proposed, graph)
     try:
         if trained is None or graph is None:
             raise NotFoundError("the network that was trained is gone")
@@ -113,22 +113,25 @@ async def check_proposed(session: Session, proposed: Release) -> None:
         )
 
 
-async def _check_frozen_copy(session: Session, made: Release, of: CompiledGraph | None) -> None:
-    """Raises ForgedError unless a release is frozen, with its model digest and the layers `of`."""
+async def verify(session: Session, network: NetworkInfo, of: CompiledGraph | None = None) -> None:
+    """Raises ForgedError unless a release is frozen, with the signed digest and the layers `of`."""
+    graph = await frozen_graph(session, network)
+    if of is not None and _layers(graph) != _layers(of):
+        raise ForgedError(
+            f"the release {network.name} has other layers than {of.name}: `p2pnet object` to it"
+        )
+    await check_states(session, network, (await committed(session, network, graph))[1])
+
+
+async def _verify_new(session: Session, made: Release, of: CompiledGraph | None) -> None:
+    """As `verify`, for a release that no charter has yet."""
     network = await session.look_up(made.network_id)
     if network is None:
         raise NotFoundError(
             f"nobody who is here has the release {made.name}, so it cannot be verified: try again "
             "when its hosts are back"
         )
-    network = replace(network, release=made)
-    graph = CompiledGraph.from_json((await session.status(network)).graph)
-    if graph.trainable or (of is not None and _layers(graph) != _layers(of)):
-        raise ForgedError(
-            f"the release {made.name} is not a frozen copy of the network that was trained: "
-            "`p2pnet object` to it"
-        )
-    await check_states(session, network, (await committed(session, network, graph))[1])
+    await verify(session, replace(network, release=made), of)
 
 
 def _layers(graph: CompiledGraph) -> CompiledGraph:

@@ -214,20 +214,23 @@ def _replace(field: Any, values: Iterable[Any]) -> None:
 def shown(manifest: ServiceManifest) -> dict[str, Any]:
     """What a charter says, without what only its signatures need."""
     charter = manifest.charter
-    access, release = access_of(charter).shown(), charter.release
-    named = {"network_id", "name", "step", "model_digest", "of"}
+    access = access_of(charter).shown()
     return {
         "governors": [peer_id_of(key) for key in manifest.governors],
         "threshold": manifest.threshold,
         **{use: access[use] for use in (TRAIN, INFER, EXPORT)},
         "datasets": list(charter.datasets),
-        "release": {key: getattr(release, key) for key in sorted(named)}
-        if charter.HasField("release")
-        else None,
+        "release": release_shown(charter.release) if charter.HasField("release") else None,
         "networks": list(manifest.networks),
         "owners": [peer_id_of(key) for key in manifest.owners],
         "release_key": charter.release_key.hex() or None,
     }
+
+
+def release_shown(release: Release) -> dict[str, Any]:
+    """What a charter says of a release."""
+    fields = "model_digest", "name", "network_id", "of", "step"
+    return {key: getattr(release, key) for key in fields}
 
 
 def differences(was: bytes | None, payload: bytes) -> dict[str, tuple[Any, Any]]:

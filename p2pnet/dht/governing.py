@@ -83,6 +83,15 @@ class Governed:
             raise NotFoundError(f"{what} with {text!r}: `p2pnet proposals` lists them")
         return found[0]
 
+    def check_governor(self, governor: KeyPair) -> None:
+        """Raises UsageError unless the charter has begun, and this is one of its governors."""
+        if not self.standing:
+            raise NotFoundError(
+                f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
+                "first list, see `p2pnet proposals`"
+            )
+        _check_governor(self.standing[0].name, [self.standing[0].governors], governor)
+
     def propose(
         self,
         governor: KeyPair,
@@ -97,13 +106,8 @@ class Governed:
         Raises:
             UsageError: it changes nothing or is invalid, or this is no governor; says why.
         """
-        if not self.standing:
-            raise NotFoundError(
-                f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
-                "first list, see `p2pnet proposals`"
-            )
+        self.check_governor(governor)
         last = self.standing[0]
-        _check_governor(last.name, [last.governors], governor)
         manifest = charters.following(
             last.payload, changes, proposer=governor.public_key, now_ms=now_ms, why=why,
             lapse_ms=lapse_ms,

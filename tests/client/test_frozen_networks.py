@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from memory_swarm import MemorySwarm, commits_of
+from memory_wire import keypair_of
 from small_network import batch, plain, plain_output, plain_weights, small_graph
 from test_training_jobs import User
 
@@ -19,8 +21,9 @@ from p2pnet.log import restrictions
 from p2pnet.log.network_log import open_log
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.orchestrator.conductor_state import ConductorState
-from p2pnet.v1 import log_pb2
+from p2pnet.v1 import log_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import BlobRef
+from p2pnet.vnode.blob_ages import UNNAMED_KEPT_S
 from p2pnet.vnode.state import PARAM, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -93,8 +96,9 @@ async def test_log_replicas_refuse_a_commit_of_other_weights(
         assert (await swarm.log_of(network.info.network_id)).commit is None
 
 
+@pytest.mark.parametrize("replica", "abc")
 async def test_a_minority_of_an_earlier_version_does_not_block_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, replica: str
 ) -> None:
     """One log replica has accepted the commit, and Paxos would propose it again for ever."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
@@ -108,7 +112,7 @@ async def test_a_minority_of_an_earlier_version_does_not_block_the_log(
         )
         with monkeypatch.context() as earlier_version:
             earlier_version.setattr(restrictions, "_why_frozen", lambda entry, history: "")
-            assert (await swarm.ask("a", accept, by="a")).accepted
+            assert (await swarm.ask(replica, accept, by="a")).accepted
         await assert_unchanged(network)
         assert commits_of(await swarm.log_of(history.network_id)) == [0]
 
@@ -152,3 +156,17 @@ async def test_a_client_refuses_another_graph_from_an_orchestrator(tmp_path: Pat
         state.graph = small_graph()
         with pytest.raises(ForgedError, match="another graph"):
             await network.weights()
+
+
+async def test_an_orchestrator_cannot_have_the_weights_deleted(tmp_path: Path) -> None:
+    async with MemorySwarm(tmp_path, "ab") as swarm:
+        network = await imported(swarm)
+        network_id = network.info.network_id
+        await asyncio.sleep(UNNAMED_KEPT_S + 1)
+        history = await swarm.log_of(network_id)
+        assert history.orchestrator == keypair_of("a").peer_id
+        claim = history.entry(history.claims[-1][0])
+        for holder in "ab":
+            keep_nothing = vnode_pb2.RetainRequest(network_id=network_id, claim=claim)
+            assert not (await swarm.ask(holder, keep_nothing, by="a")).HasField("refusal")
+        await assert_unchanged(network)

@@ -17,6 +17,7 @@ from urllib.request import urlopen
 import pytest
 from manual import ROOT, blocks
 from swarm import Swarm
+from talkative import published
 
 pytestmark = pytest.mark.more
 
@@ -55,7 +56,7 @@ class Year:
         done = self.swarm.cli(*words, node=self.at[who])
         assert done.rc == 0, (who, words, done)
         if words[:2] == ["charter", "key"]:
-            self.names[who.upper()] = done.out.split()[0]
+            (self.names[who.upper()],) = done.out.split()
         elif words[:2] == ["charter", "new"]:
             self.names["CHARTER"] = done.out.split()[1]
         return done.out
@@ -66,7 +67,8 @@ class Year:
         output = str(self.swarm.directory / "y.csv")
         inferred = self.asks("Cleo", "infer", charter, "--input", "digits:test", "--output", output)
         assert inferred["missing"] == []
-        assert self.asks("Cleo", "evaluate", charter, "--data", "digits:test", "--step", "45")
+        score = self.asks("Cleo", "evaluate", charter, "--data", "digits:test", "--step", "45")
+        assert score["step"] == 45
         output = output.replace(".csv", ".npz")
         earlier = self.swarm.cli("export", charter, "--output", output, "--step", "44", node=cleo)
         assert "has released no step 44, but step 45" in earlier.sentence()
@@ -111,10 +113,14 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     said: dict[str, str] = {}
     for who, line in lines():
         said[" ".join(line.split()[1:3])] = year.type(who, line)
+    assert "Anyone in the swarm may train its model" in said["charter new"]
+    assert f"`p2pnet charter show {year.names['CHARTER']}` returns" in said["fork bobs-digits"]
+    assert year.type("Bob", "p2pnet proposals").startswith("bobs-digits ")
     assert "release: none -> digits-45" in said["proposals"]
     charter = year.asks("Cleo", "charter", "show", year.names["CHARTER"])
     year.last_release()
     assert charter["release"]["model_digest"] in said["export CHARTER"]
+    assert charter["release"]["model_digest"] in said["charter verify"]
     assert year.names["DORA"] in charter["governors"]
     assert year.names["CLEO"] not in charter["governors"]
     assert charter["contradiction"] is None
@@ -141,3 +147,40 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     closed = year.asks("Ann", "propose", "--train", "owner", "--charter", year.names["CHARTER"])
     year.asks("Bob", "sign", closed["id"], "--charter", year.names["CHARTER"])
     assert year.asks("Cleo", "access", "digits")["train"] == "owner"
+
+
+def test_an_adapter_is_trained_on_listed_text_released_and_verified(tmp_path: Path) -> None:
+    listed, other, adapter = tmp_path / "listed.txt", tmp_path / "other.txt", tmp_path / "adapter"
+    listed.write_text("The quick brown fox jumps over the lazy dog. " * 20)
+    other.write_text("Something that the governors have never seen. " * 20)
+    published(tmp_path / "model")
+    with Swarm(tmp_path) as swarm:
+        swarm.grow(1)
+
+        def run(*words: object) -> Any:
+            done = swarm.cli(*map(str, words), "--json", node=swarm.nodes[0])
+            assert done.rc == 0, (words, done)
+            return json.loads(done.out.splitlines()[-1])
+
+        def refusal(*words: object) -> str:
+            return swarm.cli(*map(str, words), node=swarm.nodes[0]).sentence()
+
+        me = run("charter", "key")["governor"]
+        charter = run("charter", "new", "club", "--threshold", 1, "--governor", me)["charter"]
+        run("import", tmp_path / "model", "--name", "lm", "--context", 32)
+        run("train", "lm", "--data", f"text:{listed}", "--adapter", "r=2,lr=0.01")
+        run("charter", "apply", "lm-adapter")
+        run("propose", "--train-on", f"text:{listed}")
+        assert "only on the datasets" in refusal("train", "lm-adapter", "--data", f"text:{other}")
+        step = run("train", "lm-adapter", "--data", f"text:{listed}")["steps"]
+        proposal = run("propose", "--release", step, "--of", "lm-adapter")
+        signed = proposal["changes"]["release"]["would_be"]["model_digest"]
+        greedy = ("--prompt", "The quick", "--tokens", 4, "--temperature", 0)
+        texts = [run("generate", name, *greedy)["text"] for name in (charter, "lm-adapter")]
+        assert texts[0] == texts[1]
+        exported = run("export", charter, "--output", adapter)
+        assert exported["model_digest"] != exported["release_digest"] == signed
+        assert run("charter", "verify", adapter)["model_digest"] == signed
+        weights = adapter / "adapter_model.safetensors"
+        weights.write_bytes(weights.read_bytes()[:-4] + b"\1\2\3\4")
+        assert "adapter_model.safetensors differs" in refusal("charter", "verify", adapter)

@@ -117,8 +117,9 @@ def test_the_tutorial_says_what_happens(
 
 @pytest.mark.usefixtures("lesson")
 def test_programs_of_the_python_page(reader: Reader) -> None:
-    first, second = blocks(DOCS / "python.md", "python")
+    first, charter, second = blocks(DOCS / "python.md", "python")
     assert reader.python(first).out.startswith("[")
+    assert len(reader.python(charter).out.strip()) == 64
     assert "Chunk(first=0" in reader.python(second).out
 
 

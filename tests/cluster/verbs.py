@@ -123,6 +123,7 @@ EXAMPLES = (
     Example("charter new club --threshold 2 --governor KEY", prints="Charter 7ad301…"),
     Example("charter show", prints="club 7ad301…"),
     Example("charter apply digits", prints="may train: anyone"),
+    Example("charter verify", prints="The swarm has what the …"),
     Example("charter history", prints="club: 52a86f40 of 2026-12-24 13:40"),
     Example("propose --release 45 --of digits", prints="1c99a292 open, until 2027-01-07 13:40"),
     Example("proposals", prints="release: none -> digits-45 …"),

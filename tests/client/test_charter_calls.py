@@ -1,0 +1,294 @@
+"""Governors release a model and restrict its training, and unmodified peers enforce that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from memory_client import MemorySession
+from memory_swarm import MemorySwarm
+from memory_wire import keypair_of
+from small_network import SMALL, batch
+from test_access import NO_ACCESS, requests
+from test_released import Node
+from test_training_jobs import FedSwarm, data, ended
+
+from p2pnet.base.keys import KeyPair
+from p2pnet.client import AsyncClient, AsyncNetwork, charters, releases
+from p2pnet.client.network import write_weights
+from p2pnet.client.release_checks import digest_of
+from p2pnet.dht.charter import Changes
+from p2pnet.dht.lists import Lists
+from p2pnet.dht.manifest import Terms, open_manifest
+from p2pnet.errors import ForgedError, RefusedError, UsageError
+from p2pnet.log.frozen import Pin
+from p2pnet.v1 import control_pb2
+from p2pnet.v1.records_pb2 import Release
+from p2pnet.vnode.state import model_digest
+
+pytestmark = pytest.mark.runs_on("virtual asyncio")
+
+STEP = 7  # after an epoch of `data` in batches of 8
+
+
+class SessionWithLists(MemorySession):
+    """Its node also keeps the lists of charters, which all users share."""
+
+    def __init__(self, swarm: MemorySwarm, name: str, lists: Lists) -> None:
+        super().__init__(swarm, name)
+        self.lists = lists
+
+    async def ask_node(self, request: Any, timeout_s: float = 0.0) -> Any:
+        if isinstance(request, control_pb2.ServiceRequest):
+            self.lists.add(request.publish)
+            return control_pb2.ServiceReply(json="{}")
+        reply = await super().ask_node(request)
+        if isinstance(request, control_pb2.GetRecordsRequest):
+            reply.records.extend((await Node(self).ask_node(request)).records)  # type: ignore[arg-type]
+        return reply
+
+
+class User(AsyncClient):
+    """The real client, on a swarm in memory."""
+
+    def __init__(self, swarm: MemorySwarm, name: str, lists: Lists) -> None:
+        super().__init__(data_dir=swarm.directory / "users" / name)
+        self._session, self._key = SessionWithLists(swarm, name, lists), keypair_of(name)
+
+    def owner(self) -> KeyPair:
+        return self._key
+
+
+class Club:
+    """Ann and Bob must both sign; Eve is a stranger. Ann has submitted `small`."""
+
+    charter: str
+    network: AsyncNetwork
+
+    def __init__(self, swarm: MemorySwarm) -> None:
+        self.swarm, lists = swarm, Lists()
+        self.ann, self.bob, self.eve = (User(swarm, name, lists) for name in ("ann", "bob", "eve"))
+
+    async def decide(self, **changes: Any) -> dict[str, Any]:
+        return await self.bob.sign((await self.ann.propose(**changes))["id"])
+
+    async def train(self) -> None:
+        await self.network.train(data(), batch_size=8)
+
+    async def propose_as_it_is(self, release: Release) -> str:
+        """As a governor whose program verifies nothing; returns the proposal's id."""
+        ann, changes = self.ann, Changes(release=release)
+        return str((await charters.propose(ann.session, ann.owner(), self.charter, changes))["id"])
+
+
+@asynccontextmanager
+async def founded(
+    tmp_path: Path, spec: dict[str, Any] = SMALL, threshold: int = 2, **options: Any
+) -> AsyncIterator[Club]:
+    async with FedSwarm(tmp_path, "abc") as swarm:
+        club = Club(swarm)
+        governors = [user.owner().peer_id for user in (club.ann, club.bob)]
+        first = await club.ann.new_charter("club", governors, threshold)
+        club.charter = first["charter"]
+        await club.bob.choose_charter(club.charter)
+        if first["missing"]:
+            await club.bob.sign(first["id"])
+        club.network = await club.ann.submit(spec, charter=club.charter, **options)
+        yield club
+
+
+# Releases
+
+
+async def test_a_release_is_signed_exported_and_verified(tmp_path: Path) -> None:
+    """Its BatchNorm has running statistics but no parameters; only governors may export."""
+    norm = {"id": "fc1.norm", "type": "BatchNorm1d", "config": {"num_features": 8, "affine": False}}
+    spec = SMALL | {"nodes": [SMALL["nodes"][0], norm, *SMALL["nodes"][1:]]}
+    allow = sorted(keypair_of(name).peer_id for name in "ab")
+    async with founded(tmp_path, spec, allow=allow) as club:
+        await club.decide(access={"export": "owner"})
+        await club.train()
+        assert (await club.decide(release=STEP, of="small"))["stage"] == "decided"
+        release, file = await club.bob.network(club.charter), tmp_path / "model.safetensors"
+        assert release.info.manifest is not None
+        assert open_manifest(release.info.manifest).orchestrators == allow
+        weights = await release.export(file)
+        signed = (await club.eve.verify_release(file, club.charter))["model_digest"]
+        assert signed == model_digest(weights) == await club.network.digest()
+        assert (await club.bob.verify_release(step=STEP))["model_digest"] == signed
+        assert (await (await club.eve.network(club.charter)).evaluate(data()))["step"] == STEP
+        weights["out.bias"][0] += 1
+        write_weights(file, weights)
+        with pytest.raises(UsageError, match=f"is not the release small-7: .* {signed} was signed"):
+            await club.eve.verify_release(file, club.charter)
+
+
+async def test_a_governor_signs_no_release_that_is_not_what_it_says(tmp_path: Path) -> None:
+    async with founded(tmp_path) as club:
+        await club.train()
+        ann, trained = club.ann, club.network.info
+        right = await releases.release(ann.session, ann.owner(), trained, STEP, {})
+        earlier = await releases.release(ann.session, ann.owner(), trained, STEP - 1, {})
+        tanh = [node | {"type": "Tanh"} if node["id"] == "act" else node for node in SMALL["nodes"]]
+        other = await ann.submit(SMALL | {"name": "other", "nodes": tanh, "trainable": False})
+        for change, why in (
+            ({"network_id": earlier.network_id}, f"but {right.model_digest} was signed"),
+            ({"network_id": trained.network_id}, "can be trained"),
+            ({"network_id": other.info.network_id}, "has other layers than small"),
+            ({"step": STEP - 1}, "does not have the weights of small after step 6"),
+        ):
+            wrong = Release()
+            wrong.CopyFrom(right)
+            wrong.MergeFrom(Release(**change))
+            with pytest.raises(ForgedError, match=why):
+                await club.bob.sign(await club.propose_as_it_is(wrong))
+        assert (await club.bob.charter())["release"] is None
+
+
+@pytest.mark.parametrize("version", ["this", "earlier"])
+async def test_nobody_uses_a_release_with_other_weights_than_were_signed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str
+) -> None:
+    if version == "earlier":
+        monkeypatch.setattr(Pin, "nonce", b"")
+    async with founded(tmp_path, threshold=1) as club:
+        await club.train()
+        ann, x = club.ann, batch(1)[0]
+        made = await releases.release(ann.session, ann.owner(), club.network.info, STEP, {})
+        await club.propose_as_it_is(made)
+        release = await club.eve.network(club.charter)
+        np.testing.assert_allclose(await release(x), await club.network(x), atol=1e-5)
+        made.model_digest = "0" * 64
+        await club.propose_as_it_is(made)
+        release = await club.eve.network(club.charter)
+        for use in (
+            lambda: release(x),
+            lambda: release.evaluate(data()),
+            lambda: anext(release.serve(1)),
+            lambda: release.export(tmp_path / "model.npz"),
+            lambda: release.adapter(),
+            lambda: club.eve.fork("mine", club.charter, of=club.charter),
+            lambda: club.eve.verify_release(charter=club.charter),
+        ):
+            with pytest.raises(ForgedError, match=f"but {made.model_digest} was signed"):
+                await use()
+        assert not (tmp_path / "model.npz").exists()
+
+
+async def test_a_first_orchestrator_cannot_swap_the_pinned_states(tmp_path: Path) -> None:
+    async with founded(tmp_path) as club:
+        session, states = club.ann.session, await club.ann.session.cut(club.network.info)
+        graph = releases.frozen(await club.network.graph(), "release")
+        terms = Terms(pin=Pin(bytes(32), "0" * 64).nonce)
+        with pytest.raises(UsageError, match="does not name the states that its manifest pins"):
+            await session.submit(graph, club.ann.owner(), {}, terms=terms, kept=states)
+
+
+async def test_the_digest_of_states_does_not_depend_on_how_vnodes_are_named(tmp_path: Path) -> None:
+    linear = {"type": "Linear", "config": {"in_features": 6, "out_features": 6}}
+    spec = SMALL | {"nodes": [{"id": id, **linear} for id in ("a", "a.c", "a-b", "a_b", "a.c.d")]}
+    async with founded(tmp_path, spec) as club:
+        session, info = club.ann.session, club.network.info
+        assert (
+            await digest_of(session, info, await session.cut(info)) == await club.network.digest()
+        )
+
+
+# Training
+
+
+async def test_a_decision_reaches_a_network_that_was_never_released(tmp_path: Path) -> None:
+    """Also where the proposer decides alone. `owner` means all governors."""
+    async with founded(tmp_path, threshold=1) as club:
+        await club.ann.propose(access={"train": "owner"})
+        with pytest.raises(RefusedError, match="only the governors of small may train it"):
+            await (await club.eve.network("small")).train(data())
+        await (await club.bob.network("small")).train(data(), batch_size=8)
+        assert (await club.network.status()).committed_step == STEP
+
+
+@pytest.mark.parametrize("mode", [{}, {"rounds": {"steps": STEP}, "cut_every": STEP}], ids=str)
+async def test_only_listed_data_trains_a_model(tmp_path: Path, mode: dict[str, Any]) -> None:
+    async with founded(tmp_path, SMALL | mode) as club:
+        x, y = data()
+        listed = (await club.ann.register_data("right", (x, y)))["dataset_id"]
+        await club.decide(train_on=["right"])
+        network, wrong = await club.eve.network("small"), (x, (y + 1) % 3)
+        for train in (network.train, network.begin_job, lambda pair: network.train_step(*pair)):
+            with pytest.raises((UsageError, RefusedError), match=f"train small --data {listed}"):
+                await train(wrong)
+        host = (await network.locate("fc1"))[0]["peer_id"]
+        for request in requests(network.info.network_id, "fc1")["train"]:
+            reply, _ = await club.eve.session.hop(host, request, None, timeout_s=5.0)
+            assert (reply.refusal.code, listed in reply.refusal.detail) == (NO_ACCESS, True)
+        assert (await network.status()).step == 0
+        for same in ("right", (x, y)):
+            await network.train(same, batch_size=8)
+        assert (await network.status()).committed_step == 2 * STEP
+        await club.decide(train_on=[])
+        await network.train(wrong, batch_size=8)
+
+
+@pytest.mark.parametrize("mode", ["step by step", "job", "rounds"])
+async def test_training_on_other_data_ends_with_the_decision(tmp_path: Path, mode: str) -> None:
+    rounds = {"rounds": {"steps": STEP}, "cut_every": STEP} if mode == "rounds" else {}
+    async with founded(tmp_path, SMALL | rounds) as club:
+        x, y = data()
+        await club.ann.register_data("right", (x, y))
+        proposal = await club.ann.propose(train_on=["right"])
+        network = await club.eve.network("small")
+        if mode == "step by step":
+            await network.train_step(x, y)
+            await club.bob.sign(proposal["id"])
+            with pytest.raises((UsageError, RefusedError), match="only on the datasets"):
+                await network.train_step(x, y)
+        else:
+            await network.begin_job((x, (y + 1) % 3), epochs=10_000)
+            await club.bob.sign(proposal["id"])
+            assert "only on the datasets" in (await asyncio.wait_for(ended(network), 60))["detail"]
+        before = (await network.status()).committed_step
+        await network.train("right", batch_size=8)
+        assert (await network.status()).committed_step == before + STEP
+
+
+async def test_callers_cannot_train_experts_under_listed_data(tmp_path: Path) -> None:
+    """These are the calls that the hivemind gateway makes for its callers."""
+    spec = {key: value for key, value in SMALL.items() if key != "loss"} | {"experts": "train"}
+    async with founded(tmp_path, spec | {"loss": {"id": "loss", "type": "GivenGradient"}}) as club:
+        x, gradient = batch(1)[0], np.ones((4, 3), np.float32)
+        await club.ann.register_data("right", (x, gradient))
+        await club.decide(train_on=["right"])
+        network = await club.eve.network("small")
+        with pytest.raises(RefusedError, match="only on the datasets"):
+            await network.backward(x, gradient)
+        with pytest.raises(RefusedError, match="only on the datasets"):
+            await network.backward_parts({"out": [x, gradient]})
+
+
+# Forks
+
+
+async def test_a_fork_is_its_own_and_tells_of_proposals_left_behind(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with founded(tmp_path) as club:
+        await club.train()
+        await club.decide(access={"train": "owner"})
+        fork = await club.bob.fork("mine", of="small")
+        assert (await (await club.eve.network("mine")).access())["train"] == "owner"
+        assert await club.bob.proposals() == []
+        assert not caplog.text
+        await club.ann.propose(threshold=1)
+        assert await club.bob.proposals() == []
+        assert (
+            f"proposals for you to sign: `p2pnet proposals --charter {club.charter}`" in caplog.text
+        )
+        await club.bob.propose(access={"train": "anyone"})
+        assert (await club.network.access())["train"] == "owner"
+        with pytest.raises(UsageError, match="under another charter, club"):
+            await club.bob.apply_charter("small", fork["charter"])
