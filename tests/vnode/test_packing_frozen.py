@@ -16,6 +16,7 @@ from small_network import batch, train
 from torch import nn
 
 from p2pnet.client.from_torch.models import spec_of, states_of
+from p2pnet.client.network import fetch_weights
 from p2pnet.dht.manifest import Terms
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
@@ -47,8 +48,7 @@ def graph_of(model: nn.Module, **settings: Any) -> CompiledGraph:
     return load_spec(spec_of(model, **{**given, **settings}))
 
 
-def by_torch(model: nn.Module, steps: int, micro_batches: int = 1, clip_norm: float = 0.0) -> str:
-    """The digest after plain training."""
+def train_in_torch(model: nn.Module, steps: int, micro_batches: int, clip_norm: float) -> None:
     torch.set_num_threads(1)
     trained = [param for param in model.parameters() if param.requires_grad]
     optimizer = torch.optim.Adam(trained, lr=0.01)
@@ -63,11 +63,6 @@ def by_torch(model: nn.Module, steps: int, micro_batches: int = 1, clip_norm: fl
         if clip_norm:
             nn.utils.clip_grad_norm_(trained, clip_norm)
         optimizer.step()
-    return digest_of(model)
-
-
-def digest_of(model: nn.Module) -> str:
-    return model_digest({name: tensor.numpy() for name, tensor in model.state_dict().items()})
 
 
 CASES: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
@@ -95,8 +90,14 @@ async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
         swarm.kill(sorted(hosts - {swarm["a"].peer_id})[0])
         again = await train(session, network, STEPS, first=5)
         clip_norm = settings.get("clip_norm", 0.0)
-        wanted = by_torch(model, STEPS, settings.get("micro_batches", 1), clip_norm)
-        assert again.digest == wanted
+        train_in_torch(model, STEPS, settings.get("micro_batches", 1), clip_norm)
+        wanted = {name: tensor.numpy() for name, tensor in model.state_dict().items()}
+        if clip_norm:  # p2pnet adds the squared norms exactly, torch in float32
+            weights = await fetch_weights(session, network, again.done.states)
+            for name, array in wanted.items():
+                np.testing.assert_allclose(weights[name], array, rtol=0, atol=1e-6, err_msg=name)
+        else:
+            assert again.digest == model_digest(wanted)
         genesis = (await swarm.log_of(network.network_id)).genesis
         assert genesis is not None
         for vnode, ref in genesis.states.items():
