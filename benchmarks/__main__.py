@@ -16,8 +16,11 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks import dht
+from benchmarks.outcomes import Outcomes
+from benchmarks.rounds import Size
 from benchmarks.runtime import plot
 from benchmarks.runtime import run as runtime
+from benchmarks.runtime.lines import Run
 from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
 _RUNTIME = "runtime"
@@ -33,39 +36,26 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # which ends our processes
     systems = [system for system in ALL if system.name in options.only]
     rows = [name for name in runtime.ROWS if {name, _family(name), _RUNTIME} & set(options.only)]
-    notes: dict[str, str] = {}  # what was not measured, and why
+    outcomes = Outcomes(console)
     if (HIVEMIND in systems or rows) and (why := why_no_hivemind()):
-        notes[HIVEMIND.name] = why
+        outcomes.skip(HIVEMIND.name, why)
         systems = [system for system in systems if system is not HIVEMIND]
-        console.print(f"hivemind: {why}", style="yellow", highlight=False)
     figures: dict[str, Any] = {}
-
-    def say(what: str) -> None:
-        console.print(f"{what} ...", style="dim", highlight=False)
-
+    once = options.quick or options.smoke
     # /tmp: the data dirs hold sockets, whose paths have to be short.
     with tempfile.TemporaryDirectory(prefix="bench-", dir="/tmp") as temporary:
+        directory = Path(temporary)
         if systems:
+            size = dht.SMOKE if options.smoke else dht.QUICK if options.quick else Size()
+            rounds = options.rounds or (1 if once else _DHT_ROUNDS)
             figures |= dht.run(
-                console,
-                systems,
-                options.rounds or _DHT_ROUNDS,
-                Path(temporary),
-                notes,
-                quick=options.quick,
-                long=options.long,
-                say=say,
+                console, systems, size, rounds, directory, outcomes, long=options.long
             )
         if rows:
-            figures[_RUNTIME] = runtime.run(
-                console,
-                rows,
-                1 if options.quick else options.rounds or _RUNTIME_ROUNDS,
-                Path(temporary),
-                hivemind=HIVEMIND.name not in notes,
-                say=say,
-            )
-    if options.plot and _PLOTTED in rows:
+            rounds = options.rounds or (1 if once else _RUNTIME_ROUNDS)
+            how = Run(rounds, HIVEMIND.name not in outcomes.skipped, options.smoke)
+            figures[_RUNTIME] = runtime.run(console, rows, how, directory, outcomes)
+    if options.plot and _PLOTTED in rows and _PLOTTED not in outcomes.failed:
         plot.plot(figures[_RUNTIME][_PLOTTED], options.plot)
     machine = (
         f"{os.cpu_count()} CPUs, {platform.system()} {platform.machine()}, "
@@ -73,7 +63,10 @@ def main() -> None:
     )
     console.print(f"{machine}; {time.perf_counter() - began:.0f} s in all", style="dim")
     if options.json:
+        notes = outcomes.skipped | outcomes.failed
         _write(options.json, {"machine": machine, "notes": notes, **figures})
+    if outcomes.failed:
+        sys.exit(f"failed, with the errors above: {'; '.join(outcomes.failed)}")
 
 
 def _options() -> argparse.Namespace:
@@ -81,7 +74,9 @@ def _options() -> argparse.Namespace:
     names = [*(system.name for system in ALL), _RUNTIME, *rows]
     parser = argparse.ArgumentParser(prog="make bench ARGS='...'", description=main.__doc__)
     add = parser.add_argument
-    add("--quick", action="store_true", help="p2pnet and hivemind, one small round; 5 minutes")
+    add_size = parser.add_mutually_exclusive_group().add_argument
+    add_size("--quick", action="store_true", help="p2pnet and hivemind, one small round")
+    add_size("--smoke", action="store_true", help="every row at its smallest: do they work?")
     add("--long", action="store_true", help="also the simulations that take half an hour")
     add("--rounds", type=int, help="of each system (default 2; of the runtime 3)")
     add(

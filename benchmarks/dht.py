@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,47 +11,42 @@ from rich.console import Console
 
 from benchmarks import placing, shipped, simulated, table
 from benchmarks.figures import Row, verdict
-from benchmarks.processes import Failed
+from benchmarks.outcomes import Outcomes
 from benchmarks.rounds import Round, Size, measure
 from benchmarks.systems import HIVEMIND, P2PNET, System
 
-_QUICK = Size(keys=48, survivors=4, later=1, phase_s=6.0, hung_s=15.0)
+QUICK = Size(keys=48, survivors=4, later=1, phase_s=6.0, hung_s=15.0)
+SMOKE = Size(peers=4, keys=4, hung=1, killed=1, survivors=1, later=1, phase_s=1.0, hung_s=1.0)
 
 
 def run(
     console: Console,
     wanted: Sequence[System],
+    size: Size,
     rounds: int,
     directory: Path,
-    notes: dict[str, str],
+    outcomes: Outcomes,
     *,
-    quick: bool,
     long: bool,
-    say: Callable[[str], None],
 ) -> dict[str, Any]:
-    """Measures and shows; returns what the JSON has.
-
-    Args:
-        notes: by system, what is not measured and why; more may be added.
-    """
-    nodes: dict[str, shipped.Shipped | str] = {}
+    """Measures and shows; returns what the JSON has."""
+    nodes: dict[str, shipped.Shipped] = {}
     plays: simulated.Played = {}
     placed: list[placing.Placed] = []
-    size, count = (_QUICK, 1) if quick else (Size(), rounds)
-    measured = _rounds(wanted, size, count, directory, notes, say)
+    measured = _rounds(wanted, size, rounds, directory, outcomes)
     rows = table.figures(measured)
-    table.show_swarms(console, rows, notes)
-    if not quick:
-        nodes = _shipped([s for s in wanted if s.name not in notes], directory, say)
+    table.show_swarms(console, rows, size.peers)
+    if size is not QUICK:
+        nodes = _shipped(wanted, size.peers, directory, outcomes)
         table.show_shipped(console, nodes)
     if P2PNET in wanted:
-        say("the simulator")
-        sizes = simulated.NODES[:1] if quick else simulated.NODES
-        plays = simulated.play_all(sizes, long=long)
-        table.show_simulated(console, plays)
-        say("placement")
-        placed = placing.place_all()
-        table.show_placed(console, placed)
+        with outcomes.measuring("the simulator"):
+            sizes = simulated.NODES[:1] if size in (QUICK, SMOKE) else simulated.NODES
+            plays = simulated.play_all(sizes, long=long)
+            table.show_simulated(console, plays)
+        with outcomes.measuring("placement"):
+            placed = placing.place_all(placing.SIZES[:1] if size is SMOKE else placing.SIZES)
+            table.show_placed(console, placed)
     return {
         "table": [_row_as_json(row, by_system) for row, by_system in rows],
         "shipped": _plain(nodes),
@@ -62,43 +57,33 @@ def run(
 
 
 def _rounds(
-    wanted: Sequence[System],
-    size: Size,
-    count: int,
-    temporary: Path,
-    notes: dict[str, str],
-    say: Callable[[str], None],
+    wanted: Sequence[System], size: Size, count: int, temporary: Path, outcomes: Outcomes
 ) -> dict[str, list[Round]]:
     """By system. Round by round: what else the machine does hits all systems alike."""
     rounds: dict[str, list[Round]] = {system.name: [] for system in wanted}
     for number in range(1, count + 1):
         for system in wanted:
-            if number > system.rounds_max or system.name in notes:
+            has_failed = len(rounds[system.name]) < number - 1
+            if number > system.rounds_max or has_failed:
                 continue
-            say(f"round {number}: {system.name}")
             logs = temporary / f"{system.name} {number}"
             logs.mkdir()
-            try:
+            with outcomes.measuring(f"{system.name}, round {number}"):
                 rounds[system.name].append(measure(system, size, logs))
-            except Failed as error:
-                notes[system.name] = f"round {number} failed: {error}"
     return rounds
 
 
 def _shipped(
-    wanted: Sequence[System], temporary: Path, say: Callable[[str], None]
-) -> dict[str, shipped.Shipped | str]:
-    nodes: dict[str, shipped.Shipped | str] = {}
+    wanted: Sequence[System], count: int, temporary: Path, outcomes: Outcomes
+) -> dict[str, shipped.Shipped]:
+    nodes: dict[str, shipped.Shipped] = {}
     for system, start in ((P2PNET, shipped.p2pnet_nodes), (HIVEMIND, shipped.hivemind_nodes)):
         if system not in wanted:
             continue
-        say(f"the shipped command: {system.name}")
         directory = temporary / system.name[0]
         directory.mkdir()
-        try:
-            nodes[system.name] = start(Size().peers, directory)
-        except Failed as error:
-            nodes[system.name] = str(error)
+        with outcomes.measuring(f"{system.name}, the shipped command"):
+            nodes[system.name] = start(count, directory)
     return nodes
 
 

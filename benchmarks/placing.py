@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
 from p2pnet.gossip.coordinates import Coordinate
@@ -34,9 +34,9 @@ class Placed:
     step_s: float  # foretold, with coordinates
 
 
-def place_all() -> list[Placed]:
+def place_all(sizes: Sequence[tuple[int, int]]) -> list[Placed]:
     """Every size."""
-    return [_measure(vnodes, pnodes) for vnodes, pnodes in SIZES]
+    return [_measure(vnodes, pnodes) for vnodes, pnodes in sizes]
 
 
 def as_rows(placed: list[Placed]) -> dict[str, dict[str, float]]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import shlex
 import signal
 import subprocess
 import time
@@ -18,11 +19,16 @@ from types import TracebackType
 from typing import Any, Self
 
 START_S = 60.0
+_ERROR_LINES = 40  # a traceback in a trio nursery ends with lines that say nothing
 _TICKS_A_S = os.sysconf("SC_CLK_TCK")
 
 
 class Failed(Exception):
-    """A process said nothing in time, or ended."""
+    """A measurement went wrong: a process said nothing in time, or ended."""
+
+
+class Skipped(Exception):
+    """This machine lacks something that a measurement needs."""
 
 
 class Process:
@@ -30,6 +36,7 @@ class Process:
 
     def __init__(self, command: Sequence[str], directory: Path, log: Path) -> None:
         self.log = log
+        self._command = shlex.join(command)
         self.spawned = time.perf_counter()
         with log.open("ab") as stderr:
             self._popen = subprocess.Popen(
@@ -50,10 +57,10 @@ class Process:
         while b"\n" not in self._read:
             left_s = max(0.0, until - time.perf_counter())
             if not select.select([self._out], [], [], left_s)[0]:
-                raise Failed(f"nothing within {timeout_s:g} s; {self._last_words()}")
+                raise Failed(f"nothing within {timeout_s:g} s; {self._error_output()}")
             data = os.read(self._out, 1 << 16)
             if not data:
-                raise Failed(f"ended; {self._last_words()}")
+                raise Failed(f"ended; {self._error_output()}")
             self._read += data
         line, _, self._read = self._read.partition(b"\n")
         return line.decode()
@@ -65,7 +72,7 @@ class Process:
             self._popen.stdin.write(json.dumps(command).encode() + b"\n")
             self._popen.stdin.flush()
         except BrokenPipeError:
-            raise Failed(f"ended; {self._last_words()}") from None
+            raise Failed(f"ended; {self._error_output()}") from None
 
     def ask(self, do: str, timeout_s: float = START_S, **arguments: object) -> dict[str, Any]:
         """Sends it a command and waits for what came of it."""
@@ -149,9 +156,9 @@ class Process:
             waiting = [pid for pid in waiting if pid not in mine]
         return list(mine)
 
-    def _last_words(self) -> str:
-        lines = self.log.read_text(errors="replace").splitlines()
-        return f"its last words: {lines[-1]}" if lines else "it said nothing"
+    def _error_output(self) -> str:
+        lines = self.log.read_text(errors="replace").splitlines()[-_ERROR_LINES:]
+        return "\n".join([f"{self._command} wrote{':' if lines else ' no error'}", *lines])
 
 
 def cpu_s_of(processes: Iterable[Process]) -> float:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from benchmarks.processes import Process, Processes
+from benchmarks.processes import Failed, Process, Processes
 from benchmarks.systems import System
 
 _ASK_S = 180.0  # a deadline that only a bug meets
@@ -85,6 +85,9 @@ def measure(system: System, size: Size, logs: Path) -> Round:
         shares = _share(stored, held)
         out.phases["get"] = _phase(peers, peers, "get", shares, size.phase_s)
         out.phases["get_any"] = _phase(peers, peers, "get_any", shares, size.phase_s)
+        for name, phase in out.phases.items():
+            if not phase.good:
+                raise Failed(f"no {name} has succeeded in a healthy swarm: {phase.error}")
         numbers = list(range(_BULK, _BULK + out.bulk))
         done = peers[0].ask("put_all", _ASK_S, numbers=numbers)
         out.bulk_put = done["good"], done["took_s"]
@@ -116,8 +119,9 @@ def _start(system: System, count: int, processes: Processes) -> tuple[list[Proce
     last = processes.start(system.peer(bootstrap), system.directory)
     _addrs(last)
     _meet(system, last, bootstrap)
-    while not _work(last, "get", [_WARM], _ASK_S).good:
-        pass
+    while not (got := _work(last, "get", [_WARM], _ASK_S)).good:
+        if time.perf_counter() > last.spawned + _ASK_S:
+            raise Failed(f"a new peer finds no record within {_ASK_S:g} s: {got.error}")
     return [*peers, last], time.perf_counter() - last.spawned
 
 

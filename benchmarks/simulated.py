@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from benchmarks.processes import Failed
 from benchmarks.systems import ROOT
 
 NODES = (100, 1000, 10_000)
@@ -42,8 +43,8 @@ PLAYS = (
 )
 
 
-def play(one: Play, nodes: int) -> dict[str, float] | str:
-    """The figures, or why there are none."""
+def play(one: Play, nodes: int) -> dict[str, float]:
+    """The figures. Raises `processes.Failed`."""
     command = [sys.executable, "-m", "p2pnet", "sim", "--json"]
     command += ["--scenario", one.scenario, "--nodes", str(nodes), "--seed", str(_SEED)]
     for option in one.options:
@@ -53,12 +54,12 @@ def play(one: Play, nodes: int) -> dict[str, float] | str:
             command, cwd=ROOT, capture_output=True, text=True, timeout=_PLAY_S, check=False
         )
     except subprocess.TimeoutExpired:
-        return f"not within {_PLAY_S:.0f} s"
+        raise Failed(f"{one.scenario} did not end within {_PLAY_S:.0f} s") from None
     try:
         figures: dict[str, float] = json.loads(done.stdout)["figures"]
     except (ValueError, KeyError):
-        return (done.stderr.strip().splitlines() or ["no report"])[-1]
-    return {name: figures[name] for name in one.figures if name in figures}
+        raise Failed(f"{one.scenario} gave no report: {done.stderr}") from None
+    return {name: figures[name] for name in one.figures}
 
 
 def play_all(sizes: Sequence[int], *, long: bool) -> Played:

@@ -22,11 +22,9 @@ def figures(rounds: Mapping[str, Sequence[Round]]) -> list[tuple[Row, Figures]]:
     return [(row, {name: over_rounds(row, some) for name, some in rounds.items()}) for row in ROWS]
 
 
-def show_swarms(
-    console: Console, rows: Sequence[tuple[Row, Figures]], notes: Mapping[str, str]
-) -> None:
+def show_swarms(console: Console, rows: Sequence[tuple[Row, Figures]], peers: int) -> None:
     """The systems side by side; the ratio is p2pnet's figure to hivemind's."""
-    table = Table(title="16 peers on one machine; median over the rounds (least–greatest)")
+    table = Table(title=f"{peers} peers on one machine; median over the rounds (least–greatest)")
     table.add_column("")
     table.add_column("p2pnet : hivemind", justify="right")
     table.add_column("goal")
@@ -38,17 +36,14 @@ def show_swarms(
         cells = [cell(row.unit, by_system.get(system.name)) for system in ALL]
         table.add_row(row.name, _ratio(ours, theirs), coloured(goal), *cells)
     console.print(table)
-    for name, note in notes.items():
-        console.print(f"{name}: {note}", style="yellow", highlight=False)
 
 
-def show_shipped(console: Console, nodes: Mapping[str, Shipped | str]) -> None:
+def show_shipped(console: Console, nodes: Mapping[str, Shipped]) -> None:
     """The whole nodes."""
-    ours, theirs = (nodes.get(s.name) for s in (P2PNET, HIVEMIND))
     table = Table(title="The shipped commands: p2pnet join, hivemind-dht")
     for name in ("", "p2pnet : hivemind", "goal", P2PNET.name, HIVEMIND.name):
         table.add_column(name, justify="right" if name else "left")
-    both = [one if isinstance(one, Shipped) else None for one in (ours, theirs)]
+    both = [nodes.get(system.name) for system in (P2PNET, HIVEMIND)]
     memory = [one.pss_bytes / MIB if one else None for one in both]
     goal = coloured(verdict(Goal(1.0), *memory))
     cells = [f"{_number(mib)} MiB" if mib else "" for mib in memory]
@@ -57,9 +52,6 @@ def show_shipped(console: Console, nodes: Mapping[str, Shipped | str]) -> None:
     cells = [f"{_number(seconds)} s" if seconds else "" for seconds in ready_s]
     table.add_row("start-up until ready", _ratio(*ready_s), "", *cells)
     console.print(table)
-    for name, one in nodes.items():
-        if isinstance(one, str):
-            console.print(f"{name}: {one}", style="yellow", highlight=False)
 
 
 def show_simulated(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -106,3 +107,47 @@ def test_a_cpu_is_to_give_torchs_bits_and_a_gpu_what_is_near_them(
     assert equal.verdict == verdict
     assert speed.ratio == 0.5
     assert (memory.ratio, memory.verdict) == (0.75, "ratio ≤ 1.00: met")
+
+
+def test_a_failed_row_shows_its_error_and_fails_the_command(
+    runtime: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    from benchmarks import __main__ as command
+    from benchmarks.processes import Processes, Skipped
+    from benchmarks.runtime.lines import Found
+
+    def crashes(directory: Path, run: Any) -> None:
+        program = "raise ExceptionGroup('nursery', [AttributeError('no put_many')])"
+        with Processes(directory) as processes:
+            processes.start([sys.executable, "-c", program], directory).line()
+
+    def lacks(directory: Path, run: Any) -> None:
+        raise Skipped("no rival is installed")
+
+    rows = {"crashes": crashes, "raises": lambda *_: 1 / 0, "lacks": lacks}
+    rows["works"] = lambda *_: Found([], ["still measured"])
+    monkeypatch.setattr(runtime, "ROWS", {name: (name, row) for name, row in rows.items()})
+    monkeypatch.setattr(sys, "argv", ["bench", "--smoke", "--only", "runtime"])
+    monkeypatch.setattr(command.signal, "signal", lambda *_: None)
+    with pytest.raises(SystemExit, match=r"errors above: crashes; raises$"):
+        command.main()
+    shown = capsys.readouterr().out
+    for text in ("no put_many", "ZeroDivisionError", "no rival is installed", "still measured"):
+        assert text in shown
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    ("program", "result"),
+    [
+        ("training_apart apart --steps 2 --round 1", "apart, seed 0: loss"),
+        ("local_learning --seeds 1 --steps 1", "| chain |"),
+        ("ways", '"of_direct"'),
+    ],
+)
+def test_the_separate_benchmarks_run(program: str, result: str) -> None:
+    command = [sys.executable, "-m", *f"benchmarks.{program}".split()]
+    root = Path(__file__).parents[1]
+    done = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert result in done.stdout

@@ -50,7 +50,8 @@ def write_file(model: str, path: Path) -> None:
     writer.add_token_list(vocabulary)
     kinds = gguf.TokenType
     writer.add_token_types([kinds.CONTROL if it in special else kinds.NORMAL for it in vocabulary])
-    writer.add_token_merges(words["model"]["merges"])
+    merges = words["model"]["merges"]  # newer tokenizers write pairs
+    writer.add_token_merges([pair if isinstance(pair, str) else " ".join(pair) for pair in merges])
     writer.add_eos_token_id(config["eos_token_id"])
     writer.add_add_bos_token(False)
     writer.add_chat_template(json.loads(checkpoint.files["tokenizer_config.json"])["chat_template"])

@@ -73,15 +73,13 @@ class _Peer:
         found: dict[str, Any] = json.loads(self._client.run(asked).json)
         return {"predicted": found["predicted"], "copies": found["copies"]}
 
-    def submit(
-        self, spec: dict[str, Any], orchestrator: str = "", hosts_min: int = 0
-    ) -> dict[str, Any]:
+    def submit(self, spec: dict[str, Any], **terms: Any) -> dict[str, Any]:
         """Submits a network; where its VNodes are."""
-        network = self._client.submit(spec, orchestrator=orchestrator, hosts_min=hosts_min)
+        network = self._client.submit(spec, **terms)
         self._networks[network.name] = network
         return {"hosts": _hosts(network)}
 
-    def submit_language(self, name: str, settings: dict[str, Any]) -> dict[str, Any]:
+    def submit_language(self, name: str, settings: dict[str, Any], **terms: Any) -> dict[str, Any]:
         """Submits the transformer of `language`, with new weights: hosts make them themselves."""
         from benchmarks.peers.language import CONTEXT, Language
         from p2pnet.client.from_torch.models import spec_of
@@ -95,7 +93,7 @@ class _Peer:
             **settings,
         )
         samples = settings["batch_max"]
-        return {**self.plan(spec, samples), **self.submit(spec)}
+        return {**self.plan(spec, samples), **self.submit(spec, **terms)}
 
     def import_model(self, path: str, name: str, **how: Any) -> dict[str, Any]:
         """Makes a network of a published language model, which has begun to answer then."""
@@ -163,10 +161,10 @@ class _Peer:
         return {"decided_s": decided}
 
     def train_apart(self, name: str, samples: int, steps: int) -> dict[str, Any]:
-        """Has the peers of a network train in rounds; when each was committed, s."""
+        """Has the peers of a network train in rounds on a text; when each was committed, s."""
         decided: list[float] = []
         self._networks[name].train(
-            self._batch(name, samples * steps),
+            f"python-reference:train[:{samples * steps}]",
             batch_size=samples,
             on_step=lambda step, loss: decided.append(time.perf_counter()),
         )

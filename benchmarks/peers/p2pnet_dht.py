@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 
 import trio
@@ -55,12 +55,23 @@ class Peer(talk.Peer):
         return _is_right(number, await self._dht.get(_key(number), TIMEOUT_S, quorum=1))
 
     async def put_all(self, numbers: Sequence[int]) -> int:
-        holders = await self._dht.put_many([self._records[n] for n in numbers], TIMEOUT_S)
-        return sum(count > 0 for count in holders)
+        return await _concurrently(self.put, numbers)
 
     async def get_all(self, numbers: Sequence[int]) -> int:
-        found = await self._dht.get_many([_key(n) for n in numbers], TIMEOUT_S)
-        return sum(_is_right(n, found.get(_key(n), [])) for n in numbers)
+        return await _concurrently(self.get, numbers)
+
+
+async def _concurrently(operate: Callable[[int], Awaitable[bool]], numbers: Sequence[int]) -> int:
+    """Runs an operation for all keys at once, as a node would; returns how many succeeded."""
+    results: list[bool] = []
+
+    async def one(number: int) -> None:
+        results.append(await operate(number))
+
+    async with trio.open_nursery() as nursery:
+        for number in numbers:
+            nursery.start_soon(one, number)
+    return sum(results)
 
 
 def _name(number: int) -> str:

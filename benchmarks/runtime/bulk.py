@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.peers.bulk import SIZE_BYTES
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.systems import ROOT
 
 _GRPC, _TCP = "bare gRPC, TLS", "plain TCP"
@@ -17,14 +17,14 @@ _PEERS = {P2PNET: "bulk_hops", _GRPC: "bulk_grpc", _TCP: "bulk_tcp"}
 _LIMIT_S = 0.8
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     rates: dict[str, list[float]] = {who: [] for who in _PEERS}
     with Processes(directory) as processes:
         senders = {who: _start(processes, module) for who, module in _PEERS.items()}
         for sender in senders.values():
             _mb_per_s(sender)  # connections and caches
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, sender in senders.items():
                 rates[who].append(_mb_per_s(sender))
     figures = {who: over(values) for who, values in rates.items()}

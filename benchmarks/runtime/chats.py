@@ -12,15 +12,15 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.figures import Figure
-from benchmarks.processes import Failed, Process, Processes
+from benchmarks.processes import Failed, Process, Processes, Skipped
 from benchmarks.runtime.copies import Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
+from benchmarks.runtime.models import SMOL, checkpoint
 from benchmarks.runtime.nodes import Swarm
 from benchmarks.systems import ROOT
 
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-LARGER = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 TOKENS, PROMPT, CHATS = 100, 500, 8
+_SMALLEST = 4, 20  # tokens that are written, and of the prompt
 NODES = 3
 ONE, THREE = "1 node", f"{NODES} nodes"
 MANY, RIVAL, LLAMA = f"{CHATS} chats", "transformers", "llama.cpp"
@@ -35,8 +35,10 @@ class Sharing(Swarm):
         return [*super().options(number), "--memory", "250MiB"]
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    model = checkpoint(SMOL, directory, run)
+    tokens, prompt = run.size((TOKENS, PROMPT), _SMALLEST)
     rates: Rates = defaultdict(list)
     first: Rates = defaultdict(list)
     with Processes(directory) as processes:
@@ -45,22 +47,22 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             own = directory / f"{len(clients)}"
             own.mkdir()
             clients[who] = kind(processes, own, nodes).client
-            made = clients[who].ask("import_model", 300.0, path=MODEL, name="chat")
+            made = clients[who].ask("import_model", 300.0, path=model, name="chat")
             if len(set(made["hosts"].values())) != nodes:
                 raise Failed(f"the model is not on {nodes} nodes")
-        command = [sys.executable, "-m", "benchmarks.peers.transformers_chat", MODEL]
+        command = [sys.executable, "-m", "benchmarks.peers.transformers_chat", model]
         rivals = [processes.start([*command, kind], ROOT) for kind in ("float32", "bfloat16")]
         for rival in rivals:
             rival.line(120.0)
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, chats in ((ONE, 1), (THREE, 1), (MANY, CHATS)):
                 client = clients.get(who, clients[ONE])
-                done = client.ask("write", 240.0, name="chat", texts=chats, tokens=TOKENS)
+                done = client.ask("write", 240.0, name="chat", texts=chats, tokens=tokens)
                 rates[who].append(done["a_second"])
-            rates[RIVAL].append(max(TOKENS / _took_s(rival, 20, TOKENS) for rival in rivals))
-            done = clients[ONE].ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
+            rates[RIVAL].append(max(tokens / _took_s(rival, 20, tokens) for rival in rivals))
+            done = clients[ONE].ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=prompt)
             first[P2PNET].append(1000 / done["a_second"])
-            times = [1000 * _took_s(rival, PROMPT, 1) for rival in rivals]
+            times = [1000 * _took_s(rival, prompt, 1) for rival in rivals]
             first[RIVAL].append(min(times))
             first[EXACT].append(times[0])
     speeds = {who: over(found) for who, found in rates.items()}
@@ -76,27 +78,29 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     )
 
 
-def measure_gguf(directory: Path, rounds: int, *, hivemind: bool, model: str = MODEL) -> Found:
+def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Found:
     """The same with 4-bit weights, beside llama.cpp with the same file."""
     if not shutil.which("llama-server"):
-        raise Failed("llama.cpp's `llama-server` is not in PATH")
+        raise Skipped("llama.cpp's `llama-server` is not in PATH")
+    source = checkpoint(run.size(model, SMOL), directory, run)
+    tokens, prompt = run.size((TOKENS, PROMPT), _SMALLEST)
     rates: Rates = defaultdict(list)
     first: Rates = defaultdict(list)
     path = str(directory / "model.gguf")
     with Processes(directory) as processes:
         rival = processes.start(
-            [sys.executable, "-m", "benchmarks.peers.llama_cpp", model, path], ROOT
+            [sys.executable, "-m", "benchmarks.peers.llama_cpp", source, path], ROOT
         )
         rival.line(600.0)
         client = Swarm(processes, directory, 1).client
         client.ask("import_model", 300.0, path=path, name="chat")
-        for _ in range(rounds):
-            done = client.ask("write", 240.0, name="chat", texts=1, tokens=TOKENS)
+        for _ in range(run.rounds):
+            done = client.ask("write", 240.0, name="chat", texts=1, tokens=tokens)
             rates[P2PNET].append(done["a_second"])
-            rates[LLAMA].append(TOKENS / _took_s(rival, 20, TOKENS))
-            done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
+            rates[LLAMA].append(tokens / _took_s(rival, 20, tokens))
+            done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=prompt)
             first[P2PNET].append(1000 / done["a_second"])
-            first[LLAMA].append(1000 * _took_s(rival, PROMPT, 1))
+            first[LLAMA].append(1000 * _took_s(rival, prompt, 1))
     speeds = {who: over(found) for who, found in rates.items()}
     name = model.rpartition("/")[2].removesuffix("-Instruct")
     return Found(

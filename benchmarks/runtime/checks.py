@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.copies import Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SGD, chain_of
 from benchmarks.runtime.steps import mean_s
 
@@ -21,10 +21,11 @@ UNCHECKED = "unchecked"
 COPIES = {"replicas": 2, "cut_every": CUT_EVERY}
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
+    steps = run.size(STEPS, 1)
     with Processes(directory) as processes:
         swarm = Pinned(processes, directory, 2)
         for who, check in ((P2PNET, "auto"), (UNCHECKED, "off")):
@@ -33,11 +34,11 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             swarm.submit(spec)
             settings = {"batch_max": TEXTS, **settings}
             swarm.client.ask("submit_language", 120.0, name=f"text-{who}", settings=settings)
-        mean_s(swarm.client, f"mlp-{P2PNET}", BATCH, STEPS)
-        for _ in range(rounds):
+        mean_s(swarm.client, f"mlp-{P2PNET}", BATCH, steps)
+        for _ in range(run.rounds):
             for who in (P2PNET, UNCHECKED):
-                chain[who].append(BATCH / mean_s(swarm.client, f"mlp-{who}", BATCH, STEPS))
-                text[who].append(TEXTS / mean_s(swarm.client, f"text-{who}", TEXTS, STEPS))
+                chain[who].append(BATCH / mean_s(swarm.client, f"mlp-{who}", BATCH, steps))
+                text[who].append(TEXTS / mean_s(swarm.client, f"text-{who}", TEXTS, steps))
     return Found(
         [
             _line(f"MLP 8 x 1024, batch {BATCH}, checked by a second node: training", chain),

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import CUT_EVERY, SGD, WIDTH, Swarm, chain_of, on_core
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
@@ -36,10 +36,12 @@ class Pinned(Swarm):
         return [*on_core(number), *super().command(number)]
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
+    texts = run.size(TEXTS, 2)
+    steps, text_steps, hivemind_steps = run.size((STEPS, TEXT_STEPS, HIVEMIND_STEPS), (1, 1, 1))
     with Processes(directory) as processes:
         swarms = []
         for nodes in (1, 2):
@@ -53,15 +55,17 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             settings = {"batch_max": TEXTS, "cut_every": CUT_EVERY, **more}
             swarm.client.ask("submit_language", 120.0, name="text", settings=settings)
         ranks = [_ddp(processes, rank, directory / "ddp") for rank in range(2)]
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, swarm in ((P2PNET, two), (ONE, one)):
-                chain[who].append(BATCH / mean_s(swarm.client, "mlp", BATCH, STEPS))
-                text[who].append(TEXTS / mean_s(swarm.client, "text", TEXTS, TEXT_STEPS, warm=2))
-            chain[DDP].append(_samples_per_s(ranks, BATCH, STEPS, CHAIN))
-            text[DDP].append(_samples_per_s(ranks, TEXTS, TEXT_STEPS, None))
-        peers = _hivemind(processes) if hivemind else []  # which would take time from the others
-        for number in range(rounds if peers else 0):
-            rate = _samples_per_s(peers, BATCH, HIVEMIND_STEPS, CHAIN, run=f"round{number}")
+                chain[who].append(BATCH / mean_s(swarm.client, "mlp", BATCH, steps))
+                text[who].append(texts / mean_s(swarm.client, "text", texts, text_steps, warm=2))
+            chain[DDP].append(_samples_per_s(ranks, BATCH, steps, CHAIN))
+            text[DDP].append(_samples_per_s(ranks, texts, text_steps, None))
+        peers = (
+            _hivemind(processes) if run.hivemind else []
+        )  # which would take time from the others
+        for number in range(run.rounds if peers else 0):
+            rate = _samples_per_s(peers, BATCH, hivemind_steps, CHAIN, run=f"round{number}")
             chain[HIVEMIND].append(rate)
     return Found(
         [

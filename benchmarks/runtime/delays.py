@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import Found, Line, over
+from benchmarks.runtime.lines import Found, Line, Run, over
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
@@ -30,7 +30,7 @@ _STEPS = {"chain": 8, "local": 64}
 _WARM = {"chain": 4, "local": 48}
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """At each delay both rules, in one swarm. Raises `processes.Failed`."""
     took_ms: dict[str, list[float]] = {rule: [] for rule in RULES}
     with Processes(directory) as processes:
@@ -50,7 +50,8 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
         for delay_ms in DELAYS_MS:
             proxies.tell(delay_s=delay_ms / 1000)
             for rule in RULES:
-                seconds = mean_s(swarm.client, rule, _BATCH, _STEPS[rule], _WARM[rule])
+                steps, warm = run.size((_STEPS[rule], _WARM[rule]), (1, 1))
+                seconds = mean_s(swarm.client, rule, _BATCH, steps, warm)
                 took_ms[rule].append(1000 * seconds)
     lines = [
         Line(

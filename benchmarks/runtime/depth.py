@@ -10,7 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.processes import Processes
-from benchmarks.runtime.lines import P2PNET, Found, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Line, Run, over
 from benchmarks.runtime.nodes import SGD, Swarm, chain_of
 from benchmarks.runtime.steps import mean_s
 
@@ -21,20 +21,21 @@ _BATCH = 32
 _STEPS = 10
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """One network at a time. Raises `processes.Failed`."""
+    sizes = run.size(VNODES, VNODES[:2])
     lines = []
     remarks = []
     per_hop: list[tuple[int, float]] = []  # hops, step time
     with Processes(directory) as processes:
         swarm = Swarm(processes, directory, _NODES)
-        for vnodes in VNODES:
+        for vnodes in sizes:
             name = f"chain{vnodes}"
             spec = chain_of(name, vnodes - 1, width=_WIDTH, optimizer=SGD)
             hosts = swarm.submit(spec, _NODES)
             order = [*(f"fc{number}" for number in range(vnodes - 1)), "loss"]
             hops = sum(hosts[one] != hosts[other] for one, other in pairwise(order))
-            took = [1000 * mean_s(swarm.client, name, _BATCH, _STEPS) for _ in range(rounds)]
+            took = [1000 * mean_s(swarm.client, name, _BATCH, _STEPS) for _ in range(run.rounds)]
             swarm.client.ask("cancel", name=name)
             lines.append(Line(f"{vnodes} VNodes, {hops} hops deep", "ms", {P2PNET: over(took)}))
             per_hop.append((hops, over(took).value))
@@ -42,6 +43,6 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     if least:
         remarks.append(
             f"{most / least:.1f} times the hops, {most_ms / least_ms:.1f} times the time; "
-            f"{VNODES[-1] / VNODES[0]:g} times the VNodes"
+            f"{sizes[-1] / sizes[0]:g} times the VNodes"
         )
     return Found(lines, remarks)

@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.figures import MIB
 from benchmarks.processes import Processes
 from benchmarks.runtime.copies import SHARED
-from benchmarks.runtime.lines import Found, Goal, Line, over
+from benchmarks.runtime.lines import Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import Swarm
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
@@ -42,7 +42,7 @@ class Mixed(Swarm):
         return options
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs everything once, as equality has no median. Raises `processes.Failed`."""
     found = [it for it in find_devices() if it != CPU]
     device = found[0].split()[0] if found else CPU

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.figures import MIB, Figure
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import ADAM, SAMPLES, Experts, Swarm, chain_of
 
 EXPERTS = 8
@@ -26,9 +26,11 @@ _SETTLE_S = 2.0
 Start = Callable[[Processes, Path], Sequence[Process]]
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Starts each system once: memory hardly moves. Raises `processes.Failed`."""
-    counts, memory = weigh(directory, {P2PNET: _nodes, **({HIVEMIND: servers} if hivemind else {})})
+    counts, memory = weigh(
+        directory, {P2PNET: _nodes, **({HIVEMIND: servers} if run.hivemind else {})}
+    )
     return Found(
         [
             Line("8 Linear experts with Adam: processes", "", counts, goal=Goal(value_max=1)),

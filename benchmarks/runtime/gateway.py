@@ -23,7 +23,7 @@ from typing import Any
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
 from benchmarks.runtime import experts
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import (
     ADAM,
     CUT_EVERY,
@@ -44,22 +44,22 @@ _CALLS = {"forward": "forward", "train": "forward and backward"}
 _KINDS = {"linear": f"Linear {WIDTH}", "ffn": f"hivemind's FFN {WIDTH}"}  # classes of a Server
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which the systems take turns. Raises `processes.Failed`."""
     sides: list[_Side] = []
     with Processes(directory) as processes:
         networks = [network_of(f"{kind}.0", kind, optimizer=SGD) for kind in _KINDS]
         client, hosts = _gateway(processes, directory, networks)
         sides += [_Side(P2PNET, kind, client, hosts) for kind in _KINDS]
-        if hivemind:
+        if run.hivemind:
             for kind in _KINDS:
                 served = Experts(processes, [f"{kind}.0"], SGD, kind)
                 sides.append(_Side(HIVEMIND, kind, served.client, [served.server]))
-        for number in range(rounds):
+        for number in range(run.rounds):
             for kind in _KINDS:
                 _round([side for side in sides if side.kind == kind][:: (-1) ** number])
     starts: dict[str, experts.Start] = {P2PNET: _eight}
-    if hivemind:
+    if run.hivemind:
         starts[HIVEMIND] = experts.servers
     counts, memory = experts.weigh(directory, starts)
     lines = [line for kind in _KINDS for line in _lines(kind, sides)]

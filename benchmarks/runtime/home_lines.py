@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.processes import Failed, Processes
+from benchmarks.processes import Failed, Processes, Skipped
 from benchmarks.runtime.nodes import Swarm, on_core
 from benchmarks.systems import ROOT
 from p2pnet.client.small_internet import Internet, why_not
@@ -33,6 +33,9 @@ class Speed:
     round_trip_ms: float = 50
 
 
+_FAST = Speed(1000, 1000, 4)
+
+
 def why_no_homes() -> str:
     """What this machine lacks to make homes with lines, in one sentence; "" if nothing."""
     if why := why_not():
@@ -47,16 +50,25 @@ def _has_netem() -> bool:
 
 
 class HomeLines(Internet):
-    """An internet whose homes have lines. Its processes end with `processes`."""
+    """An internet whose homes have lines. Its processes end with `processes`.
 
-    def __init__(self, processes: Processes, directory: Path) -> None:
+    Args:
+        fast: all links are fast, whatever is asked for.
+
+    Raises:
+        processes.Skipped: this machine cannot make one.
+    """
+
+    def __init__(self, processes: Processes, directory: Path, *, fast: bool = False) -> None:
+        if why := why_no_homes():
+            raise Skipped(why)
         super().__init__()
         self._processes, self._directory = processes, directory
-        self._netem = _has_netem()
+        self._netem, self._fast = _has_netem(), fast
 
     def at_line(self, speed: Speed) -> str:
         """A host behind a line, whose router lets others in."""
-        host = self.public()
+        host, speed = self.public(), _FAST if self._fast else speed
         here = f"p{self._count}"  # its end in the internet
         one_way_ms = speed.round_trip_ms / 4  # each packet passes two lines
         if self._netem:
@@ -70,7 +82,7 @@ class HomeLines(Internet):
 
     def change(self, host: str, speed: Speed) -> None:
         """Gives a host's line other rates."""
-        here = f"p{host.removeprefix('pub')}"
+        here, speed = f"p{host.removeprefix('pub')}", _FAST if self._fast else speed
         for where, device, mbit in ((host, "out", speed.up_mbit), ("core", here, speed.down_mbit)):
             self.limit(where, device, mbit, *(("parent", "1:1") if self._netem else ()))
 

@@ -10,14 +10,13 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from benchmarks.processes import Failed, Process, Processes
-from benchmarks.runtime.chats import MODEL
+from benchmarks.processes import Process, Processes
 from benchmarks.runtime.copies import TEXTS, Rates
-from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed, why_no_homes
-from benchmarks.runtime.lines import Found, Goal, Line, over
+from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed
+from benchmarks.runtime.lines import Found, Goal, Line, Run, over
+from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
 from benchmarks.runtime.nodes import CUT_EVERY
 from benchmarks.runtime.steps import mean_s
-from p2pnet.language.hub import download
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
 AWAY = "from another home"
@@ -37,23 +36,30 @@ TOKENS, PROMPT = 60, 300
 _IMPORT_S = 600.0
 
 
-def measure_training(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure_training(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     alone, others = (defaultdict[str, list[float]](list) for _ in range(2))
     forecast = defaultdict[str, list[float]](list)
     placed: dict[str, int] = {}
-    with Processes(directory) as processes, _internet(processes, directory) as internet:
+    texts = run.size(TEXTS, 8)
+    with (
+        Processes(directory) as processes,
+        HomeLines(processes, directory, fast=run.smoke) as internet,
+    ):
         one = AtHome(processes, directory / "one", internet, [Speed()])
         wide = AtHome(processes, directory / "wide", internet, [Speed()] * 2)
         narrow = AtHome(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
-        for turn in range(rounds):
+        for turn in range(run.rounds):
             by_lanes = {
-                lanes: _train(one, f"text{turn}-{lanes}", {"lanes": lanes})[0] for lanes in (1, 2)
+                lanes: _train(one, f"text{turn}-{lanes}", {"lanes": lanes}, texts)[0]
+                for lanes in (1, 2)
             }
             for number, (name, has_room, settings, _) in enumerate(_TRAININGS):
                 alone[name].append(by_lanes[settings.get("lanes", 1)])
                 swarm = wide if has_room else narrow
-                rate, foretold, placed[name] = _train(swarm, f"text{turn}-{number}", settings)
+                rate, foretold, placed[name] = _train(
+                    swarm, f"text{turn}-{number}", settings, texts
+                )
                 others[name].append(rate)
                 forecast[name].append(foretold)
     lines = [
@@ -75,12 +81,16 @@ def measure_training(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     )
 
 
-def measure_chats(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure_chats(directory: Path, run: Run) -> Found:
     """A language model that every home has room for. Raises `processes.Failed`."""
+    tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
     first: Rates = defaultdict(list)
-    path = download(MODEL)  # homes reach nothing but each other
-    with Processes(directory) as processes, _internet(processes, directory) as internet:
+    path = checkpoint(SMOL, directory, run)  # homes reach nothing but each other
+    with (
+        Processes(directory) as processes,
+        HomeLines(processes, directory, fast=run.smoke) as internet,
+    ):
         clients: dict[str, Process] = {}
         took_s: dict[str, float] = {}
         for who, speeds, own in (
@@ -90,11 +100,11 @@ def measure_chats(directory: Path, rounds: int, *, hivemind: bool) -> Found:
                 processes, directory / f"{len(speeds)}", internet, speeds, first_memory=own
             )
             clients[who], began = swarm.client, time.perf_counter()
-            swarm.client.ask("import_model", _IMPORT_S, path=str(path), name="chat")
+            swarm.client.ask("import_model", _IMPORT_S, path=path, name="chat")
             took_s[who] = time.perf_counter() - began
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, client in clients.items():
-                done = client.ask("write", 240.0, name="chat", texts=1, tokens=TOKENS)
+                done = client.ask("write", 240.0, name="chat", texts=1, tokens=tokens)
                 rates[who].append(done["a_second"])
                 done = client.ask("write", 240.0, name="chat", texts=1, tokens=1, prompt=PROMPT)
                 first[who].append(1 / done["a_second"])
@@ -118,10 +128,14 @@ def measure_chats(directory: Path, rounds: int, *, hivemind: bool) -> Found:
     )
 
 
-def measure_guesses(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure_guesses(directory: Path, run: Run) -> Found:
     """The same where no home has room for all, with and without guesses of the next tokens."""
+    tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
-    with Processes(directory) as processes, _internet(processes, directory) as internet:
+    with (
+        Processes(directory) as processes,
+        HomeLines(processes, directory, fast=run.smoke) as internet,
+    ):
         clients: dict[str, Process] = {}
         for model in dict.fromkeys(row[0] for row in _WRITTEN):
             guesser = _MODELS[model][1].get("guesser", "")
@@ -133,14 +147,14 @@ def measure_guesses(directory: Path, rounds: int, *, hivemind: bool) -> Found:
             clients[model] = swarm.client
             for name in filter(None, (guesser, model)):
                 path, how = _MODELS[name]
-                given = {"path": str(download(path)), "name": name, **how}
+                given = {"path": checkpoint(path, directory, run), "name": name, **how}
                 swarm.client.ask("import_model", _IMPORT_S, **given)
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for model, kind, text, temperature, _ in _WRITTEN:
                 write = {"name": model, "texts": 1, "text": text, "temperature": temperature}
                 clients[model].ask("write", 240.0, tokens=1, **write)
                 for guess in (True, False):  # both find the text read
-                    done = clients[model].ask("write", 240.0, tokens=TOKENS, guess=guess, **write)
+                    done = clients[model].ask("write", 240.0, tokens=tokens, guess=guess, **write)
                     rates[f"{model}, {kind}, {guess}"].append(done["a_second"])
     return Found(
         [
@@ -176,9 +190,9 @@ _CODE = 2 * _POINT + _POINT[:55]  # it goes on as it did before
 _PROSE = "It was a cold morning when she came to the village, and nobody was in the street. She"
 _GPT2 = {"context": 1024, "weights": "bfloat16", "guesser": "distilgpt2"}
 _MODELS: dict[str, tuple[str, dict[str, Any]]] = {  # what is imported, and how
-    "SmolLM2-135M": (MODEL, {}),
-    "gpt2": ("openai-community/gpt2", _GPT2),
-    "distilgpt2": ("distilbert/distilgpt2", {"context": 1024, "weights": "int8"}),
+    "SmolLM2-135M": (SMOL, {}),
+    "gpt2": (GPT2, _GPT2),
+    "distilgpt2": (DISTILGPT2, {"context": 1024, "weights": "int8"}),
 }
 _WRITTEN = (  # the temperature, and the goal
     ("SmolLM2-135M", "code that repeats itself", _CODE, 0.0, 4.0),
@@ -192,17 +206,13 @@ def _line(name: str, unit: str, figures: Any, goal: Goal) -> Line:
     return Line(name, unit, figures, ours=THREE, rival=ONE, goal=goal)
 
 
-def _internet(processes: Processes, directory: Path) -> HomeLines:
-    if why := why_no_homes():
-        raise Failed(why)
-    return HomeLines(processes, directory)
-
-
-def _train(swarm: AtHome, name: str, settings: dict[str, Any]) -> tuple[float, float, int]:
+def _train(
+    swarm: AtHome, name: str, settings: dict[str, Any], texts: int
+) -> tuple[float, float, int]:
     """Samples of the transformer a second, measured and forecast, and how many hosts it has."""
     settings = {"batch_max": TEXTS, "cut_every": CUT_EVERY, **settings}
     made = swarm.client.ask("submit_language", 120.0, name=name, settings=settings)
-    rate = TEXTS / mean_s(swarm.client, name, TEXTS, _STEPS, _WARM)
+    rate = texts / mean_s(swarm.client, name, texts, _STEPS, _WARM)
     used: int = swarm.client.ask("used", name=name)["hosts"]
     swarm.client.ask("cancel", name=name)
     foretold = made["predicted"]["pipelined"] or made["predicted"]  # which `submit` chooses

@@ -20,7 +20,7 @@ from typing import Any
 
 from benchmarks.figures import Figure
 from benchmarks.processes import Process, Processes, cpu_s_of
-from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SAMPLES, SGD, WIDTH, Experts, Swarm, chain_of
 from benchmarks.systems import ROOT
 
@@ -34,19 +34,19 @@ _UID = "linear.0"
 Values = dict[str, list[float]]  # by what is measured: a figure a round
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which the systems take turns. Raises `processes.Failed`."""
     with Processes(directory) as processes:
         swarm = Swarm(processes, directory, 1)
         swarm.submit(chain_of("linear", 1, optimizer=SGD))
         sides = {P2PNET: _Side(swarm.client, swarm.nodes, name="linear", samples=SAMPLES)}
-        if hivemind:
+        if run.hivemind:
             experts = Experts(processes, [_UID], SGD)
             sides[HIVEMIND] = _Side(experts.client, [experts.server], uid=_UID, samples=SAMPLES)
         alone = processes.start([sys.executable, "-m", "benchmarks.peers.torch_alone"], ROOT)
         sides[_LOCAL] = _Side(alone, [], width=WIDTH, samples=SAMPLES)
         sides[_GRPC] = _Side(*_over_grpc(processes), width=WIDTH, samples=SAMPLES)
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, side in sides.items():
                 side.one_by_one("forward")
                 if who != _GRPC:

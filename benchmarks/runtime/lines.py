@@ -6,10 +6,30 @@ import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from benchmarks.figures import Figure
 
 P2PNET, HIVEMIND = "p2pnet", "hivemind"
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Run:
+    """How the rows are run.
+
+    Attributes:
+        hivemind: it is installed, and measured too.
+        smoke: only to show that they work; the figures mean nothing.
+    """
+
+    rounds: int
+    hivemind: bool
+    smoke: bool = False
+
+    def size(self, full: T, smallest: T) -> T:
+        """One of two sizes of a row."""
+        return smallest if self.smoke else full
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.processes import Process, Processes
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SGD, WIDTH, Swarm, chain_of
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
@@ -31,7 +31,7 @@ _LIMIT_S = 1.5
 Rates = dict[str, list[float]]  # samples a second, by who: a figure a round
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     parts: Rates = defaultdict(list)  # over micro-batches
     whole: Rates = defaultdict(list)  # on the full batch
@@ -47,7 +47,7 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
         )
         hosts = swarm.submit(spec, NODES)
         alone = {f"torch, threads: {n}": _torch(processes, n) for n in _threads()}
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             parts[P2PNET].append(BATCH / mean_s(swarm.client, "mlp", BATCH, _STEPS))
             for who, peer in alone.items():
                 parts[who].append(_samples_per_s(peer, MICRO_BATCHES))

@@ -15,12 +15,14 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from benchmarks.processes import Failed, Process, Processes
+import numpy as np
+
+from benchmarks.processes import Process, Processes
 from benchmarks.runtime.copies import TEXTS
-from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed, why_no_homes
-from benchmarks.runtime.lines import HIVEMIND, Found, Goal, Line, over
+from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed
+from benchmarks.runtime.lines import HIVEMIND, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import on_core
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
@@ -37,6 +39,12 @@ _SCRIPTS = {HIVEMIND: "hivemind_rounds", TORCHFT: "torchft_rounds"}
 _SETTINGS: dict[str, Any] = {"batch_max": TEXTS}
 
 
+class _Size(NamedTuple):
+    texts: int  # in a step
+    steps: int  # in a round
+    steps_alone: int
+
+
 class _OnCore(AtHome):
     """One node, on a core that it does not share with the other's."""
 
@@ -51,33 +59,31 @@ class _OnOtherCore(_OnCore):
     core = 1
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Measures each once, as it takes minutes; one round: no rivals. Raises `processes.Failed`."""
-    if why := why_no_homes():
-        raise Failed(why)
-    with Processes(directory) as processes, HomeLines(processes, directory) as internet:
+    size = run.size(_Size(TEXTS, ROUND, _STEPS), _Size(8, 3, 1))
+    with (
+        Processes(directory) as processes,
+        HomeLines(processes, directory, fast=run.smoke) as internet,
+    ):
         alone = [
             kind(processes, directory / kind.__name__, internet, [Speed()])
             for kind in (_OnCore, _OnOtherCore)
         ]
-        before = _side_by_side(alone, "before")
+        before = _side_by_side(alone, "before", size)
         apart = AtHome(processes, directory / "apart", internet, [_FAST] * 2)
         sent = dict[str, float]()  # by each home, of a parameter and step
-        rate, sent[APART] = _apart(apart, internet)
+        rate, sent[APART] = _apart(apart, internet, size)
         apart.end()
         # A machine's speed drifts by more than what is to be measured.
-        rates = {ALONE: (before + _side_by_side(alone, "after")) / 2, APART: rate}
+        rates = {ALONE: (before + _side_by_side(alone, "after", size)) / 2, APART: rate}
         for swarm in alone:
             swarm.end()
-        pythons = {HIVEMIND: sys.executable if hivemind else "", TORCHFT: _TORCHFT_PYTHON}
-        remarks = []
-        for rival, python in pythons.items() if rounds > 1 else ():
-            try:
-                if python:
-                    found = _rival(processes, internet, python, _SCRIPTS[rival])
-                    rates[rival], sent[rival] = found
-            except Failed as error:
-                remarks.append(f"{rival}: {error}")
+        pythons = {HIVEMIND: sys.executable if run.hivemind else "", TORCHFT: _TORCHFT_PYTHON}
+        for rival, python in pythons.items():
+            if python and (run.rounds > 1 or run.smoke):
+                found = _rival(processes, internet, python, _SCRIPTS[rival], size)
+                rates[rival], sent[rival] = found
     name = f"transformer, 10.7 million parameters: rounds of {ROUND} steps"
     figures = {who: over([rate]) for who, rate in rates.items()}
     lines = [
@@ -89,15 +95,15 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
         "  sent, a parameter and step", "bytes",
         {who: over([each]) for who, each in sent.items()}, ours=APART, goal=Goal(value_max=0.08),
     )  # fmt: skip
-    return Found([*lines, sent_line], remarks, {"rates": rates, "bytes": sent})
+    return Found([*lines, sent_line], samples={"rates": rates, "bytes": sent})
 
 
-def _side_by_side(swarms: Sequence[AtHome], name: str) -> float:
+def _side_by_side(swarms: Sequence[AtHome], name: str, size: _Size) -> float:
     """The samples a second of all together."""
 
     def alone(swarm: AtHome) -> float:
         swarm.client.ask("submit_language", 120.0, name=name, settings=_SETTINGS)
-        rate = TEXTS / mean_s(swarm.client, name, TEXTS, _STEPS, _WARM)
+        rate = size.texts / mean_s(swarm.client, name, size.texts, size.steps_alone, _WARM)
         swarm.client.ask("cancel", name=name)
         return rate
 
@@ -105,15 +111,15 @@ def _side_by_side(swarms: Sequence[AtHome], name: str) -> float:
         return sum(both.map(alone, swarms))
 
 
-def _apart(swarm: AtHome, internet: HomeLines) -> tuple[float, float]:
+def _apart(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, float]:
     """Samples a second, and the bytes that each home sends for a parameter and step."""
-    settings = {**_SETTINGS, "rounds": {"steps": ROUND}}
+    settings = {**_SETTINGS, "rounds": {"steps": size.steps}}
     swarm.client.ask("submit_language", 120.0, name="apart", settings=settings)
-    train = {"do": "train_apart", "name": "apart", "samples": TEXTS}
+    train = {"do": "train_apart", "name": "apart", "samples": size.texts}
     swarm.client.tell(_TRAIN_S, **train, steps=1)  # so all have the weights
     for home in swarm.homes:
         internet.change(home, Speed())
-    steps = ROUND * ROUNDS
+    steps = size.steps * ROUNDS
     sent: dict[float, int] = {}
     with ThreadPoolExecutor(1) as pool:
         ask = pool.submit(swarm.client.tell, _TRAIN_S, **train, steps=steps)
@@ -122,14 +128,14 @@ def _apart(swarm: AtHome, internet: HomeLines) -> tuple[float, float]:
             sent[time.perf_counter()] = internet.sent_bytes(swarm.homes)
     decided_s = ask.result()["decided_s"]
     swarm.client.ask("cancel", name="apart")
-    during = [count for at, count in sent.items() if decided_s[0] <= at <= decided_s[-1]]
-    steps = ROUND * (len(decided_s) - 1)
-    each = (during[-1] - during[0]) / len(swarm.homes) / VALUES / steps
-    return TEXTS * steps / (decided_s[-1] - decided_s[0]), each
+    first, last = np.interp([decided_s[0], decided_s[-1]], list(sent), list(sent.values()))
+    steps = size.steps * (len(decided_s) - 1)
+    each = float(last - first) / len(swarm.homes) / VALUES / steps
+    return size.texts * steps / (decided_s[-1] - decided_s[0]), each
 
 
 def _rival(
-    processes: Processes, internet: HomeLines, python: str, script: str
+    processes: Processes, internet: HomeLines, python: str, script: str, size: _Size
 ) -> tuple[float, float]:
     """The same of two processes of another system, which meet over such lines."""
     homes = [internet.at_line(Speed()) for _ in range(2)]
@@ -142,13 +148,13 @@ def _rival(
         meeting = [json.loads(peers[-1].line())["meeting"]]
 
     def train(peer: Process) -> float:
-        done = peer.ask("train", _TRAIN_S, samples=TEXTS, steps=ROUND)
+        done = peer.ask("train", _TRAIN_S, samples=size.texts, steps=size.steps)
         return float(done["a_second"])
 
     try:
         with ThreadPoolExecutor(2) as both:
             rate = sum(both.map(train, peers))
-        return rate, internet.sent_bytes(homes) / len(homes) / VALUES / ROUND
+        return rate, internet.sent_bytes(homes) / len(homes) / VALUES / size.steps
     finally:
         for peer in peers:
             peer.end()

@@ -6,11 +6,11 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from rich.console import Console
 
-from benchmarks.processes import Failed
+from benchmarks.outcomes import Outcomes
 from benchmarks.runtime import (
     bulk,
     chats,
@@ -29,16 +29,11 @@ from benchmarks.runtime import (
     stored,
     table,
 )
-from benchmarks.runtime.lines import Found
+from benchmarks.runtime.lines import Found, Run
+from benchmarks.runtime.models import SMOL_LARGE
 
-
-class Measure(Protocol):
-    """A row: starts processes, measures, ends them. Raises `processes.Failed`."""
-
-    def __call__(self, directory: Path, rounds: int, *, hivemind: bool) -> Found:
-        """`directory` is the row's own; without `hivemind` it is left out."""
-        ...
-
+# A row starts processes in a directory of its own, measures, and ends them.
+Measure = Callable[[Path, Run], Found]
 
 ROWS: dict[str, tuple[str, Measure]] = {
     "linear": ("One Linear on one remote host", linear.measure),
@@ -52,7 +47,7 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "stored": ("Data from elsewhere, and states", stored.measure),
     "chats": ("A language model", chats.measure),
     "gguf": ("A language model with 4-bit weights", chats.measure_gguf),
-    "gguf-large": ("A larger one", partial(chats.measure_gguf, model=chats.LARGER)),
+    "gguf-large": ("A larger one", partial(chats.measure_gguf, model=SMOL_LARGE)),
     "homes-training": ("Training between homes", homes.measure_training),
     "homes-rounds": ("Training apart, between homes", rounds_at_home.measure),
     "homes-chats": ("A chat between homes", homes.measure_chats),
@@ -64,29 +59,20 @@ ROWS: dict[str, tuple[str, Measure]] = {
 
 
 def run(
-    console: Console,
-    names: Sequence[str],
-    rounds: int,
-    directory: Path,
-    *,
-    hivemind: bool,
-    say: Callable[[str], None],
+    console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
 ) -> dict[str, Any]:
-    """Measures and shows; returns what the JSON has, by row. A row that fails says why."""
+    """Measures and shows; returns what the JSON has, by row. A row without figures says why."""
     out: dict[str, Any] = {}
     for name in names:
         title, measure = ROWS[name]
-        say(title)
         own = directory / name
         own.mkdir()
-        try:
-            found = measure(own, rounds, hivemind=hivemind)
-        except Failed as error:
-            console.print(f"{title}: {error}", style="yellow", highlight=False)
-            out[name] = {"failed": str(error)}
-            continue
-        table.show(console, title, found)
-        out[name] = _as_json(found)
+        with outcomes.measuring(name):
+            found = measure(own, how)
+            table.show(console, title, found)
+            out[name] = _as_json(found)
+        if name not in out:
+            out[name] = {"failed": (outcomes.skipped | outcomes.failed)[name]}
     return out
 
 

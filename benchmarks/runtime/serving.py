@@ -10,24 +10,26 @@ from pathlib import Path
 
 from benchmarks.processes import Processes
 from benchmarks.runtime.copies import ONE, TEXTS, Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 
 CALLERS = 16  # so that each node computes several texts at a time
 MEASURED_S = 10.0  # less than peers promise to serve at a time
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     rates: Rates = defaultdict(list)
+    limit_s = run.size(MEASURED_S, 0.5)
     with Processes(directory) as processes:
         client = Pinned(processes, directory, 2).client
-        settings = {"batch_max": TEXTS, "hosts_max": 1}
-        client.ask("submit_language", 120.0, name="text", settings=settings)
-        for _ in range(rounds):
+        client.ask(
+            "submit_language", 120.0, name="text", settings={"batch_max": TEXTS}, hosts_max=1
+        )
+        for _ in range(run.rounds):
             for who, copies in ((ONE, 0), (P2PNET, 1)):
                 client.ask("serve", 60.0, name="text", copies=copies)
                 done = client.ask(
-                    "at_once", 120.0, name="text", samples=1, callers=CALLERS, limit_s=MEASURED_S
+                    "at_once", 120.0, name="text", samples=1, callers=CALLERS, limit_s=limit_s
                 )
                 rates[who].append(done["a_second"])
     figures = {who: over(found) for who, found in rates.items()}

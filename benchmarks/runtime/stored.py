@@ -26,7 +26,7 @@ from moto.server import ThreadedMotoServer
 import p2pnet
 from benchmarks.processes import Processes
 from benchmarks.runtime.copies import Pinned, Rates
-from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, over
+from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import CUT_EVERY, SGD, WIDTH, chain_of
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.blobs import open_state
@@ -39,7 +39,7 @@ MEMORY, PLAIN, SELDOM = "memory", "plain", "no commits"
 COMMITTED = 20  # steps between two commits, the default
 
 
-def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
+def measure(directory: Path, run: Run) -> Found:
     """Runs rounds, in which they take turns. Raises `processes.Failed`."""
     read: Rates = defaultdict(list)
     written: dict[str, Rates] = {"directory": defaultdict(list), "bucket": defaultdict(list)}
@@ -54,7 +54,7 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
         for every in (COMMITTED, CUT_EVERY):
             spec = chain_of(f"mlp-{every}", 8, activation="ReLU", optimizer=SGD)
             swarm.submit({**spec, "cut_every": every})
-            mean_s(swarm.client, f"mlp-{every}", BATCH, COMMITTED)
+            mean_s(swarm.client, f"mlp-{every}", BATCH, run.size(COMMITTED, 1))
         with p2pnet.Client(data_dir=swarm.data_dir(0)) as client:
             network = client.network("read")
             client.register_data("kept", (x, x))
@@ -64,13 +64,13 @@ def measure(directory: Path, rounds: int, *, hivemind: bool) -> Found:
                 "S3": f"{bucket}/data.npz",
                 "peers": "kept",
             }
-            for _ in range(rounds):
+            for _ in range(run.rounds):
                 read[MEMORY].append(_trained(network, (x, x)))
                 for where, ref in sources.items():
                     read[where].append(_trained(network, client.samples(ref)))
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             for who, every in ((P2PNET, COMMITTED), (SELDOM, CUT_EVERY)):
-                seconds = mean_s(swarm.client, f"mlp-{every}", BATCH, 3 * COMMITTED)
+                seconds = mean_s(swarm.client, f"mlp-{every}", BATCH, run.size(3 * COMMITTED, 1))
                 commits[who].append(BATCH / seconds)
             _states(written["directory"], f"file://{directory}/states", _write_plainly)
             _states(written["bucket"], f"{bucket}/states", _put_plainly)
