@@ -8,6 +8,13 @@ from p2pnet.cli.options import Asked, client_options
 from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
 
+allow_origin_option = click.option(
+    "--allow-origin", "origins", multiple=True, envvar="P2PNET_API_ALLOW_ORIGIN", show_envvar=True,
+    metavar="ORIGIN",
+    help="Let programs in a browser use the API from this origin, such as http://localhost:3000; "
+    "repeatable. '*' is every origin, and needs an API key.",
+)  # fmt: skip
+
 
 @click.command()
 @click.option(
@@ -18,8 +25,9 @@ from p2pnet.cli.terminal import stop_event
     "--token", default="", envvar="P2PNET_API_TOKEN", show_envvar=True, metavar="SECRET",
     help="The API key that programs must give; needed where others can reach the address.",
 )  # fmt: skip
+@allow_origin_option
 @client_options
-def api(address: str, token: str, asked: Asked) -> None:
+def api(address: str, token: str, origins: tuple[str, ...], asked: Asked) -> None:
     """Serve the swarm's language models over HTTP, with the protocol of OpenAI's API.
 
     Chat programs take the printed address as their base URL. It also shows a page to chat with.
@@ -29,7 +37,10 @@ def api(address: str, token: str, asked: Asked) -> None:
 
     from p2pnet.cli.options import AskedDht
     from p2pnet.client.aio import AsyncClient
+    from p2pnet.web.access import Access
     from p2pnet.web.api import listen, serve, url_of
+
+    access = Access(token, origins)
 
     async def run() -> None:
         stop = stop_event(asked.as_json)
@@ -44,6 +55,6 @@ def api(address: str, token: str, asked: Asked) -> None:
                 else:
                     click.echo(f"Chat at {url}, or give programs the base URL {url}/v1")
                     click.echo("Ctrl-C ends it.")
-                await serve(client, door, token, stop)
+                await serve(client, door, access, stop)
 
     asyncio.run(run())

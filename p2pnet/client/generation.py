@@ -7,6 +7,7 @@ The prompt is sent first, then each token alone: hosts keep what they need of th
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -23,8 +24,12 @@ from p2pnet.errors import SpecError, TooLongError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.reading import looks_around
 from p2pnet.hops.tensors import Array
+from p2pnet.language.decoding import Decoder
+from p2pnet.language.encoding import too_long
+from p2pnet.language.roles import leading_system_messages
 from p2pnet.language.sampling import Sampler, Sampling
-from p2pnet.language.tokenizer import FIRST, LAST, Decoder, Tokenizer
+from p2pnet.language.tokenizer import FIRST, LAST, Tokenizer
+from p2pnet.language.tool_calls import before_partial
 from p2pnet.vnode.batching import ALL, SESSION_BYTES_MAX, Choice, log_shares
 
 if TYPE_CHECKING:
@@ -35,6 +40,7 @@ IDLE_MAX = 16  # sessions that are kept for texts that begin alike
 WORDS = 1024  # the likeliest, among which texts that are written together choose
 BEGINNING = "\n"  # used if the prompt is empty
 ANSWER = 0.25  # of a model's context is kept free for the next answer of a long conversation
+_FIRST_TURNS = 8  # that are tried at once when a conversation is shortened
 STOP, LENGTH = "stop", "length"
 
 
@@ -109,13 +115,15 @@ class Writer:
         sampling: Sampling,
         *,
         begins: bool = False,
+        continues: bool = False,
         endless: bool = False,
         chances: int | None = None,
     ) -> AsyncGenerator[Piece, None]:
         """Yields an answer to a prompt, a piece for each token; the last piece says why it ended.
 
         Args:
-            begins: the answer is a text of its own, as in a conversation, and continues none.
+            begins: the answer is a reply in a conversation.
+            continues: the prompt has the beginning of that reply.
             endless: once the text is longer than the model's context, go on with the last half.
             chances: say how likely each token was, and so many likeliest ones.
 
@@ -124,20 +132,27 @@ class Writer:
             UsageError: the network refuses it.
             UnreachableError: the network did not answer in time.
         """
-        sampling.check()
-        self._check_writes()
+        guide = await self.check(sampling)
         window = np.array(prompt, np.int64)
         if not endless:
             self.check_length(prompt)
         reader = self._reader_for(window)
         try:
-            decoder = self.tokenizer.decoder(begins=begins)
-            pieces = self._pieces(reader, window, sampling, decoder, endless, chances)
+            decoder = self.tokenizer.decoder()
+            if begins:
+                decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
+            pieces = self._pieces(reader, window, sampling, guide, decoder, endless, chances)
             async with aclosing(pieces):
                 async for piece in pieces:
                     yield piece
         finally:
             self._keep(reader)
+
+    async def check(self, sampling: Sampling) -> Guide | None:
+        """Raises UsageError if no answer can be sampled like this; else compiles its grammar."""
+        sampling.check()
+        self._check_writes()
+        return await asyncio.to_thread(self._guide, sampling.form) if sampling.form else None
 
     async def text(
         self, prompt: Sequence[int], sampling: Sampling, **how: bool
@@ -153,11 +168,11 @@ class Writer:
         reader: TextSession,
         window: Array,
         sampling: Sampling,
+        guide: Guide | None,
         decoder: Decoder,
         endless: bool,
         chances: int | None,
     ) -> AsyncGenerator[Piece, None]:
-        guide = await asyncio.to_thread(self._guide, sampling.form) if sampling.form else None
         sampler, text = Sampler(sampling, window.tolist(), guide), _Stops(sampling.stops)
         end, number, chance = LENGTH, 0, None
         # The hosts send all scores only where they count: a large vocabulary takes long on the way.
@@ -264,11 +279,7 @@ class Writer:
     def check_length(self, text: Sequence[int]) -> None:
         """Raises TooLongError if a text is longer than the model's context."""
         if len(text) > self.context:
-            # Programs know the error by the words in the middle.
-            raise TooLongError(
-                f"the text has {len(text)} tokens, but this model's maximum context length is "
-                f"{self.context} tokens: shorten it"
-            )
+            raise too_long(len(text), self.context)
 
     def _keep(self, reader: TextSession) -> None:
         """Its text has ended; the next one may begin alike."""
@@ -297,16 +308,32 @@ def recent(
 ) -> list[Mapping[str, Any]]:
     """A conversation without its oldest turns, so that an answer fits into the context, too.
 
-    What the system says stays, and the last turn, however long it is.
+    The first system messages stay, and the last turn, however long it is. The search goes back
+    from the end, so its cost depends on the context, and not on the conversation's length.
     """
-    kept = list(messages)
-    while len(tokenizer.converse(kept, tools, settings)) > context * (1 - ANSWER):
-        turns = [place for place, it in enumerate(kept) if it["role"] == "user"]
-        if len(turns) < 2:
-            break
-        begin = next(place for place, it in enumerate(kept) if it["role"] != "system")
-        del kept[begin : next(place for place in turns if place > begin)]
-    return kept
+    system = leading_system_messages(messages)
+    turns = [place for place in range(system, len(messages)) if messages[place]["role"] == "user"]
+    begins = [*turns[:0:-1], system] if turns else [system]  # from the shortest to the longest
+    if turns and turns[0] > system:  # a greeting goes first
+        begins.insert(-1, turns[0])
+
+    def since(begin: int) -> list[Mapping[str, Any]]:
+        return [*messages[:system], *messages[begin:]]
+
+    def overflows(begin: int) -> bool:
+        try:
+            tokenizer.converse(since(begin), tools, settings, limit=int(context * (1 - ANSWER)))
+        except TooLongError:
+            return True
+        return False
+
+    fits, last = 0, len(begins) - 1
+    while fits < last:  # exponential search
+        probe = min(2 * fits + _FIRST_TURNS, last)
+        if overflows(begins[probe]):
+            return since(begins[bisect_left(begins, True, fits + 1, probe, key=overflows) - 1])
+        fits = probe
+    return since(begins[fits])
 
 
 def context_of(graph: CompiledGraph) -> int:
@@ -363,10 +390,6 @@ class _Stops:
             place, self.found = min(places)
             self.held = ""
             return text[:place]
-        longest = max(map(len, self.stops)) - 1
-        for size in range(min(longest, len(text)), 0, -1):
-            if any(stop.startswith(text[-size:]) for stop in self.stops):
-                self.held = text[-size:]
-                return text[:-size]
-        self.held = ""
-        return text
+        shown = before_partial(text, *self.stops)
+        self.held = text[len(shown) :]
+        return shown

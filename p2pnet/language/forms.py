@@ -23,6 +23,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 
 # JSON as Python writes it. Free to choose, small models fill whole answers with spaces.
 _SPACING: Any = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+_SPECIAL = b"\xff"  # how llguidance tells special tokens from text
 _REFUSED_CHARACTERS = 300  # of what is wrong with a form
 # What all programs can read (RFC 8259, 6). Without it, small models write digits without end.
 _WHOLE = {"minimum": 1 - 2**53, "maximum": 2**53 - 1}
@@ -97,6 +98,8 @@ class Vocabulary:
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         words = tokenizer.words()
+        for token, mark in tokenizer.marks.items():  # grammars can name these
+            words[token] = _SPECIAL + mark.encode()
         ends = sorted(tokenizer.ends) or [len(words)]  # which no model writes
         self.tokens = llguidance.LLTokenizer(
             llguidance.TokenizerWrapper(_Words(tokenizer, [*words, b""], ends[0])), eos_token=ends

@@ -19,6 +19,7 @@ from jinja2.parser import Parser
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from p2pnet.errors import SpecError, UsageError
+from p2pnet.language.roles import CALL, PROBE_TOOL, TWO_CALLS, Order, probe, rearranged
 from p2pnet.language.tool_calls import TOLD, format_of
 
 Message = Mapping[str, Any]
@@ -26,6 +27,8 @@ Message = Mapping[str, Any]
 DEFAULT, TOOL_USE = "default", "tool_use"
 _BEGIN, _END = "\ufdd0", "\ufdd1"  # no characters of any text
 _MARKED = re.compile(f"{_BEGIN}(.*?){_END}", re.DOTALL)
+_CUT = "\ufdd2"  # where a message that is continued ends
+_QUESTION = ({"role": "user", "content": "question"},)
 _ANSWER = "answer"  # stands for what a model says
 
 
@@ -41,9 +44,11 @@ class Template:
 
     def __init__(self, source: str, words: Mapping[str, str]) -> None:
         self._words = words
+        self._orders: dict[Order, bool] = {}
         try:
             self._program = _SANDBOX.from_string(source)
-            self.takes_tools = "tools" in meta.find_undeclared_variables(_SANDBOX.parse(source))
+            self._variables = meta.find_undeclared_variables(_SANDBOX.parse(source))
+            self.takes_tools = "tools" in self._variables
             self.calls = format_of(source) if self.takes_tools else TOLD
         except Exception as error:  # a stranger's program
             raise SpecError(f"the chat template cannot be used: {error}") from None
@@ -56,7 +61,7 @@ class Template:
         *,
         asks: bool = True,
     ) -> str:
-        """A conversation as text; `asks`: the model is to answer.
+        """A conversation as text, rearranged if need be; `asks`: the model is to answer.
 
         Args:
             settings: what this template knows besides, such as `enable_thinking`.
@@ -64,6 +69,54 @@ class Template:
         Raises:
             UsageError: the template refuses the conversation.
         """
+        if tools and self._needs_whole_tools:
+            tools = [_whole(tool) for tool in tools]
+        return self._render(rearranged(messages, self._renders), tools, settings, asks=asks)
+
+    def write_unfinished(
+        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
+    ) -> str:
+        """As `write`, but the text ends inside the last message, which the model is to continue."""
+        last = {**messages[-1], "content": messages[-1]["content"] + _CUT}
+        text = self.write([*messages[:-1], last], tools, settings, asks=False)
+        if _CUT not in text:
+            raise UsageError("the model's template cannot continue this message: leave it out")
+        return text.rpartition(_CUT)[0]
+
+    def accepts(self, name: str, value: Any) -> bool:
+        """Whether the template reads this setting, and does not refuse this value."""
+        return name in self._variables and self._try(_QUESTION, (), {name: value}) is not None
+
+    def _renders(self, order: Order) -> bool:
+        """See `rearranged`."""
+        if order not in self._orders:
+            messages, words = probe(order)
+            tools = [PROBE_TOOL] if CALL in order or TWO_CALLS in order else []
+            text = self._try(messages, tools, {}) or ""
+            self._orders[order] = all(word in text for word in words)
+        return self._orders[order]
+
+    @cached_property
+    def _needs_whole_tools(self) -> bool:
+        bare = {"type": "function", "function": {"name": "probe"}}
+        return self._try(_QUESTION, [bare], {}) is None
+
+    def _try(
+        self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
+    ) -> str | None:
+        try:
+            return self._render(messages, tools, settings, asks=True)
+        except UsageError:
+            return None
+
+    def _render(
+        self,
+        messages: Sequence[Message],
+        tools: Sequence[Message],
+        settings: Mapping[str, Any],
+        *,
+        asks: bool,
+    ) -> str:
         try:
             given = {"messages": messages, "tools": list(tools) or None, "documents": None}
             return self._program.render(
@@ -75,12 +128,21 @@ class Template:
     @cached_property
     def behind_answers(self) -> str:
         """What follows an answer that is complete; "" if the template does not say."""
-        talk = [{"role": "user", "content": "question"}, {"role": "assistant", "content": _ANSWER}]
+        talk = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
         try:
             _, found, rest = self.write(talk, asks=False).rpartition(_ANSWER)
         except UsageError:
             return ""
         return rest.lstrip() if found else ""
+
+
+def _whole(tool: Message) -> Message:
+    """A tool with the fields that are optional for clients, but not for all templates."""
+    if not isinstance(function := tool.get("function"), Mapping):
+        return tool
+    empty = {"description": "", "parameters": {"type": "object", "properties": {}}}
+    missing = {key: value for key, value in empty.items() if not function.get(key)}
+    return {**tool, "function": {**function, **missing}}
 
 
 def marked(value: Any, words: re.Pattern[str]) -> Any:

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import codecs
-import json
 import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pnet.data import corpora
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.language.channels import Channels, marks_of, without_thoughts
+from p2pnet.language import channels
 from p2pnet.language.checkpoint import CONFIG, POOLING, parse_object
 from p2pnet.language.config_json import ENCODERS
-from p2pnet.language.tool_calls import TAGGED, CallFormat, with_tools
+from p2pnet.language.decoding import Decoder, Spelling
+from p2pnet.language.encoding import Encoder, within
+from p2pnet.language.reasoning import THINK, THINK_END
+from p2pnet.language.tool_calls import TAG, TAG_END, TAGGED, CallFormat, with_tools
 
 if TYPE_CHECKING:
     from p2pnet.language.templates import Template
@@ -45,19 +46,8 @@ _NOT_DONE = (
 )  # fmt: skip
 GENERATION = "generation_config.json"
 GUESSER = "p2pnet_guesser"  # in that
-_BYTE = re.compile("<0x([0-9A-Fa-f]{2})>")  # a token for a byte that is in no other
-_SPACE = "\u2581"  # in the tokens of SentencePiece
-_SPELLINGS = {"ByteLevel", "Sequence", "Replace", "ByteFallback", "Fuse", "Strip", "Metaspace"}
-
-
-class Decoder(Protocol):
-    """Decodes tokens one by one; an incomplete character is kept until the rest arrives."""
-
-    def feed(self, token: int) -> str:
-        """The text that this token completes."""
-
-    def finish(self) -> str:
-        """The rest."""
+_TAGS = (THINK, THINK_END, TAG, TAG_END)  # are read from replies, even if they are special tokens
+_PROMPT_END_TOKENS = 32  # enough to see whether the prompt has opened a tag
 
 
 class Tokenizer(Protocol):
@@ -72,12 +62,14 @@ class Tokenizer(Protocol):
         guesser: the name of a small network that guesses for it, or "".
         pooling: how a text's embedding comes from those of its tokens: their mean, or the first or
             last one; "": in a way that is unknown here.
+        marks: the special tokens that divide its replies into channels, by their numbers.
     """
 
     writes: bool
     advice: Mapping[str, float]
     guesser: str
     pooling: str
+    marks: Mapping[int, str]
 
     @property
     def ends(self) -> frozenset[int]: ...
@@ -89,8 +81,11 @@ class Tokenizer(Protocol):
     def calls(self) -> CallFormat:
         """How the model calls tools."""
 
-    def encode(self, text: str) -> list[int]:
-        """The tokens of a text that the model is to continue."""
+    def encode(self, text: str, limit: int | None = None) -> list[int]:
+        """The tokens of a text that the model is to continue.
+
+        Raises TooLongError for more than `limit`, without tokenizing a huge text to its end.
+        """
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
         """The same in pieces of at most so many tokens, each as if it were a text of its own."""
@@ -100,13 +95,25 @@ class Tokenizer(Protocol):
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] = (),
         settings: Mapping[str, Any] = {},
+        *,
+        limit: int | None = None,
+        continues: bool = False,
+        constrained: bool = False,
     ) -> list[int]:
         """The tokens of a conversation that the model is to answer.
 
-        `settings`: what its template knows besides.
+        Args:
+            settings: what its template knows besides.
+            limit: see `encode`.
+            continues: the model is to go on with the last message.
+            constrained: a grammar decides the reply from its first token on.
 
-        Raises UsageError if the model cannot converse, or not with these messages.
+        Raises:
+            UsageError: the model cannot converse, or not with these messages.
         """
+
+    def accepts(self, setting: str, value: Any) -> bool:
+        """Whether the chat template can use this setting."""
 
     def spell(self, token: int) -> bytes:
         """The bytes that a token adds to a text, in UTF-8; often a part of a character."""
@@ -120,6 +127,9 @@ class Tokenizer(Protocol):
         `begins`: for a text of its own, without the space that some tokenizers put in front.
         """
 
+    def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
+        """A decoder for the reply to a conversation, with reasoning and tool calls in tags."""
+
 
 class Bytes:
     """The tokens of a model that reads bytes of UTF-8."""
@@ -131,11 +141,11 @@ class Bytes:
     guesser = ""
     pooling = MEAN
     calls = TAGGED
+    marks: Mapping[int, str] = {}
 
-    def encode(self, text: str) -> list[int]:
+    def encode(self, text: str, limit: int | None = None) -> list[int]:
         """See `Tokenizer`."""
-        tokens: list[int] = corpora.encode(text).tolist()
-        return tokens
+        return within(corpora.encode(text).tolist(), limit)
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
         """See `Tokenizer`."""
@@ -147,9 +157,17 @@ class Bytes:
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] = (),
         settings: Mapping[str, Any] = {},
+        *,
+        limit: int | None = None,
+        continues: bool = False,
+        constrained: bool = False,
     ) -> list[int]:
         """See `Tokenizer`."""
         raise _speechless()
+
+    def accepts(self, setting: str, value: Any) -> bool:
+        """See `Tokenizer`."""
+        return False
 
     def spell(self, token: int) -> bytes:
         """See `Tokenizer`."""
@@ -162,6 +180,10 @@ class Bytes:
     def decoder(self, *, begins: bool = False) -> Decoder:
         """See `Tokenizer`."""
         return corpora.Decoder()
+
+    def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
+        """See `Tokenizer`."""
+        raise _speechless()
 
 
 class Published:
@@ -202,10 +224,12 @@ class Published:
         self._add_tokens()
         added = self._model.get_added_tokens_decoder()
         self._added: dict[int, str] = {number: token.content for number, token in added.items()}
-        self._hidden = frozenset(number for number, token in added.items() if token.special)
-        self._channels = marks_of(self._added)
-        self._steps = _steps(self._model.decoder)
-        words = sorted((self._added[it] for it in self._hidden), key=len, reverse=True)
+        self.marks = channels.marks_of(self._added)
+        special = {number for number, token in added.items() if token.special} | set(self.marks)
+        hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
+        self._encoder = Encoder(self._model)
+        self._spelling = Spelling(self._model, self._added, hidden)
+        words = sorted((self._added[it] for it in special), key=len, reverse=True)
         self._special = re.compile("|".join(map(re.escape, words))) if words else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in ENCODERS
@@ -215,7 +239,7 @@ class Published:
     def check(self) -> None:
         """Raises SpecError for what is not supported, before a network is made of the model."""
         _ = self._templates
-        strange = sorted({it["type"] for it in self._steps} - _SPELLINGS)
+        strange = self._spelling.unsupported
         if strange and self.writes:
             raise SpecError(
                 f"tokenizer.json has a decoder of the type {strange[0]}, which is not supported: "
@@ -252,25 +276,23 @@ class Published:
         """See `Tokenizer`."""
         return frozenset(self._ends())
 
-    def encode(self, text: str) -> list[int]:
+    def encode(self, text: str, limit: int | None = None) -> list[int]:
         """See `Tokenizer`."""
-        tokens: list[int] = self._model.encode(_clean(text)).ids
-        return tokens or self._begin()
+        return self._encoder.text(text, limit) or self._begin()
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
         """See `Tokenizer`."""
-        self._model.enable_truncation(longest)
-        try:
-            first = self._model.encode(_clean(text))
-        finally:
-            self._model.no_truncation()
-        return [it.ids or self._begin() for it in (first, *first.overflowing)]
+        return [piece or self._begin() for piece in self._encoder.pieces(text, longest)]
 
     def converse(
         self,
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] = (),
         settings: Mapping[str, Any] = {},
+        *,
+        limit: int | None = None,
+        continues: bool = False,
+        constrained: bool = False,
     ) -> list[int]:
         """See `Tokenizer`."""
         from p2pnet.language.templates import DEFAULT, TOOL_USE, marked, parts_of
@@ -285,62 +307,42 @@ class Published:
             template = self._templates[DEFAULT]
             if calls and not template.takes_tools:
                 messages, tools = with_tools(messages, tools), ()
-        if self._channels:
-            messages = [without_thoughts(it) for it in messages]
+        if self.marks:
+            messages = [channels.for_template(message, self.marks) for message in messages]
         if self._special is not None:
             messages = [
                 it if it.get("role") == "assistant" else marked(it, self._special)
                 for it in messages
             ]
             tools = marked(list(tools), self._special)
-        first, *others = parts_of(_clean(template.write(messages, tools, settings)))
-        tokens: list[int] = self._model.encode(first, add_special_tokens=False).ids
-        for number, part in enumerate(others):
-            tokens += self._further(part, as_text=number % 2 == 0)
-        return tokens
+        text = (template.write_unfinished if continues else template.write)(
+            messages, tools, settings
+        )
+        if constrained:
+            text = channels.past_reasoning(text, self.marks, has_tools=bool(tools))
+        return self._encoder.prompt(parts_of(text), limit)
+
+    def accepts(self, setting: str, value: Any) -> bool:
+        """See `Tokenizer`."""
+        return any(template.accepts(setting, value) for template in self._templates.values())
 
     def spell(self, token: int) -> bytes:
         """See `Tokenizer`."""
-        word: str | None = self._added.get(token) or self._model.id_to_token(token)
-        if word is None:  # some models have scores for more tokens than there are
-            return b""
-        if token in self._added:
-            return word.encode()
-        if self._steps and self._steps[0]["type"] == "ByteLevel":
-            letters = _letters()
-            known = all(letter in letters for letter in word)
-            return bytes(letters[letter] for letter in word) if known else word.encode()
-        byte = _BYTE.fullmatch(word)
-        return bytes([int(byte[1], 16)]) if byte else word.replace(_SPACE, " ").encode()
+        return self._spelling.spell(token)
 
     def words(self) -> list[bytes]:
         """See `Tokenizer`."""
-        numbers = range(1 + max(self._model.get_vocab().values(), default=0))
-        return [b"" if number in self._hidden else self.spell(number) for number in numbers]
+        return self._spelling.words()
 
     def decoder(self, *, begins: bool = False) -> Decoder:
         """See `Tokenizer`."""
-        led = any(
-            it["type"] == "Strip" or it.get("prepend_scheme") in ("first", "always")
-            for it in self._steps
-        )
-        plain = _Stream(self, self._hidden, begins and led)
-        return Channels(plain, self._channels) if begins and self._channels else plain
+        return self._spelling.decoder(begins=begins)
 
-    def _further(self, text: str, *, as_text: bool) -> list[int]:
-        """The tokens of a text that continues another; `as_text`: without special ones."""
-        usual = self._model.encode_special_tokens
-        self._model.encode_special_tokens = usual or as_text
-        try:
-            # Behind a line break no space is put in front.
-            first, tokens, alone = (
-                self._model.encode(it, add_special_tokens=False).ids if text else []
-                for it in ("\n", f"\n{text}", text)
-            )
-        finally:
-            self._model.encode_special_tokens = usual
-        found: list[int] = tokens[len(first) :] if tokens[: len(first)] == first else alone
-        return found
+    def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
+        """See `Tokenizer`."""
+        end = b"".join(map(self.spell, prompt[-_PROMPT_END_TOKENS:])).decode(errors="replace")
+        plain = self.decoder(begins=not continues)
+        return channels.reply_decoder(plain, self.marks, end, continues=continues)
 
     def _add_tokens(self) -> None:
         """Those that only tokenizer_config.json has, or has with other rules, which then count."""
@@ -407,23 +409,6 @@ class Published:
         return templates_of(self._file or given, self._words)
 
 
-class _Stream:
-    def __init__(self, tokenizer: Tokenizer, hidden: frozenset[int], led: bool) -> None:
-        self._tokenizer, self._hidden, self._led = tokenizer, hidden, led
-        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-
-    def feed(self, token: int) -> str:
-        if token in self._hidden:
-            return ""
-        text = self._decoder.decode(self._tokenizer.spell(token))
-        if text and self._led:
-            self._led, text = False, text.removeprefix(" ")
-        return text
-
-    def finish(self) -> str:
-        return self._decoder.decode(b"", final=True)
-
-
 def _advice(given: Mapping[str, Any]) -> Mapping[str, float]:
     """How a model's makers would have it answer, by the names of `Sampling`."""
     found = {to: given[it] for it, to in _ADVISED.items() if type(given.get(it)) in (int, float)}
@@ -438,25 +423,6 @@ def pooling_of(settings: Mapping[str, Any]) -> str:
     return given if isinstance(given, str) else " and ".join(map(str, given))
 
 
-def _steps(decoder: Any) -> list[dict[str, Any]]:
-    """How tokens become text."""
-    if decoder is None:
-        return []
-    state = json.loads(decoder.__getstate__())
-    found: list[dict[str, Any]] = state.get("decoders", [state])
-    return found
-
-
-@cache
-def _letters() -> dict[str, int]:
-    """The bytes for which letters stand in the tokens of GPT-2 and its kin."""
-    shown = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    others = (byte for byte in range(256) if byte not in shown)
-    return {chr(byte): byte for byte in shown} | {
-        chr(256 + number): byte for number, byte in enumerate(others)
-    }
-
-
 def _speechless() -> UsageError:
     return UsageError(
         "the model has no chat template, so it cannot converse: have it continue a text instead "
@@ -467,8 +433,3 @@ def _speechless() -> UsageError:
 def _word(token: Any) -> str | None:
     found = token.get("content") if isinstance(token, dict) else token
     return found if isinstance(found, str) else None
-
-
-def _clean(text: str) -> str:
-    """Without lone surrogates, which no tokenizer takes."""
-    return text.encode("utf-8", "replace").decode()

@@ -8,10 +8,12 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
+
+from p2pnet.language import xml_calls
 
 Message = Mapping[str, Any]
 
@@ -26,22 +28,26 @@ To call one, answer with its name and arguments:
 </tool_call>
 If no function helps, answer in words."""
 
-_TAG, _END = "<tool_call>", "</tool_call>"
+TAG, TAG_END = "<tool_call>", "</tool_call>"
 _MARKS = ("<|python_tag|>", "[TOOL_CALLS]")  # before calls without tags; often no text at all
-_TAG_PARTS = [_TAG[:size] for size in range(len(_TAG) - 1, 0, -1)]
 _ALONE = re.compile(r"\s*(?:<\|python_tag\|>|\[TOOL_CALLS\])?\s*(?=[\[{])")
 _HEAD = re.compile(
     r'\{\s*"name"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"(?:arguments|parameters)"\s*:\s*(?=\{)'
+)
+_XML_HEAD = re.compile(rf"{xml_calls.FUNCTION}([^>\n]*)(>|\Z)")
+_XML_NEXT = re.compile(
+    rf"{xml_calls.PARAMETER}([^>\n]+)>(?:\n|(?=.))|{xml_calls.FUNCTION_END}|(?={TAG_END})"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class CallFormat:
-    """How one family of models writes calls: as JSON objects, with something around them.
+    """How one family of models writes calls, and what stands around them.
 
     Attributes:
         arguments: the key that has them.
         several: the model knows when it has called enough.
+        syntax: of one call.
     """
 
     before: str
@@ -49,19 +55,29 @@ class CallFormat:
     after: str
     arguments: str = "arguments"
     several: bool = True
+    syntax: Literal["json", "xml", "harmony", "gemma"] = "json"
 
 
-TAGGED = CallFormat(f"{_TAG}\n", f"\n{_END}\n{_TAG}\n", f"\n{_END}")  # Hermes, Qwen, SmolLM
+TAGGED = CallFormat(f"{TAG}\n", f"\n{TAG_END}\n{TAG}\n", f"\n{TAG_END}")  # Hermes, Qwen, SmolLM
 TOLD = replace(TAGGED, several=False)  # models whose template has no place for tools
 LISTED = CallFormat("[", ", ", "]")  # Mistral
 BARE = CallFormat("", "; ", "", "parameters")  # Llama 3
+XML = replace(TAGGED, syntax="xml")  # Qwen 3.5 and later, Qwen3-Coder
+# These two use special tokens; their decoders (`channels.py`) turn calls into tagged ones.
+HARMONY = CallFormat("", "", "", several=False, syntax="harmony")  # gpt-oss
+GEMMA = CallFormat("", "", "", syntax="gemma")  # Gemma 4
 
 
 def format_of(template: str) -> CallFormat:
     """The format that a chat template teaches."""
-    if "[TOOL_CALLS]" in template:
-        return LISTED
-    if _TAG not in template and re.search(r"""["']parameters\\?["']\s*:""", template):
+    signs = {
+        "[TOOL_CALLS]": LISTED, xml_calls.PARAMETER: XML, "<|channel|>": HARMONY,
+        "<|tool_call>": GEMMA,
+    }  # fmt: skip
+    for sign, found in signs.items():
+        if sign in template:
+            return found
+    if TAG not in template and re.search(r"""["']parameters\\?["']\s*:""", template):
         return BARE
     return TAGGED
 
@@ -102,56 +118,12 @@ def _called(function: Message) -> dict[str, Any]:
     return {"name": function["name"], "arguments": arguments}
 
 
-def form_of_answers(
-    tools: Sequence[Mapping[str, Any]],
-    written: CallFormat,
-    *,
-    schema: Mapping[str, Any] | None = None,
-    must: bool = False,
-    many: bool = True,
-) -> str:
-    """The form of answers that may call these tools, with arguments as their schemas have them.
-
-    Args:
-        schema: what an answer without calls must be.
-        must: each answer has a call.
-        many: an answer may have several.
-    """
-    from p2pnet.language.forms import embedded
-
-    calls = [
-        {
-            "type": "object",
-            "properties": {
-                "name": {"const": tool["function"]["name"]},
-                written.arguments: tool["function"].get("parameters") or {"type": "object"},
-            },
-            "required": ["name", written.arguments],
-            "additionalProperties": False,
-        }
-        for tool in tools
-    ]
-    begin, between, after = (
-        json.dumps(it) if it else "" for it in (written.before, written.between, written.after)
-    )
-    more = f"({between} call){{0,{CALLS_MAX - 1}}}" if many and written.several else ""
-    rows = [f"calls: {begin} call {more} {after}"]
-    rows.append("call: " + " | ".join(f"call_{number}" for number in range(len(calls))))
-    rows += [f"call_{number}: {embedded(call)}" for number, call in enumerate(calls)]
-    if must:
-        rows.append("start: calls")
-    elif schema is not None:
-        rows += ["start: calls | other", f"other: {embedded(schema)}"]
-    elif written.before == TAGGED.before:  # anywhere in a text
-        rows += [
-            "start: called* TEXT",
-            f'called: begin "\\n" call {after}',
-            f'begin[lazy]: TEXT "{_TAG}"',
-            r"TEXT: /(.|\n)*/",
-        ]
-    else:  # a text begins in another way
-        rows += ["start: calls | TEXT", r"TEXT: /([^{\[](.|\n)*)?/"]
-    return "\n".join(rows)
+def before_partial(text: str, *marks: str) -> str:
+    """A text without an end that may turn out to be the beginning of one of these marks."""
+    for size in range(min(max(map(len, marks)) - 1, len(text)), 0, -1):
+        if any(mark.startswith(text[-size:]) for mark in marks):
+            return text[:-size]
+    return text
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,11 +140,12 @@ class CallReader:
     """Divides an answer into texts and calls while it is written.
 
     Args:
-        offered: the tools' names. Without tags, only what calls one of them is a call.
+        offered: the schemas of the tools' parameters, by the tools' names. Without tags, only what
+            calls one of them is a call.
         most: further calls are left out.
     """
 
-    def __init__(self, offered: Collection[str], most: int = CALLS_MAX) -> None:
+    def __init__(self, offered: Mapping[str, xml_calls.Schema], most: int = CALLS_MAX) -> None:
         self._offered, self._most = offered, most
         self._text, self._ended = "", False  # what is not understood yet
         self._found: list[str | CallPart] = []
@@ -202,7 +175,7 @@ class CallReader:
         if begin := _ALONE.match(self._text):
             yield from self._read_calls(begin.end(), tagged=False)
         while True:
-            before, tag, _ = self._text.partition(_TAG)
+            before, tag, _ = self._text.partition(TAG)
             shown = before.rstrip()
             if tag:
                 self._show(len(shown))
@@ -211,30 +184,35 @@ class CallReader:
             if self._ended:
                 self._show(len(self._text))
                 return
-            part = next((it for it in _TAG_PARTS if before.endswith(it)), "")
-            self._show(len(before.removesuffix(part).rstrip()))
+            self._show(len(before_partial(before, TAG).rstrip()))
             yield
 
     def _read_calls(self, begin: int, *, tagged: bool) -> Iterator[None]:
         """Reads calls from `begin` on. If there is none, what stands before it is text."""
         called, place = False, begin
         while True:
-            while (rest := self._text[place:].lstrip(" \t\r\n,;[]")) != _END:
-                if self._ended or (rest and not (tagged and _END.startswith(rest))):
+            while (rest := self._text[place:].lstrip(" \t\r\n,;[]")) != TAG_END:
+                incomplete = tagged and not before_partial(rest, TAG_END, xml_calls.FUNCTION)
+                if self._ended or (rest and not incomplete):
                     break
                 yield
             place = len(self._text) - len(rest)
-            name, arguments, end = yield from self._read_head(place)
+            xml = tagged and rest.startswith(xml_calls.FUNCTION)
+            name, arguments, end = yield from (self._read_xml_head if xml else self._read_head)(
+                place
+            )
             if not name or not (tagged or name in self._offered):
                 if called:
-                    self._text = rest.removeprefix(_END) if tagged else rest
+                    self._text = rest.removeprefix(TAG_END) if tagged else rest
                 else:
                     self._show(begin)
                 return
             called, id = True, os.urandom(5).hex()[:9]
             self._found.append(CallPart(self._calls, id, name, arguments))
             self._text, place = self._text[end:], 0
-            if not arguments:
+            if xml:
+                yield from self._read_xml_arguments(id, self._offered.get(name, {}))
+            elif not arguments:
                 yield from self._read_arguments(id)
             self._calls += 1
 
@@ -261,11 +239,56 @@ class CallReader:
             while True:
                 end = nesting.end(self._text, depth)
                 part, self._text = self._text[: end or None], self._text[end:] if end else ""
-                if part and depth == 0:
-                    self._found.append(CallPart(self._calls, id, arguments=part))
+                if depth == 0:
+                    self._add_arguments(id, part)
                 if end or self._ended:
                     break
                 yield
+
+    def _read_xml_head(self, place: int) -> Generator[None, None, tuple[str, str, int]]:
+        """As `_read_head`."""
+        while (head := _XML_HEAD.match(self._text, place)) and not head[2] and not self._ended:
+            yield
+        return (head[1].strip(), "", head.end()) if head and head[2] else ("", "", place)
+
+    def _read_xml_arguments(self, id: str, parameters: xml_calls.Schema) -> Iterator[None]:
+        """Turns parameters into JSON, which stays incomplete if the call is cut off."""
+        separator = ""
+        self._add_arguments(id, "{")
+        while True:
+            while not (tag := _XML_NEXT.search(self._text)):
+                if self._ended:
+                    self._text = ""
+                    return
+                yield
+            self._text = self._text[tag.end() :]
+            if not tag[1]:
+                self._add_arguments(id, "}")
+                return
+            self._add_arguments(id, f"{separator}{json.dumps(tag[1], ensure_ascii=False)}: ")
+            yield from self._read_xml_value(id, xml_calls.parameter_types(parameters, tag[1]))
+            separator = ", "
+
+    def _read_xml_value(self, id: str, types: set[str]) -> Iterator[None]:
+        """Strings, which can be whole files, are passed on while they are written."""
+        end, streams = xml_calls.PARAMETER_END, types == {"string"}
+        self._add_arguments(id, '"' if streams else "")
+        while end not in self._text:
+            if streams:
+                known = before_partial(self._text, end, f"\n{end}")
+                self._add_arguments(id, json.dumps(known, ensure_ascii=False)[1:-1])
+                self._text = self._text[len(known) :]
+            if self._ended:
+                self._text = ""
+                return
+            yield
+        text, _, self._text = self._text.partition(end)
+        value = xml_calls.as_json(text.removesuffix("\n"), types)
+        self._add_arguments(id, value[1:] if streams else value)
+
+    def _add_arguments(self, id: str, text: str) -> None:
+        if text:
+            self._found.append(CallPart(self._calls, id, arguments=text))
 
     def _show(self, size: int) -> None:
         if size:

@@ -1,4 +1,4 @@
-"""An answer in blocks, each a text or a call, as /v1/responses and /v1/messages have them."""
+"""An answer in blocks of reasoning, text and calls, for /v1/responses and /v1/messages."""
 
 from __future__ import annotations
 
@@ -7,28 +7,33 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from p2pnet.client.generation import LENGTH
+from p2pnet.language.reasoning import Part, Reasoning
 from p2pnet.language.tool_calls import CallPart
-
-Event = dict[str, Any]
+from p2pnet.web.failures import Failure
+from p2pnet.web.sse import Event
 
 
 @dataclass(slots=True)
 class Block:
-    """A part of an answer: its text, or the arguments of the tool that is called."""
+    """A part of an answer: reasoning, text, or the arguments of the tool that is called."""
 
     index: int
     call: CallPart | None
+    reasons: bool
     text: str = ""
+    cut_off: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How an answer ended: see `Piece`; and how many tokens were read and written."""
+    """How an answer ended: see `Piece`; and how many tokens were read, written and reasoned."""
 
     end: str
     stop: str
     read: int
     written: int
+    reasoned: int
 
 
 class Protocol(ABC):
@@ -38,20 +43,22 @@ class Protocol(ABC):
         self.blocks: list[Block] = []
         self.ending: Ending | None = None  # while it is written
 
-    def add(self, part: str | CallPart) -> Iterator[Event]:
+    def add(self, part: Part) -> Iterator[Event]:
         """The answer goes on."""
-        call, text = (None, part) if isinstance(part, str) else (part, part.arguments)
-        known = self.blocks[-1].call if self.blocks else None
-        if not self.blocks or (call and call.id) != (known and known.id):
+        call, reasons = part if isinstance(part, CallPart) else None, isinstance(part, Reasoning)
+        last = self.blocks[-1] if self.blocks else None
+        if not last or (last.call and last.call.id, last.reasons) != (call and call.id, reasons):
             yield from self._close()
-            self.blocks.append(Block(len(self.blocks), call))
+            self.blocks.append(Block(len(self.blocks), call, reasons))
             yield from self.opened(self.blocks[-1])
-        if text:
+        if text := _text(part):
             self.blocks[-1].text += text
-            yield self.extended(self.blocks[-1], text)
+            yield from self.extended(self.blocks[-1], text)
 
     def end(self, ending: Ending) -> Iterator[Event]:
         """The answer is complete."""
+        if self.blocks:
+            self.blocks[-1].cut_off = ending.end == LENGTH
         yield from self._close()
         self.ending = ending
         yield from self.ended()
@@ -69,7 +76,7 @@ class Protocol(ABC):
         """A block begins."""
 
     @abstractmethod
-    def extended(self, block: Block, text: str) -> Event:
+    def extended(self, block: Block, text: str) -> Iterator[Event]:
         """More of the block is there."""
 
     @abstractmethod
@@ -81,5 +88,19 @@ class Protocol(ABC):
         """The last events."""
 
     @abstractmethod
+    def failed(self, failure: Failure) -> Iterator[Event]:
+        """The last events after an error."""
+
+    @abstractmethod
+    def keep_alive(self) -> Event | None:
+        """What a stream sends while nothing happens; None: a comment."""
+
+    @abstractmethod
     def whole(self) -> dict[str, Any]:
         """The answer so far, as a request without `stream` gets it."""
+
+
+def _text(part: Part) -> str:
+    if isinstance(part, str):
+        return part
+    return part.text if isinstance(part, Reasoning) else part.arguments

@@ -18,11 +18,13 @@ from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.multiaddr import in_url, is_loopback
 
 
-def stranger(request: web.Request) -> str:
+def stranger(request: web.Request, allowed_origin: str = "") -> str:
     """Why a request is not from this machine's user, as a sentence, or ""."""
     if not is_loopback(request.url.host or ""):
         return "use the address that the server printed"
-    if request.headers.get("Origin", "null") not in ("null", str(request.url.origin())):
+    # Programs send no origin. "null" is one, which any site can get with a sandboxed frame.
+    origin = request.headers.get("Origin")
+    if origin and origin not in (str(request.url.origin()), allowed_origin):
         return "pages of other sites cannot use this server"
     return ""
 

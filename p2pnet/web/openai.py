@@ -1,66 +1,27 @@
-"""The protocol of OpenAI's API: requests in, answers out. No I/O.
-
-A field that is null counts as not given. One with a wrong value is refused, and so is one that asks
-for something that p2pnet does not do. Others, which change no answer, are ignored.
-"""
+"""The requests of OpenAI's /v1/chat/completions and /v1/completions. No I/O."""
 
 from __future__ import annotations
 
-import base64
-import json
 import os
-import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from hashlib import sha256
-from typing import Annotated, Any, ClassVar, Literal
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Literal, Self
 
-import numpy as np
-from pydantic import (
-    AliasChoices,
-    BaseModel,
-    BeforeValidator,
-    ConfigDict,
-    Field,
-    Json,
-    ValidationError,
-    model_validator,
-)
-from pydantic_core import PydanticCustomError
+from pydantic import AliasChoices, BeforeValidator, ConfigDict, Field, Json, model_validator
 
-from p2pnet.client.generation import Chance
 from p2pnet.errors import UsageError
-from p2pnet.hops.tensors import Array
+from p2pnet.language.encoding import within
+from p2pnet.language.reasoning import ReplyReader
 from p2pnet.language.sampling import SHOWN_MAX, Sampling
 from p2pnet.language.tokenizer import Tokenizer
-from p2pnet.language.tool_calls import CALLS_MAX, CallFormat, CallPart, CallReader, form_of_answers
+from p2pnet.language.tool_calls import CALLS_MAX, CallFormat, CallReader
+from p2pnet.web.chat_messages import Message
+from p2pnet.web.fields import Given
 
 CHOICES_MAX = 8
-TEXTS_MAX = 2048  # to embed in one request
 UNLIMITED = -1  # as `max_tokens`, in the words of llama.cpp's clients
 ANY_SEED = -1
 NO_THOUGHTS = "none"  # as `reasoning_effort`
-
-
-class Given(BaseModel):
-    """An object of a request.
-
-    Attributes:
-        undone: fields that would change the answer and are not done here, each with the values
-            that ask for nothing.
-    """
-
-    undone: ClassVar[Mapping[str, Collection[Any]]] = {}
-
-    @model_validator(mode="before")
-    @classmethod
-    def _what_is_asked(cls, given: Any) -> Any:
-        if not isinstance(given, Mapping):
-            return given
-        asked = {name: value for name, value in given.items() if value is not None}
-        for name, nothing in cls.undone.items():
-            if name in asked and asked[name] not in nothing:
-                raise PydanticCustomError("undone", "", {"field": name, "value": given[name]})
-        return asked
+_EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}  # open models know three levels
 
 
 def _texts(given: object) -> object:
@@ -107,7 +68,6 @@ class Asked(Given):
 
     usual: ClassVar[float] = 1.0
     undone = {
-        "service_tier": ["auto", "default"],
         "moderation": [],
         # Of other servers, whose clients send them here too.
         "min_p": [0],
@@ -119,6 +79,7 @@ class Asked(Given):
         "use_beam_search": [False],
         "prompt_logprobs": [],
     }
+    hints = {"service_tier": ["auto", "default"]}
 
     model: str
     stream: bool = False
@@ -213,71 +174,17 @@ class Asked(Given):
         )
 
 
-class _Function(Given):
-    name: str
-    arguments: str | dict[str, Any] = ""
-
-
-class _Call(Given):
-    undone = {"custom": []}
-
-    id: str = ""
-    function: _Function
-
-
-class _Part(Given):
-    type: str
-    text: str = ""
-    refusal: str = ""
-
-
-class Message(Given):
-    """One of a conversation."""
-
-    undone = {"audio": [], "function_call": []}
-
-    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
-    content: str | list[_Part] = ""
-    refusal: str = ""
-    name: str = ""
-    tool_calls: list[_Call] = []
-    tool_call_id: str = ""
-
-    def plain(self) -> dict[str, Any]:
-        """As chat templates take it. Raises UsageError for pictures and sounds."""
-        content = self.content or self.refusal
-        if not isinstance(content, str):
-            other = next((it.type for it in content if it.type not in ("text", "refusal")), None)
-            if other:
-                raise UsageError(f"the model reads only text, not {other}")
-            content = "".join(part.text or part.refusal for part in content)
-        role = "system" if self.role == "developer" else self.role
-        found: dict[str, Any] = {"role": role, "content": content}
-        if self.name:
-            found["name"] = self.name
-        if self.tool_call_id:
-            found["tool_call_id"] = _call_id(self.tool_call_id)
-        if self.tool_calls:
-            found["tool_calls"] = [_plain_call(call) for call in self.tool_calls]
-        return found
-
-
-def _plain_call(call: _Call) -> dict[str, Any]:
-    arguments = call.function.arguments
-    if isinstance(arguments, str):  # templates take an object
-        try:
-            arguments = json.loads(arguments or "{}")
-        except ValueError:
-            raise UsageError("the arguments of a tool call are not JSON") from None
-    function = {"name": call.function.name, "arguments": arguments}
-    return {"id": _call_id(call.id), "type": "function", "function": function}
-
-
 class _Described(Given):
     model_config = ConfigDict(extra="allow")  # the template has the rest
 
     name: str
     strict: bool = False
+    description: str = ""
+    parameters: dict[str, Any] = {}
+
+    def for_template(self) -> dict[str, Any]:
+        """The fields that were given."""
+        return self.model_dump(exclude={"strict"}, exclude_unset=True)
 
 
 class _Tool(Given):
@@ -300,32 +207,48 @@ class ChatAsked(Asked):
         "function_call": ["auto", "none"],
         "audio": [],
         "modalities": [["text"]],
-        "reasoning_effort": [NO_THOUGHTS],
-        "verbosity": ["medium"],
-        "web_search_options": [],
-        "store": [False],
         "echo": [False],
-        "add_generation_prompt": [True],
-        "continue_final_message": [False],
         "chat_template": [],
         "documents": [[]],
     }
+    hints = {**Asked.hints, "verbosity": ["medium"], "web_search_options": [], "store": [False]}
 
     messages: Annotated[list[Message], Field(min_length=1)]
     tool_choice: Literal["auto", "none", "required"] | _Chosen = "auto"
     chat_template_kwargs: dict[str, Any] = {}
     reasoning_effort: str = ""
+    include_reasoning: bool = False  # apart from the content, as `reasoning_effort` also asks
+    continue_final_message: bool = False  # these two as vLLM has them
+    add_generation_prompt: bool | None = None
     tools: list[_Tool] = []
     parallel_tool_calls: bool = True
     truncation: Literal["auto", "disabled"] = "disabled"  # as in OpenAI's later protocol
     logprobs: bool = False
     top_logprobs: Annotated[int, Field(ge=0, le=SHOWN_MAX)] = 0
 
-    @property
-    def settings(self) -> dict[str, Any]:
-        """What the model's template knows besides."""
-        thinks = {"enable_thinking": False} if self.reasoning_effort == NO_THOUGHTS else {}
-        return thinks | self.chat_template_kwargs
+    @model_validator(mode="after")
+    def _can_be_continued(self) -> Self:
+        if self.add_generation_prompt == self.continue_final_message:
+            raise UsageError(
+                "add_generation_prompt cannot be the same as continue_final_message: leave it out"
+            )
+        last = self.messages[-1]
+        if self.continue_final_message and (last.role != "assistant" or last.tool_calls):
+            raise UsageError("continue_final_message needs an assistant's text as the last message")
+        return self
+
+    def settings_for(self, tokenizer: Tokenizer) -> tuple[dict[str, Any], list[str]]:
+        """What the model's template knows besides, and the names of what it cannot use."""
+        effort = _EFFORTS.get(self.reasoning_effort, self.reasoning_effort)
+        settings: dict[str, Any] = {"enable_thinking": effort != NO_THOUGHTS} if effort else {}
+        given = self.chat_template_kwargs
+        unused = [name for name, value in given.items() if not tokenizer.accepts(name, value)]
+        if effort and effort != NO_THOUGHTS:
+            if tokenizer.accepts("reasoning_effort", effort):
+                settings["reasoning_effort"] = effort
+            else:
+                unused.append("reasoning effort")
+        return settings | given, unused
 
     @property
     def offered(self) -> list[dict[str, Any]]:
@@ -333,8 +256,7 @@ class ChatAsked(Asked):
         if self.tool_choice == "none":
             return []
         offered: list[dict[str, Any]] = [
-            {"type": "function", "function": tool.function.model_dump(exclude={"strict"})}
-            for tool in self.tools
+            {"type": "function", "function": tool.function.for_template()} for tool in self.tools
         ]
         if isinstance(self.tool_choice, _Chosen):
             name = self.tool_choice.function.name
@@ -345,21 +267,37 @@ class ChatAsked(Asked):
             raise UsageError("tool_choice: there are no tools, so none can be required")
         return offered
 
+    @property
+    def constrains_only_calls(self) -> bool:
+        """Whether strict tools are the only reason for a grammar, so that any text is allowed."""
+        strict = any(tool.function.strict for tool in self.tools)
+        return strict and self.tool_choice == "auto" and not self.form()
+
     def form_with(self, written: CallFormat) -> str:
         """The form of an answer that may also call tools, which the model writes like this."""
         must = self.tool_choice not in ("auto", "none")
-        strict = any(tool.function.strict for tool in self.tools)
-        if not (offered := self.offered) or not (must or strict or self.schema_asked):
-            return self.form()
-        many = self.parallel_tool_calls and not isinstance(self.tool_choice, _Chosen)
-        return form_of_answers(offered, written, schema=self.schema_asked, must=must, many=many)
+        offered, form = self.offered, self.form()
+        if offered and (must or self.schema_asked or self.constrains_only_calls):
+            from p2pnet.language.call_grammars import form_of_answers  # slow to load, as `forms`
 
-    def reader(self) -> CallReader | None:
-        """Finds the calls in an answer; None if there are no tools."""
-        offered = [tool["function"]["name"] for tool in self.offered]
-        return (
-            CallReader(offered, CALLS_MAX if self.parallel_tool_calls else 1) if offered else None
-        )
+            many = self.parallel_tool_calls and not isinstance(self.tool_choice, _Chosen)
+            form = form_of_answers(offered, written, schema=self.schema_asked, must=must, many=many)
+        if form and self.continue_final_message:
+            raise UsageError(
+                "an assistant's last message cannot be continued under a schema, or with tools "
+                "that are strict or required: leave that message out"
+            )
+        return form
+
+    def reader(self) -> ReplyReader | None:
+        """Finds the reasoning and the calls in an answer; None if neither is asked for."""
+        functions = (tool["function"] for tool in self.offered)
+        offered = {function["name"]: function.get("parameters", {}) for function in functions}
+        most = CALLS_MAX if self.parallel_tool_calls else 1
+        separate = self.include_reasoning or self.reasoning_effort not in ("", NO_THOUGHTS)
+        if not offered and not separate:
+            return None
+        return ReplyReader(CallReader(offered, most) if offered else None, separate=separate)
 
     @property
     def chances(self) -> int | None:
@@ -386,162 +324,14 @@ class TextAsked(Asked):
         """See `ChatAsked`."""
         return self.logprobs
 
-    def texts(self, tokenizer: Tokenizer) -> list[list[int]]:
-        """The tokens of each text that is to go on. Raises UsageError if there is none."""
+    def texts(self, tokenizer: Tokenizer, limit: int) -> list[list[int]]:
+        """The tokens of each text that is to go on. Raises UsageError for none, or too many."""
         given: Any = self.prompt
         if isinstance(given, str) or (given and isinstance(given[0], int)):
             given = [given]
         if not given or [] in given:
             raise UsageError("prompt must have a text, or several, and none without tokens")
-        return [tokenizer.encode(it) if isinstance(it, str) else it for it in given]
-
-
-class EmbeddingAsked(Given):
-    """A request for /v1/embeddings."""
-
-    model: str
-    input: str | list[str] | list[int] | list[list[int]]
-    encoding_format: Literal["float", "base64"] = "float"
-    dimensions: Annotated[int, Field(ge=1)] | None = None
-
-    def texts(self) -> list[str]:
-        """Each text. Raises UsageError for an empty one, for too many, and for tokens."""
-        given = [self.input] if isinstance(self.input, str) else self.input
-        if not given or "" in given:
-            raise UsageError("input must have a text, or several, and none that is empty")
-        if len(given) > TEXTS_MAX:
-            raise UsageError(f"input has {len(given)} texts: at most {TEXTS_MAX} at a time")
-        found = [it for it in given if isinstance(it, str)]
-        if len(found) < len(given):
-            # Programs send OpenAI's own, which mean something else to every other model.
-            raise UsageError(
-                "input has token numbers, which mean other words to each model: send texts "
-                "(langchain does with OpenAIEmbeddings(check_embedding_ctx_length=False))"
-            )
-        return found
-
-    def row(self, index: int, pieces: Sequence[Array], tokens: Sequence[int]) -> dict[str, Any]:
-        """A text's embedding: that of its only piece, or their mean, weighted by their tokens.
-
-        Raises UsageError for more dimensions than it has.
-        """
-        vector = pieces[0]
-        if self.dimensions and self.dimensions > len(vector):
-            raise UsageError(f"dimensions: {self.model} has only {len(vector)}")
-        if len(pieces) > 1 or self.dimensions:
-            vector = np.average(pieces, axis=0, weights=tokens)[: self.dimensions]
-            vector = (vector / max(float(np.linalg.norm(vector)), 1e-12)).astype(np.float32)
-        values: Any = vector.tolist()
-        if self.encoding_format == "base64":
-            values = base64.b64encode(vector.astype("<f4").tobytes()).decode()
-        return {"object": "embedding", "index": index, "embedding": values}
-
-
-def sentence(error: ValidationError) -> tuple[str, str]:
-    """The first thing that is wrong with a request, and the field's name."""
-    first = error.errors(include_url=False)[0]
-    path = [str(part) for part in first["loc"] if not str(part).startswith("list[")]
-    if first["type"] == "undone":
-        field = ".".join([*path, first["ctx"]["field"]])
-        return f"{field} cannot be {repr(first['ctx']['value'])[:60]} here: leave it out", field
-    field = ".".join(path)
-    if first["type"] == "missing":
-        return f"you must provide {field or 'a JSON object'}", field
-    return f"{field or 'the request'}: {first['msg']}, not {repr(first['input'])[:60]}", field
-
-
-def refusal(
-    message: str,
-    *,
-    kind: str = "invalid_request_error",
-    param: str | None = None,
-    code: str | None = None,
-) -> dict[str, Any]:
-    """An error as the protocol has it."""
-    return {"error": {"message": message, "type": kind, "param": param or None, "code": code}}
-
-
-def usage(prompt: int, answer: int) -> dict[str, int]:
-    """How many tokens were read and written."""
-    return {
-        "prompt_tokens": prompt,
-        "completion_tokens": answer,
-        "total_tokens": prompt + answer,
-    }
-
-
-def _readable(token: bytes, mark: str = "") -> str:
-    """A token's text; its bytes, if they are only a part of a character."""
-    try:
-        return token.decode()
-    except UnicodeDecodeError:
-        return mark + "".join(f"\\x{byte:02x}" for byte in token)
-
-
-def call_of(part: CallPart) -> dict[str, Any]:
-    """A call as messages have it."""
-    function = {"name": part.name, "arguments": part.arguments}
-    return {"id": part.id, "type": "function", "function": function}
-
-
-def delta_of(part: str | CallPart) -> dict[str, Any]:
-    """What a part of an answer adds to its message."""
-    if isinstance(part, str):
-        return {"content": part}
-    if part.name:
-        return {"tool_calls": [{"index": part.index, **call_of(part)}]}
-    return {"tool_calls": [{"index": part.index, "function": {"arguments": part.arguments}}]}
-
-
-def chat_logprobs(chances: Iterable[Chance], tokenizer: Tokenizer) -> dict[str, Any]:
-    """How likely an answer's tokens were, for /v1/chat/completions."""
-
-    def shown(token: int, logprob: float | None) -> dict[str, Any]:
-        spelled = tokenizer.spell(token)
-        return {"token": _readable(spelled), "logprob": logprob, "bytes": list(spelled)}
-
-    return {
-        "content": [
-            shown(it.token, it.logprob) | {"top_logprobs": [shown(*top) for top in it.top]}
-            for it in chances
-            if it.token not in tokenizer.ends
-        ],
-        "refusal": None,
-    }
-
-
-class TextLogprobs:
-    """The same for /v1/completions, where each token also has its place in the text."""
-
-    def __init__(self, tokenizer: Tokenizer, *, begins: bool) -> None:
-        self._tokenizer, self._decoder = tokenizer, tokenizer.decoder(begins=begins)
-        self._length = 0  # of the text so far
-
-    def of(self, chances: Iterable[Chance]) -> dict[str, Any]:
-        """How likely the next tokens were."""
-        found: dict[str, list[Any]] = {
-            "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
-        }  # fmt: skip
-        for it in chances:
-            text = self._show(it.token)
-            top: dict[str, float] | None = None
-            if it.logprob is not None:  # the first token of a text follows nothing
-                top = {}
-                for token, logprob in (*it.top, (it.token, it.logprob)):
-                    top.setdefault(self._show(token), logprob)
-            row = (text, it.logprob, top, self._length)
-            for column, value in zip(found.values(), row, strict=True):
-                column.append(value)
-            self._length += len(self._decoder.feed(it.token))
-        return found
-
-    def _show(self, token: int) -> str:
-        return _readable(self._tokenizer.spell(token), "bytes:")
-
-
-_ID = re.compile(r"[a-zA-Z0-9]{9}")  # Mistral's templates take no other
-
-
-def _call_id(given: str) -> str:
-    """A call's id as every template takes it, the same for the same one."""
-    return given if _ID.fullmatch(given) else sha256(given.encode()).hexdigest()[:9]
+        return [
+            tokenizer.encode(text, limit) if isinstance(text, str) else within(text, limit)
+            for text in given
+        ]

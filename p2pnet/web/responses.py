@@ -8,18 +8,39 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from functools import cached_property
 from typing import Annotated, Any, Literal
 
-from pydantic import AliasChoices, Field
+from pydantic import AliasChoices, BeforeValidator, Field
 
 from p2pnet.client.generation import LENGTH
 from p2pnet.errors import UsageError
-from p2pnet.web.answers import Block, Event, Protocol
-from p2pnet.web.openai import NO_THOUGHTS, ChatAsked, Given
+from p2pnet.language.tool_calls import CallPart
+from p2pnet.web.answers import Block, Protocol
+from p2pnet.web.chat_messages import parsed_arguments
+from p2pnet.web.failures import Failure
+from p2pnet.web.fields import Given
+from p2pnet.web.openai import ChatAsked
+from p2pnet.web.response_items import CUSTOM_INPUT, Item, Tool, flattened, messages_of
+from p2pnet.web.sse import Event
+
+_OFFERED = ("function", "custom")  # the types of tools that a model can be given
+_REASONING, _LOGPROBS = "reasoning.encrypted_content", "message.output_text.logprobs"  # to include
+
+
+class _Reasoning(Given):
+    hints = {"summary": [], "generate_summary": [], "context": ["auto"], "mode": ["standard"]}
+
+    effort: str = ""
+
+
+class _Allowed(Given):
+    mode: Literal["auto", "required"] = "auto"
+    tools: list[Tool]
 
 
 class _Text(Given):
-    undone = {"verbosity": ["medium"]}
+    hints = {"verbosity": ["medium"]}
 
     format: dict[str, Any] = {"type": "text"}
 
@@ -30,6 +51,10 @@ class _Text(Given):
         return {"type": kind, "json_schema": self.format} if kind == "json_schema" else self.format
 
 
+def _items(given: object) -> object:
+    return [{"role": "user", "content": given}] if isinstance(given, str) else given
+
+
 class ResponseAsked(Given):
     """A request for /v1/responses."""
 
@@ -38,17 +63,18 @@ class ResponseAsked(Given):
         "conversation": [],
         "prompt": [],
         "background": [False],
+        "top_logprobs": [0],
+        "moderation": [],
+    }
+    hints = {
         "store": [False],
-        "reasoning": [{}, {"effort": NO_THOUGHTS}],
         "max_tool_calls": [],
         "context_management": [[]],
-        "top_logprobs": [0],
-        "include": [[], ["reasoning.encrypted_content"]],
-        "moderation": [],
+        "service_tier": ["auto", "default"],
     }
 
     model: str
-    input: str | list[dict[str, Any]]
+    input: Annotated[list[Item], BeforeValidator(_items)]
     instructions: str = ""
     stream: bool = False
     text: _Text = _Text()
@@ -62,31 +88,45 @@ class ResponseAsked(Given):
     top_p: float | None = None
     truncation: Literal["auto", "disabled"] = "disabled"
     metadata: dict[str, str] = {}
-    reasoning: dict[str, Any] = {}
+    reasoning: _Reasoning = _Reasoning()
+    include: list[str] = []
+
+    @cached_property
+    def all_tools(self) -> list[Tool]:
+        """Those of the request and of its input, without namespaces around them."""
+        given = [*self.tools, *(tool for item in self.input for tool in item.added_tools)]
+        return list(flattened([Tool.model_validate(tool) for tool in given]))
+
+    @cached_property
+    def functions(self) -> dict[str, Tool]:
+        """The tools that are offered, by the names that the model has for them."""
+        return {tool.function_name: tool for tool in self.all_tools if tool.type in _OFFERED}
 
     def chat(self) -> ChatAsked:
         """The same request in the words of /v1/chat/completions."""
-        given = self.input
-        if isinstance(given, str):
-            given = [{"role": "user", "content": given}]
-        first = [{"role": "system", "content": self.instructions}] if self.instructions else []
-        choice: Any = self.tool_choice
-        if isinstance(choice, dict):
-            choice = {"type": choice.get("type"), "function": {"name": choice.get("name")}}
-        if other := next((it for it in self.tools if it.get("type") != "function"), None):
-            raise UsageError(f"tools: {other.get('type')} is not done here: offer functions")
-        tools = [
-            {"type": "function", "function": {k: v for k, v in tool.items() if k != "type"}}
-            for tool in self.tools
+        if _LOGPROBS in self.include:
+            raise UsageError(f"include: {_LOGPROBS} is not done here: use /v1/chat/completions")
+        unused = [
+            *self.unused,
+            *self.reasoning.unused_in("reasoning"),
+            *self.text.unused_in("text"),
         ]
-        return ChatAsked.model_validate(
+        for tool in self.all_tools:
+            if tool.type not in _OFFERED:
+                unused.append(f"the tool {tool.type}")
+            elif tool.format.get("definition"):
+                unused.append(f"enforcing the grammar of {tool.name}")
+        first = [{"role": "system", "content": self.instructions}] if self.instructions else []
+        tools, choice = self._choice()
+        chat = ChatAsked.model_validate(
             {
                 "model": self.model,
-                "messages": first + [it for item in given for it in _messages(item)],
+                "messages": first + messages_of(self.input, unused),
                 "response_format": self.text.response_format,
-                "tools": tools,
+                "tools": [tool.function() for tool in tools],
                 "tool_choice": choice,
-                "reasoning_effort": self.reasoning.get("effort"),
+                "reasoning_effort": self.reasoning.effort,
+                "include_reasoning": bool(self.reasoning.unused) or _REASONING in self.include,
                 **self.model_dump(
                     include={
                         "stream", "parallel_tool_calls", "max_tokens", "temperature", "top_p",
@@ -95,34 +135,30 @@ class ResponseAsked(Given):
                 ),
             }
         )  # fmt: skip
+        chat.unused += unused
+        return chat
 
-
-def _messages(item: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """An item of a conversation as a message; those of a model's thoughts are left out."""
-    kind = item.get("type", "message")
-    if kind == "message":
-        yield {"role": item.get("role"), "content": _content(item.get("content"))}
-    elif kind == "function_call":
-        function = {"name": item.get("name"), "arguments": item.get("arguments")}
-        call = {"id": item.get("call_id"), "type": "function", "function": function}
-        yield {"role": "assistant", "tool_calls": [call]}
-    elif kind == "function_call_output":
-        yield {
-            "role": "tool",
-            "tool_call_id": item.get("call_id"),
-            "content": _content(item.get("output")),
-        }
-    elif kind != "reasoning":
-        raise UsageError(f"input: an item of the type {kind} is not done here")
-
-
-def _content(given: Any) -> Any:
-    if not isinstance(given, list):
-        return given
-    return [
-        {**it, "type": "text"} if it.get("type") in ("input_text", "output_text") else it
-        for it in given
-    ]
+    def _choice(self) -> tuple[list[Tool], Any]:
+        """The tools to offer and `tool_choice`. Raises UsageError if another one must be used."""
+        choice, wanted = self.tool_choice, self.all_tools
+        if isinstance(choice, str):
+            tools = list(self.functions.values())
+        else:
+            single = choice.get("type") != "allowed_tools"
+            allowed = _Allowed.model_validate({"tools": [choice]} if single else choice)
+            wanted = list(flattened(allowed.tools))
+            names = {tool.function_name for tool in wanted if tool.type in _OFFERED}
+            tools = [tool for name, tool in self.functions.items() if names & {name, tool.name}]
+            if single and names:
+                name = tools[0].function_name if tools else names.pop()
+                return tools, {"type": "function", "function": {"name": name}}
+            choice = "required" if single else allowed.mode
+        if choice == "required" and wanted and not tools:
+            raise UsageError(
+                f"tool_choice requires {wanted[0].name or wanted[0].type}, which is not available "
+                "here: offer functions"
+            )
+        return tools, choice
 
 
 class Response(Protocol):
@@ -164,7 +200,7 @@ class Response(Protocol):
                 "input_tokens": ending.read,
                 "input_tokens_details": {"cached_tokens": 0, "cache_write_tokens": 0},
                 "output_tokens": ending.written,
-                "output_tokens_details": {"reasoning_tokens": 0},
+                "output_tokens_details": {"reasoning_tokens": ending.reasoned},
                 "total_tokens": ending.read + ending.written,
             }
         return found
@@ -183,22 +219,30 @@ class Response(Protocol):
         if not block.call:
             yield self._of_text("response.content_part.added", block, part=_part(block))
 
-    def extended(self, block: Block, text: str) -> Event:
-        """See `Protocol`."""
-        if block.call:
-            return self._of_call("response.function_call_arguments.delta", block, delta=text)
-        return self._of_text("response.output_text.delta", block, delta=text, logprobs=[])
+    def extended(self, block: Block, text: str) -> Iterator[Event]:
+        """See `Protocol`. A custom tool's input is known only when its arguments are complete."""
+        if block.reasons:
+            yield self._of_text("response.reasoning_text.delta", block, delta=text)
+        elif not block.call:
+            yield self._of_text("response.output_text.delta", block, delta=text, logprobs=[])
+        elif self._tool(block.call).type != "custom":
+            yield self._of_call("response.function_call_arguments.delta", block, delta=text)
 
     def closed(self, block: Block) -> Iterator[Event]:
         """See `Protocol`."""
-        if block.call:
+        item, text = self._item(block), block.text
+        if item["type"] == "custom_tool_call":
+            yield self._of_call("response.custom_tool_call_input.delta", block, delta=item["input"])
+            yield self._of_call("response.custom_tool_call_input.done", block, input=item["input"])
+        elif block.call:
             kind = "response.function_call_arguments.done"
-            yield self._of_call(kind, block, arguments=block.text, name=block.call.name)
+            yield self._of_call(kind, block, arguments=text, name=item["name"])
         else:
-            text = block.text
-            yield self._of_text("response.output_text.done", block, text=text, logprobs=[])
+            if block.reasons:
+                yield self._of_text("response.reasoning_text.done", block, text=text)
+            else:
+                yield self._of_text("response.output_text.done", block, text=text, logprobs=[])
             yield self._of_text("response.content_part.done", block, part=_part(block))
-        item = self._item(block)
         yield self._event("response.output_item.done", output_index=block.index, item=item)
 
     def ended(self) -> Iterator[Event]:
@@ -206,19 +250,41 @@ class Response(Protocol):
         whole = self.whole()
         yield self._event(f"response.{whole['status']}", response=whole)
 
+    def failed(self, failure: Failure) -> Iterator[Event]:
+        """See `Protocol`. Some clients heed only the first event, and others only the second."""
+        error = failure.for_openai()["error"]
+        fields = {name: error[name] for name in ("message", "code", "param")}
+        yield self._event("error", **fields, error=error)
+        code = "server_error" if failure.status >= 500 else "invalid_prompt"
+        end = {"status": "failed", "error": {"code": code, "message": failure.message}}
+        yield self._event("response.failed", response=self.whole() | end)
+
+    def keep_alive(self) -> Event | None:
+        """See `Protocol`. Codex times out during a long prefill unless it gets real events."""
+        return None if self.blocks else self._event("response.in_progress", response=self.whole())
+
+    def _tool(self, call: CallPart) -> Tool:
+        """The tool that is called; a model can make one up."""
+        return self._asked.functions.get(call.name) or Tool(type="function", name=call.name)
+
     def _item(self, block: Block) -> dict[str, Any]:
-        if block.call:
-            return {
-                "type": "function_call", "id": self._name(block), "call_id": block.call.id,
-                "name": block.call.name, "arguments": block.text, "status": "completed",
-            }  # fmt: skip
-        return {
-            "type": "message", "id": self._name(block), "role": "assistant",
-            "status": "completed", "content": [_part(block)],
-        }  # fmt: skip
+        item = {"id": self._name(block), "status": "incomplete" if block.cut_off else "completed"}
+        if block.reasons:
+            return {"type": "reasoning", **item, "summary": [], "content": [_part(block)]}
+        if not block.call:
+            return {"type": "message", **item, "role": "assistant", "content": [_part(block)]}
+        tool = self._tool(block.call)
+        item |= {"call_id": block.call.id, "name": tool.name}
+        if tool.namespace:
+            item["namespace"] = tool.namespace
+        if tool.type != "custom":
+            return {"type": "function_call", **item, "arguments": block.text}
+        given = parsed_arguments(block.text).get(CUSTOM_INPUT, block.text)
+        return {"type": "custom_tool_call", **item, "input": str(given)}
 
     def _name(self, block: Block) -> str:
-        return f"{'fc' if block.call else 'msg'}_{self._id}{block.index}"
+        prefix = "fc" if block.call else "rs" if block.reasons else "msg"
+        return f"{prefix}_{self._id}{block.index}"
 
     def _of_call(self, kind: str, block: Block, **more: Any) -> Event:
         return self._event(kind, item_id=self._name(block), output_index=block.index, **more)
@@ -232,4 +298,6 @@ class Response(Protocol):
 
 
 def _part(block: Block) -> dict[str, Any]:
+    if block.reasons:
+        return {"type": "reasoning_text", "text": block.text}
     return {"type": "output_text", "text": block.text, "annotations": [], "logprobs": []}

@@ -78,7 +78,11 @@ def test_programs_read_metrics_and_health(watched: Watched) -> None:
 
 
 def test_it_answers_only_this_machines_user_and_changes_nothing(watched: Watched) -> None:
-    for headers in ({"Host": "evil.example"}, {"Origin": "http://evil.example"}):
+    for headers in (
+        {"Host": "evil.example"},
+        {"Origin": "http://evil.example"},
+        {"Origin": "null"},
+    ):
         for path in ("/", "/metrics", "/changes", "/history?of=digits/fc1"):
             assert watched.get(path, **headers)[0] == 403
     assert watched.get("/metrics", "POST")[0] == 405

@@ -38,7 +38,7 @@ def tokenizer() -> Published:
 
 
 def said(tokenizer: Published, answer: str) -> list[str]:
-    decoder = tokenizer.decoder(begins=True)
+    decoder = tokenizer.reply_decoder([])
     return [*map(decoder.feed, tokenizer.encode(answer) if answer else []), decoder.finish()]
 
 
@@ -54,7 +54,7 @@ def test_tools_are_called(tokenizer: Published, head: str) -> None:
         "<|channel|>analysis<|message|>They ask for rain.<|end|><|start|>assistant"
         f"{head}<|message|>{json.dumps(given)}"  # what ends it ends the answer, and is not read
     )
-    reader = CallReader(["weather"])
+    reader = CallReader({"weather": {}})
     parts = [part for text in said(tokenizer, answer) for part in reader.feed(text)]
     parts += reader.finish()
     calls = [it for it in parts if not isinstance(it, str)]

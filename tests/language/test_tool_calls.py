@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from talkative import tokenizer_files
 
+from p2pnet.language.call_grammars import form_of_answers
 from p2pnet.language.forms import Guide, Vocabulary
 from p2pnet.language.tokenizer import Published
 from p2pnet.language.tool_calls import (
@@ -18,12 +19,11 @@ from p2pnet.language.tool_calls import (
     CallFormat,
     CallPart,
     CallReader,
-    form_of_answers,
     format_of,
     with_tools,
 )
 
-NAMES = {"weather", "time"}
+NAMES = {"weather": {}, "time": {}}
 CALLED = [("weather", {"city": "Köln"}), ("time", {})]
 
 
@@ -174,7 +174,7 @@ def test_a_conversation_with_tools_in_words() -> None:
     assert asked == talk[1]
     written = '<tool_call>\n{"name": "look", "arguments": {"at": "ü"}}\n</tool_call>'
     assert called == {"role": "assistant", "content": f"{written}\n{written}"}
-    parts = CallReader(["look"]).feed(called["content"])
+    parts = CallReader({"look": {}}).feed(called["content"])
     assert sum(isinstance(it, CallPart) and bool(it.name) for it in parts) == 2
     answers = (f"<tool_response>\n{it}\n</tool_response>" for it in ("a fox", "a dog"))
     assert told == {"role": "user", "content": "\n".join(answers)}

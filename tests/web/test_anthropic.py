@@ -82,10 +82,12 @@ def test_errors() -> None:
             with pytest.raises(anthropic.NotFoundError, match=r"no model 'claude' .* are lm"):
                 await make(model="claude", messages=said("Hi"), max_tokens=9)
             picture = [{"type": "image", "source": {"type": "url", "url": "http://127.0.0.1/"}}]
+            search = {"type": "web_search_20250305", "name": "web_search"}
+            named = {"type": "tool", "name": "web_search"}
             wrong: list[tuple[dict[str, Any], str]] = [
-                ({"thinking": {"type": "adaptive"}}, "thinking cannot be .* here"),
                 ({"messages": [{"role": "user", "content": picture}]}, "only text, not image"),
-                ({"tools": [{"type": "web_search_20250305", "name": "web_search"}]}, "tools"),
+                ({"tools": [search], "tool_choice": {"type": "any"}}, "requires web_search_2025"),
+                ({"tools": [TOOL, search], "tool_choice": named}, "requires web_search_2025"),
             ]
             for more, message in wrong:
                 given: Any = {"model": "lm", "messages": said("Hi"), "max_tokens": 9, **more}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +22,7 @@ from p2pnet.client.text_sessions import TEXTS_MAX
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.language.checkpoint import POOLING
 from p2pnet.language.tokenizer import Published
+from p2pnet.web.access import Access
 from p2pnet.web.anthropic import MessageAsked
 from p2pnet.web.api import listen, serve, url_of
 from p2pnet.web.openai import ChatAsked
@@ -70,10 +71,10 @@ class Swarm:
 
 
 @asynccontextmanager
-async def server(token: str = "") -> AsyncIterator[tuple[Swarm, str]]:
+async def server(token: str = "", origins: Sequence[str] = ()) -> AsyncIterator[tuple[Swarm, str]]:
     swarm, stop = Swarm(), asyncio.Event()
     with listen("127.0.0.1:0", token) as door:
-        serving = asyncio.create_task(serve(swarm, door, token, stop))  # type: ignore
+        serving = asyncio.create_task(serve(swarm, door, Access(token, origins), stop))  # type: ignore
         try:
             yield swarm, url_of(door)
         finally:
@@ -266,7 +267,7 @@ def test_what_clients_say_when_they_ask_for_nothing(given: dict[str, Any]) -> No
 @pytest.mark.parametrize(
     ("path", "field", "value"),
     [
-        ("chat/completions", "reasoning_effort", "high"),
+        ("chat/completions", "audio", {"voice": "ash"}),
         ("chat/completions", "functions", [{"name": "weather"}]),
         ("chat/completions", "modalities", ["text", "audio"]),
         ("chat/completions", "min_p", 0.1),
@@ -411,17 +412,22 @@ def test_tools_are_called(stream: bool) -> None:
 
 def test_a_model_may_be_asked_not_to_think() -> None:
     talk: dict[str, Any] = {"model": "lm", "messages": said("Hi")}
+    tokenizer = Published(tokenizer_files())
     for asked in (
         ChatAsked.model_validate(talk | {"reasoning_effort": "none"}),
-        ResponseAsked(model="lm", input="Hi", reasoning={"effort": "none"}).chat(),
+        ResponseAsked.model_validate(
+            {"model": "lm", "input": "Hi", "reasoning": {"effort": "none"}}
+        ).chat(),
         MessageAsked.model_validate(
             talk | {"thinking": {"type": "disabled"}, "max_tokens": 9}
         ).chat(),
     ):
-        assert asked.settings == {"enable_thinking": False}
+        assert asked.settings_for(tokenizer)[0] == {"enable_thinking": False}
     more = {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": True}}
-    assert ChatAsked.model_validate(talk | more).settings == {"enable_thinking": True}
-    assert ChatAsked.model_validate(talk).settings == {}
+    assert ChatAsked.model_validate(talk | more).settings_for(tokenizer)[0] == {
+        "enable_thinking": True
+    }
+    assert ChatAsked.model_validate(talk).settings_for(tokenizer)[0] == {}
 
 
 def test_a_long_conversation_goes_on_without_its_beginning() -> None:
@@ -563,7 +569,8 @@ def test_who_hangs_up_frees_his_place() -> None:
                 stream = await client.chat.completions.create(
                     model="lm", messages=said("Sing"), temperature=0, stream=True
                 )
-                await anext(aiter(stream))
+                for _ in range(2):  # the role comes before it has a place
+                    await anext(aiter(stream))
                 return stream
 
             swarm.script.stuck = ENDLESS[:8]  # so that none of them ends
@@ -591,6 +598,7 @@ def test_strangers_are_refused() -> None:
                 ({}, 200),
                 ({"Origin": url}, 200),
                 ({"Origin": "https://other.example"}, 403),
+                ({"Origin": "null"}, 403),  # a sandboxed frame of any site
                 ({"Host": "other.example"}, 403),  # as a name that has come to mean this machine
             ):
                 async with browser.get(models, headers=headers) as answer:

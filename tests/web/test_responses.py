@@ -68,8 +68,8 @@ def test_a_talk_with_a_tool() -> None:
     ("field", "value"),
     [
         ("previous_response_id", "resp_1"),
-        ("reasoning", {"effort": "high"}),
-        ("tools", [{"type": "web_search"}]),
+        ("include", ["message.output_text.logprobs"]),
+        ("tool_choice", {"type": "web_search"}),
         ("input", [{"type": "item_reference", "id": "1"}]),
         ("background", True),
     ],

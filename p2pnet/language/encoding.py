@@ -1,0 +1,105 @@
+"""Tokenizes with the `tokenizers` library from any thread, at a cost that a limit bounds."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+from p2pnet.errors import TooLongError
+
+# The library needs about 250 bytes of memory for each character of a text.
+CHUNK_CHARACTERS = 1 << 16
+SEGMENT_CHARACTERS = 1 << 18
+_BOUNDARY_TOKENS = 256  # that cutting a text in two may add; more than any token has characters
+_SHORT_CHARACTERS = 4096  # are tokenized in milliseconds
+
+
+def too_long(tokens: int | str, context: int) -> TooLongError:
+    """The error for a text that does not fit. Clients recognize the words in the middle."""
+    return TooLongError(
+        f"the text has {tokens} tokens, but this model's maximum context length is "
+        f"{context} tokens: shorten it"
+    )
+
+
+def within(tokens: list[int], limit: int | None) -> list[int]:
+    """The same tokens; raises TooLongError if there are more than `limit`."""
+    if limit is not None and len(tokens) > limit:
+        raise too_long(len(tokens), limit)
+    return tokens
+
+
+class Encoder:
+    """Encodes with a `tokenizers.Tokenizer`.
+
+    Methods with a `limit` raise TooLongError for more tokens, without tokenizing much more.
+    """
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        self._lock = threading.Lock()  # the library's options are state of the model
+
+    def text(self, text: str, limit: int | None) -> list[int]:
+        """The tokens of a text, with those that the model adds around it."""
+        self._check_size(text, limit)
+        return within(self._encode(text, add_special=True).ids, limit)
+
+    def prompt(self, parts: Sequence[str], limit: int | None) -> list[int]:
+        """The tokens of a rendered conversation. In every second part special tokens are text."""
+        self._check_size("".join(parts), limit)
+        tokens: list[int] = self._encode(parts[0]).ids
+        for number, part in enumerate(parts[1:]):
+            if limit is not None and len(tokens) > limit:
+                raise too_long(f"more than {limit}", limit)
+            tokens += self._continuation(part, as_text=number % 2 == 0)
+        return within(tokens, limit)
+
+    def pieces(self, text: str, longest: int) -> list[list[int]]:
+        """A text in pieces of at most `longest` tokens, each encoded as a text of its own."""
+        found: list[list[int]] = []
+        for begin in range(0, len(text) or 1, SEGMENT_CHARACTERS):
+            segment = text[begin : begin + SEGMENT_CHARACTERS]
+            first = self._encode(segment, add_special=True, truncation=longest)
+            found += [piece.ids for piece in (first, *first.overflowing)]
+        return found
+
+    def _check_size(self, text: str, limit: int | None) -> None:
+        """Counts a long text's tokens chunk by chunk, and stops once they are surely too many."""
+        if limit is None or len(text) <= CHUNK_CHARACTERS:
+            return
+        at_least = 0
+        for begin in range(0, len(text), CHUNK_CHARACTERS):
+            tokens = len(self._encode(text[begin : begin + CHUNK_CHARACTERS]))
+            at_least += max(0, tokens - _BOUNDARY_TOKENS)
+            if at_least > limit:
+                raise too_long(f"more than {limit}", limit)
+
+    def _continuation(self, text: str, *, as_text: bool) -> list[int]:
+        """The tokens of a text that continues another."""
+        if not text:
+            return []
+        # After a line break, no tokenizer puts a space in front.
+        first, tokens = (self._encode(part, as_text=as_text).ids for part in ("\n", f"\n{text}"))
+        if tokens[: len(first)] != first:
+            return list(self._encode(text, as_text=as_text).ids)
+        return list(tokens[len(first) :])
+
+    def _encode(
+        self, text: str, *, add_special: bool = False, as_text: bool = False, truncation: int = 0
+    ) -> Any:
+        text = text.encode("utf-8", "replace").decode()  # no tokenizer takes lone surrogates
+        model = self._model
+        with self._lock:
+            usual = model.encode_special_tokens
+            model.encode_special_tokens = usual or as_text
+            if truncation:
+                model.enable_truncation(truncation)
+            try:
+                if len(text) <= _SHORT_CHARACTERS:
+                    return model.encode(text, add_special_tokens=add_special)
+                # `encode` holds the GIL, and would stall an event loop from any thread.
+                return model.encode_batch_fast([text], add_special_tokens=add_special)[0]
+            finally:
+                model.encode_special_tokens = usual
+                model.no_truncation()

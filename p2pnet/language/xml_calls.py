@@ -1,0 +1,83 @@
+"""The values in tool calls as Qwen 3.5 and later write them.
+
+    <function=weather>
+    <parameter=city>
+    Rome
+    </parameter>
+    </function>
+
+Strings have no quotes, so only a tool's schema tells the string `12` from the number.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+Schema = Mapping[str, Any]
+
+FUNCTION, FUNCTION_END = "<function=", "</function>"
+PARAMETER, PARAMETER_END = "<parameter=", "</parameter>"
+_PYTHON_LITERALS = {"True": "true", "False": "false", "None": "null"}  # as Qwen 3.5's template
+_TYPES = {
+    str: "string", bool: "boolean", int: "number", float: "number", list: "array", dict: "object",
+    type(None): "null",
+}  # fmt: skip
+_ALTERNATIVES_MAX = 256  # references may form a cycle
+
+
+def alternatives(schema: Any, root: Schema) -> list[Schema]:
+    """The schemas of which a value has one, with references into `root` resolved."""
+    found: list[Schema] = []
+    pending = [schema]
+    for _ in range(_ALTERNATIVES_MAX):
+        if not pending:
+            return found
+        part = pending.pop(0)
+        if not isinstance(part, Mapping):
+            found.append({})
+        elif isinstance(reference := part.get("$ref"), str):
+            target: Any = root
+            for key in reference.split("/")[1:]:
+                target = target.get(key) if isinstance(target, Mapping) else None
+            pending.append(target)
+        elif "type" not in part and isinstance(some := part.get("anyOf", part.get("oneOf")), list):
+            pending += some
+        else:
+            found.append(part)
+    return [{}]
+
+
+def constants_of(schema: Schema) -> list[Any] | None:
+    """The only values that a schema allows; None if it does not list them."""
+    listed = [schema["const"]] if "const" in schema else schema.get("enum")
+    return listed if isinstance(listed, list) else None
+
+
+def types_of(schema: Schema) -> set[str]:
+    """The JSON types that one alternative allows; integers count as numbers."""
+    if (constants := constants_of(schema)) is not None:
+        return {_TYPES[type(value)] for value in constants}
+    given = schema.get("type") or list(_TYPES.values())
+    names = given if isinstance(given, list) else [given]
+    return {"number" if name == "integer" else str(name) for name in names}
+
+
+def parameter_types(parameters: Schema, name: str) -> set[str]:
+    """The JSON types that a tool's parameter may have; all, if its schema does not say."""
+    properties = parameters.get("properties")
+    schema = properties.get(name) if isinstance(properties, Mapping) else None
+    return {kind for part in alternatives(schema, parameters) for kind in types_of(part)}
+
+
+def as_json(text: str, types: set[str]) -> str:
+    """A parameter's value as JSON: a string, unless it reads as another of these types."""
+    literal = _PYTHON_LITERALS.get(text.strip(), text)
+    try:
+        value = json.loads(literal)
+        if not isinstance(value, str) and ("string" not in types or _TYPES[type(value)] in types):
+            return json.dumps(value, ensure_ascii=False, allow_nan=False)
+    except (ValueError, RecursionError):
+        pass
+    return json.dumps(text, ensure_ascii=False)
