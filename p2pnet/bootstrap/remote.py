@@ -6,7 +6,6 @@ dnsaddr is specified in github.com/multiformats/multiaddr/blob/master/protocols/
 from __future__ import annotations
 
 import http.client
-import logging
 import threading
 import urllib.error
 import urllib.request
@@ -16,18 +15,16 @@ from typing import TypeVar
 
 from p2pnet.base import clock
 from p2pnet.base.texts import printable
+from p2pnet.base.waits import waiting
 from p2pnet.errors import UnreachableError
 from p2pnet.net.multiaddr import can_dial, parse
 
 URLS = ("http://", "https://")
 DNSADDR = "/dnsaddr/"
 DEADLINE_S = 15.0
-QUIET_S = 4.0  # until the user is told what takes so long
 LOOKUPS_MAX = 32  # for one /dnsaddr/, whose records may name others
 
 T = TypeVar("T")
-
-logger = logging.getLogger(__name__)
 
 
 def fetch(url: str, size_bytes_max: int) -> bytes:
@@ -121,8 +118,8 @@ def _within_deadline(work: Callable[[float], T], source: str) -> T:
             result.set_exception(error)
 
     threading.Thread(target=run, name="p2pnet-bootstrap", daemon=True).start()
-    if not wait([result], min(QUIET_S, DEADLINE_S)).done:
-        logger.warning("waiting for the bootstrap peers of %s", source)
-    if not wait([result], deadline - clock.now()).done or clock.now() >= deadline:
+    with waiting(f"the bootstrap peers of {source}"):
+        wait([result], DEADLINE_S)
+    if not result.done() or clock.now() >= deadline:
         raise UnreachableError(f"no complete answer within {DEADLINE_S:g} s")
     return result.result()

@@ -6,7 +6,7 @@ import click
 
 from p2pnet.cli.config_file import settings_of
 from p2pnet.cli.join import join
-from p2pnet.cli.options import Verbs
+from p2pnet.cli.options import Verbs, refuse_repeats
 from p2pnet.cli.output import print_json
 
 
@@ -25,6 +25,7 @@ def show(flags: tuple[str, ...]) -> None:
 
     JSON: a list of {"key", "value", "from"}; `from` is one of these words, or the file's path.
     """
+    refuse_repeats(click.Context(join, info_name="p2pnet join"), list(flags))
     context = join.make_context("p2pnet join", list(flags))
     found = [it for it in settings_of(context) if it.key != "json"]
     if context.params["as_json"]:

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pnet.base.datadir import DataDir
+from p2pnet.base.waits import waiting
 from p2pnet.bootstrap.sources import WayIn, read_all
 from p2pnet.errors import LocalError, RemoteError, UsageError, root_of
 
@@ -75,7 +76,8 @@ def _introduced(
     rng = random.Random(os.urandom(32))
     for way in ways_in:
         try:
-            found = trio.run(look_up, way, kad_protocol or KAD_PROTOCOL, rng)
+            with waiting("the hivemind swarm"):
+                found = trio.run(look_up, way, kad_protocol or KAD_PROTOCOL, rng)
         except RemoteError as error:
             failed.append(error)
         else:
@@ -126,7 +128,9 @@ def _node_of_our_own(
     thread = threading.Thread(target=run, name="p2pnet-client", daemon=True)
     thread.start()
     try:
-        if not ready.wait(START_TIMEOUT_S) or not found:
+        with waiting("a temporary node to join the swarm"):
+            ready.wait(START_TIMEOUT_S)
+        if not found:
             reason = str(root_of(failed[0])) if failed else f"not ready in {START_TIMEOUT_S:g} s"
             raise LocalError(f"the client could not start: {reason}")
         yield found[0].socket

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -18,6 +18,7 @@ from dead_ends import nowhere
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs, MalformedError, UnreachableError, VersionError
+from p2pnet.net import tunnel
 from p2pnet.net.caller_proof import SESSIONS_PER_PEER_MAX
 from p2pnet.net.channel import target_uri
 from p2pnet.net.dialer import PeerContact, TcpDialer
@@ -87,6 +88,34 @@ def free_port() -> Iterator[int]:
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield held.getsockname()[1]
+
+
+async def test_a_tunnel_is_requested_by_http_connect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("no_proxy", "localhost,127.0.0.1")
+    requested: list[tuple[str, int]] = []
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requested.append(tunnel.parse_request(await reader.readuntil(b"\r\n\r\n")))
+        writer.write(tunnel.ACCEPTED)
+        back, forth = await asyncio.open_connection(*contact.targets[0].split(":"))
+        await asyncio.gather(copy(reader, forth), copy(back, writer))
+        over.set()
+
+    over = asyncio.Event()
+    async with serving() as contact, await asyncio.start_server(relay, "127.0.0.1", 0) as server:
+        target = f"relay:127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with a_dialer() as dialer:
+            relayed = PeerContact(contact.peer_id, (target,), contact.certificate_der, relays=1)
+            assert await ask(dialer, relayed) == ALICE.peer_id
+        await asyncio.wait_for(over.wait(), LONG_S)
+    assert requested == [(HOST.peer_id, tunnel.GRPC)]
 
 
 async def test_a_wrong_pin_is_refused() -> None:
