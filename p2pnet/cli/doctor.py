@@ -30,6 +30,7 @@ def doctor(asked: Asked) -> None:
     try:
         with connect(asked.data_dir, ()) as client:
             info, members = client.run(client.session.info()), client.members()
+            found += examine.of_program(info)
             alive = [row["peer_id"] for row in members if row["state"] == "alive"]
             try:
                 checked = client.run(client.session.ask_node(CheckReachRequest()))

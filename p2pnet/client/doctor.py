@@ -15,17 +15,19 @@ import trio
 from p2pnet import __version__
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import closed_to_us
+from p2pnet.base.file_systems import why_exposed
 from p2pnet.base.keys import short
 from p2pnet.base.texts import counted
 from p2pnet.base.units import AUTO, format_size
 from p2pnet.bootstrap.probe import probe
 from p2pnet.bootstrap.sources import read_all
+from p2pnet.client.node_health import RESTART, why_restart
 from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
 from p2pnet.node.cgroups import own_limits
 from p2pnet.node.hardware import choose_device, local_capabilities
-from p2pnet.v1.control_pb2 import CheckReachReply
+from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30
 MEMORY_BYTES_MIN = 256 << 20
@@ -95,6 +97,9 @@ def _disk(path: Path) -> Finding:
     if there == path and (closed := closed_to_us(path)):
         why, _, advice = closed.partition(": ")
         return Finding("disk", why, advice, True)
+    if exposed := why_exposed(there):
+        why, _, advice = exposed.rpartition("keys: ")
+        return Finding("disk", f"{why}keys", advice, True)
     try:
         free = shutil.disk_usage(there).free
         probe = there / f".p2pnet-{wall_ms()}"
@@ -210,6 +215,17 @@ def _why_not(end: Endpoint) -> str:
         f"this machine has no IPv{version}: name an address of IPv{10 - version}, which that peer "
         "prints if it has one, or a peer that has both"
     )
+
+
+def of_program(node: InfoReply) -> list[Finding]:
+    """Whether a running node needs a restart, and its internal errors."""
+    found = []
+    if why := why_restart(node):
+        found.append(Finding("program", why, RESTART, fatal=bool(node.needs_restart)))
+    if node.internal_errors:
+        detail = f"{node.internal_errors} since its start; the last: {node.last_internal_error}"
+        found.append(Finding("errors", detail, "see the tracebacks in the node's output"))
+    return found
 
 
 def of_swarm(

@@ -77,6 +77,12 @@ class AsyncioThread:
         """
         return self._spawn(coro_fn(*args))
 
+    def start_soon(
+        self, coro_fn: Callable[[Unpack[Ts]], Coroutine[Any, Any, object]], *args: *Ts
+    ) -> None:
+        """Like `submit`, for work whose result nobody asks for: a failure is logged."""
+        self.submit(coro_fn, *args).add_done_callback(_log_failure)
+
     def run(self, coro: Coroutine[Any, Any, T], timeout_s: float | None) -> T:
         """Runs a coroutine and blocks until it is done. Not for the loop's own thread.
 
@@ -115,6 +121,11 @@ class AsyncioThread:
         self._loop = loop
         self._ready.set_result(None)
         await self._stop.wait()
+
+
+def _log_failure(future: concurrent.futures.Future[object]) -> None:
+    if not future.cancelled() and (error := future.exception()) is not None:
+        logger.error("a background task failed", exc_info=error)
 
 
 def _log(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -98,6 +98,10 @@ class Control:
             data_dir=str(DataDir(self._node.config.data_dir).path),
             peers_wanted=self._node.finder.joining.progress.wanted,
             peers_reached=self._node.finder.joining.progress.reached,
+            build=self._node.health.build,
+            internal_errors=self._node.health.errors,
+            last_internal_error=self._node.health.last_error,
+            needs_restart=self._node.health.needs_restart,
         )
 
     # On trio: membership and the DHT

@@ -40,14 +40,14 @@ class MemberWatcher:
             return
         was = change.old is not None and change.old.live
         if self._has_resumed(change) and was:  # orchestrators take it for one that leaves
-            self._node.bridge.thread.submit(self._pass_on, change.peer_id, True, "")
+            self._node.bridge.thread.start_soon(self._pass_on, change.peer_id, True, "")
         if was != change.new.live:
             if was:  # immediately, so that nothing is placed on a dead member
                 self._node.peers.update(self._node.gossip.members())
             event = "member_came" if change.new.live else f"member_{change.new}"
             self._node.events.emit(event, peer=change.peer_id)
             why = "has left" if change.new is State.LEFT else "has failed"
-            self._node.bridge.thread.submit(self._pass_on, change.peer_id, change.new.live, why)
+            self._node.bridge.thread.start_soon(self._pass_on, change.peer_id, change.new.live, why)
 
     def _has_resumed(self, change: MemberChanged) -> bool:
         now = change.advert.capabilities.resumes if change.new.live else 0

@@ -54,6 +54,7 @@ from p2pnet.node.control import Control
 from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import what_to_lend
+from p2pnet.node.health import Health
 from p2pnet.node.lending_shell import LendingShell
 from p2pnet.node.line import keep_measured
 from p2pnet.node.machine import NICENESS_MAX
@@ -217,6 +218,8 @@ class PNode:
         )
         self.lending = LendingShell(self)
         stack.push_async_callback(self._end_on_grpc_thread, self.lending.close)
+        self.health = Health(self.lending.broken)
+        stack.push_async_callback(self._end_on_grpc_thread, self.health.close)
         self.today = Today(
             data.path / "today", self._done, lambda: self.advert.lends, self.roles.store.used_bytes
         )
@@ -236,6 +239,8 @@ class PNode:
 
     async def serve_user(self) -> None:
         """Lets this machine's user control the node, by a socket."""
+        if not self.config.client:
+            await self.bridge.to_asyncio(self.health.start, timeout_s=START_TIMEOUT_S)
         await self.bridge.to_asyncio(self._serve_user, timeout_s=START_TIMEOUT_S)
 
     async def start(self, nursery: trio.Nursery) -> None:
@@ -330,7 +335,7 @@ class PNode:
                 self._addrs_changed(before)
             if (shown := self.config.tickets()) != tickets:
                 tickets = shown
-                self.bridge.thread.submit(self._show_tickets, shown)
+                self.bridge.thread.start_soon(self._show_tickets, shown)
             for peer_id in self.network.connected():
                 if not self.closed.admits(peer_id):  # it was, but is no member any more
                     await self.network.drop(peer_id)
@@ -354,7 +359,7 @@ class PNode:
             self.connectivity.addrs_changed()
         self.finder.addrs_changed()
         if not set(before) <= set(addrs):
-            self.bridge.thread.submit(self.peers.reconnect)
+            self.bridge.thread.start_soon(self.peers.reconnect)
 
     async def _show_tickets(self, tickets: Sequence[bytes]) -> None:
         self.dialer.show(tickets)
