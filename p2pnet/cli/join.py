@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
+from p2pnet.cli.api import allow_origin_option
 from p2pnet.cli.config_file import Configured, config_option, settings_of
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.options import AnyPath, Parsed, Real, Whole, data_dir_option, traces_option
@@ -156,6 +158,7 @@ RATE_MIN = 1e6 / 8  # bytes a second
     help="Also serve language models over HTTP, as `p2pnet api` does; without a value at "
     "127.0.0.1:8000. $P2PNET_API_TOKEN is the key.",
 )  # fmt: skip
+@allow_origin_option
 @click.option(
     "--dashboard", "dashboard_address", is_flag=False, flag_value="127.0.0.1:8010", default="",
     metavar="[HOST:PORT]",
@@ -197,6 +200,7 @@ def join(
     no_lan: bool,
     no_port_mapping: bool,
     api_address: str,
+    origins: tuple[str, ...],
     dashboard_address: str,
     log_level: str | None,
     log_format: str | None,
@@ -262,6 +266,9 @@ def join(
     flags = JoinFlags(settings_of(context), bootstrap, data_dir)
     context.with_resource(flags.explaining_errors())
     _check(announce, grpc_port, memory, state_url)
+    in_environment = context.get_parameter_source("origins") is ParameterSource.ENVIRONMENT
+    if origins and not (api_address or in_environment):
+        raise UsageError("--allow-origin is for the HTTP API: add --api")
     peers = flags.read_peers()
     authorities = tuple(filter(is_authority, members))
     config = NodeConfig(
@@ -300,6 +307,7 @@ def join(
         flags,
         as_json=as_json,
         api_address=api_address,
+        api_origins=origins,
         dashboard_address=dashboard_address,
         log_event=log_event,
     )

@@ -34,6 +34,7 @@ class JoinOutput(Notices):
     Args:
         api_address, dashboard_address: [HOST]:PORT to serve at; "": not at all. The ports are taken
             at once: an error should come before others join us.
+        api_origins: from which browser programs may use the API.
         log_event: gets each event's name and its line of JSON.
     """
 
@@ -44,6 +45,7 @@ class JoinOutput(Notices):
         *,
         as_json: bool,
         api_address: str,
+        api_origins: Sequence[str],
         dashboard_address: str,
         log_event: Callable[[str, str], None] | None,
     ) -> None:
@@ -54,7 +56,7 @@ class JoinOutput(Notices):
         self._invitation: Sequence[str] = ()
         self._log_event = log_event
         self._live = None if as_json or Debug.on else _live()
-        self._api = _api(api_address, data_dir) if api_address else None
+        self._api = _api(api_address, api_origins, data_dir) if api_address else None
         self._dashboard = _dashboard(dashboard_address, data_dir) if dashboard_address else None
         self._feeder: Feeder | None = None
 
@@ -189,12 +191,12 @@ def _live() -> LivePart | None:
     return LivePart(sys.stdout) if is_seen(sys.stdout) else None
 
 
-def _api(address: str, data_dir: Path) -> NodeApi:
+def _api(address: str, origins: Sequence[str], data_dir: Path) -> NodeApi:
     from p2pnet.web.api import listen
     from p2pnet.web.in_node import NodeApi
 
     token = os.environ.get("P2PNET_API_TOKEN", "")
-    return NodeApi(listen(address, token), token, data_dir)
+    return NodeApi(listen(address, token), token, data_dir, origins)
 
 
 def _dashboard(address: str, data_dir: Path) -> NodeDashboard:

@@ -33,7 +33,7 @@ LIMITS = (
 )  # fmt: skip
 FOR_ONE_RUN = {
     "data-dir", "forget", "dedicated", "api", "dashboard", "log-level", "log-format", "traces",
-    "json",
+    "json", "allow-origin",
 }  # fmt: skip
 
 join_module = importlib.import_module("p2pnet.cli.join")  # the package has the command by that name
