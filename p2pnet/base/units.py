@@ -111,8 +111,10 @@ def format_duration(seconds: float) -> str:
 
 
 AUTO, CPU, CUDA = "auto", "cpu", "cuda"
-# Numbers GPUs like `nvidia-smi`, not by speed.
-CUDA_ENVIRONMENT = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
+CUDA_ENVIRONMENT = {
+    "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers GPUs like `nvidia-smi`, not by speed
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # with which cuBLAS is deterministic
+}
 _CUDA = re.compile(r"cuda(:\d{1,2})?")
 
 

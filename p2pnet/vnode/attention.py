@@ -126,11 +126,9 @@ class ScaledDotProductAttention(nn.Module):
         if mask is not None and not self.added:
             mask = mask != 0
         dropout = self.dropout if self.training else 0.0
-        shared = query.ndim > 3 and query.shape[-3] != key.shape[-3]
-        return F.scaled_dot_product_attention(
-            query, key, value, mask, dropout, self.causal, scale=self.scale or None,
-            enable_gqa=shared,
-        )  # fmt: skip
+        return product(
+            query, key, value, mask, is_causal=self.causal, scale=self.scale, dropout=dropout
+        )
 
 
 class RotaryAttention(Joinable):

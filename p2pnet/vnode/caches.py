@@ -297,14 +297,19 @@ def product(
     is_causal: bool = False,
     scale: float = 0.0,
     sinks: Tensor | None = None,
+    dropout: float = 0.0,
 ) -> Tensor:
     """torch's product; several query heads may share a key. `scale` 0 is torch's own."""
     if sinks is not None:
         return _sunk(query, key, value, mask, scale or query.shape[-1] ** -0.5, sinks)
+    grouped = query.ndim > 3 and query.shape[-3] != key.shape[-3]
+    if grouped and not query.is_cpu:
+        # In float32, CUDA has `enable_gqa` only in the kernel that keeps all scores in memory.
+        heads, grouped = query.shape[-3], False
+        key, value = (it.repeat_interleave(heads // it.shape[-3], dim=-3) for it in (key, value))
     return F.scaled_dot_product_attention(
-        query, key, value, mask, 0.0, is_causal, scale=scale or None,
-        enable_gqa=query.shape[-3] != key.shape[-3],
-    )  # fmt: skip
+        query, key, value, mask, dropout, is_causal, scale=scale or None, enable_gqa=grouped
+    )
 
 
 def _of_one_token(

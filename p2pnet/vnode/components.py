@@ -48,6 +48,9 @@ CACHED = (
     "PositionalEmbedding", "MultiheadAttention", "ScaledDotProductAttention", "RotaryAttention",
     "SharedKVAttention", "GatedDeltaNet", "LSTM", "GRU",
 )  # fmt: skip
+# CUDA has no deterministic kernels for these. They have no weights, so the CPU computes them.
+_ON_CPU = ("AdaptiveAvgPool1d", "AdaptiveAvgPool2d", "AdaptiveMaxPool2d", "Upsample")
+_NOT_DETERMINISTIC = " does not have a deterministic implementation"  # in torch's errors
 _CPU = torch.device("cpu")
 _TORCH_ERRORS = (RuntimeError, MemoryError, IndexError, ValueError, TypeError)
 
@@ -138,7 +141,8 @@ class Component:
         self.bound = math.inf
         self._blind = kind is not None and kind.blind
         self.draws = any(self._config.get(key, 0.0) for key in ("p", "dropout"))
-        self._device = torch.device(device)
+        on_cpu = type in _ON_CPU or self._config.get("function") == "cumsum"
+        self._device = _CPU if on_cpu else torch.device(device)
         self._stash = 0 if frozen else stash
         self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
         with torch.random.fork_rng(devices=[]), self._memory():
@@ -523,7 +527,7 @@ class Component:
         try:
             yield
         except (RuntimeError, MemoryError) as error:
-            if not _no_memory(error):
+            if not _no_memory(error) and _NOT_DETERMINISTIC not in str(error):
                 raise
             raise self._explained(error, ()) from None
 
@@ -532,6 +536,12 @@ class Component:
         if _no_memory(error):
             return ResourceError(
                 f"there is not enough memory for {self.vnode}: use smaller batches"
+            )
+        operation, found, _ = str(error).partition(_NOT_DETERMINISTIC)
+        if found:
+            return ResourceError(
+                f"{self.vnode} needs {operation[:80]}, which this GPU cannot compute "
+                "deterministically: start its host with --device cpu"
             )
         return self._given.misfit(inputs)
 

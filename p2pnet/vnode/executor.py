@@ -173,6 +173,7 @@ class ComputeThread:
         torch.set_grad_enabled(True)
         if self.device != CPU:
             torch.cuda.set_device(self.device)
+            _make_deterministic(torch)
         # After the import, which would take minutes while other programs are busy.
         if self._niceness:
             lower_thread(self._niceness)
@@ -180,6 +181,13 @@ class ComputeThread:
         logger.debug(
             "torch %s computes on %s with %d threads", torch.__version__, self.device, self.threads
         )
+
+
+def _make_deterministic(torch: Any) -> None:
+    """Has a GPU give the same bits each time, since equal GPUs verify each other bit for bit."""
+    torch.use_deterministic_algorithms(True)  # with `warn_only`, attention would not be
+    torch.utils.deterministic.fill_uninitialized_memory = False  # nothing reads it
+    torch.backends.cudnn.benchmark = False
 
 
 def keep_memory() -> None:

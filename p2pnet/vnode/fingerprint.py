@@ -62,6 +62,12 @@ def _is_coarse(device: str) -> bool:
 
 def _of_sums(device: str) -> str:
     digest = hashlib.sha256()
+    if device != "cpu":
+        # Larger sums are divided by the GPU's model and libraries, and some run on the CPU.
+        libraries = torch.version.cuda, torch.backends.cudnn.version()  # type: ignore[no-untyped-call]
+        digest.update(
+            f"{torch.cuda.get_device_name(device)} {libraries} {_of_sums('cpu')}".encode()
+        )
     for rows, inner, columns in _SIZES:
         x, weight = _numbers(rows, inner, device), _numbers(columns, inner, device)
         weight.requires_grad_()

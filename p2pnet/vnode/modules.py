@@ -189,7 +189,9 @@ class ClassLoss(nn.Module):
         self._rest = rest
 
     def forward(self, prediction: Tensor, target: Tensor) -> Tensor:
-        if self._class_dim == -1:
+        if self._class_dim != -1 and not prediction.is_cpu:  # CUDA's kernel is not deterministic
+            prediction = prediction.movedim(1, -1)
+        if self._class_dim == -1 or not prediction.is_cpu:
             prediction, target = prediction.flatten(0, -2), target.flatten()
         if bool((target == self.ignore_index).all()):
             return (prediction * 0.0).sum()
@@ -261,7 +263,8 @@ class LocalHead(nn.Module):
         """The prediction; in the target's shape, unless targets are classes."""
         if self.over == "picture":
             height, width = (min(HEAD_POOL, side) for side in x.shape[2:])
-            x = F.adaptive_avg_pool2d(x, (height, width))
+            # On the CPU, as CUDA has no deterministic backward pass of it.
+            x = F.adaptive_avg_pool2d(x.cpu(), (height, width)).to(x.device)
         if self.over != "last":
             x = x.flatten(1)
         x = self.norm(x)
@@ -347,8 +350,8 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
 # Input checks
 #
 # torch alone is too lenient: it broadcasts, accepts a sample as a batch, ignores some targets, and
-# on a GPU reads past the end of an embedding. So the catalogue's rules are checked first, for any
-# sequence length.
+# on a GPU an index out of range ends the process's CUDA context. So the catalogue's rules are
+# checked first, for any sequence length.
 
 
 # Types whose inputs also have to have the right values.
@@ -365,7 +368,8 @@ class Inputs:
         self.type = type
         self._config = config
         self._kind = None if type in LOSSES else find_component(vnode, type)
-        self._ranged = type in _RANGED
+        self._selects = config.get("function") == "index_select"
+        self._ranged = type in _RANGED or self._selects
         self._fit: object = None  # the last inputs that did, by their forms
 
     def check(self, inputs: Sequence[Tensor], *, entry: int = 0, before: int = 0) -> None:
@@ -391,6 +395,8 @@ class Inputs:
         config = self._config
         if self.type in _OF_TOKENS and not entry:
             self._check_range(inputs[-1], as_int(config["num_embeddings"]), "tokens")
+        elif self._selects:
+            self._check_range(inputs[1][0].float(), first.shape[as_int(config["dim"])], "indices")
         elif self.type == LOCAL_HEAD and expected[1] == torch.int64:
             classes = inputs[1][inputs[1] != IGNORED]
             self._check_range(classes, as_int(config["out_features"]), "classes")
@@ -445,10 +451,10 @@ class Inputs:
     def _check_range(self, numbers: Tensor, count: int, what: str) -> None:
         if not numbers.numel():
             return
-        low, high = int(numbers.min()), int(numbers.max())
-        if low < 0 or high >= count:
+        low, high = numbers.min().item(), numbers.max().item()
+        if not (low > -1 and high < count):  # floats are truncated, and may be NaN
             raise MalformedError(
-                f"{self.vnode} got {what} {low} to {high}, but it has {count} {what}: "
+                f"{self.vnode} got {what} {low:.15g} to {high:.15g}, but it has {count} {what}: "
                 f"use 0 to {count - 1}"
             )
 

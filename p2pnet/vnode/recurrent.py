@@ -8,7 +8,8 @@ any; a GatedDeltaNet's are too large for that.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -45,6 +46,17 @@ def _by_layer(row: Tensor, layers: int) -> Tensor:
     return row.view(len(row), layers, -1).transpose(0, 1).contiguous()
 
 
+@contextmanager
+def _differentiable(module: nn.Module) -> Iterator[None]:
+    """Leaves cuDNN out where gradients are wanted in eval mode: it has no backward pass then."""
+    enabled = torch.backends.cudnn.enabled
+    torch.backends.cudnn.enabled = enabled and (module.training or not torch.is_grad_enabled())
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.enabled = enabled
+
+
 class LSTM(nn.LSTM):
     """torch's LSTM; its arguments but `batch_first`."""
 
@@ -53,7 +65,8 @@ class LSTM(nn.LSTM):
 
     def forward(self, x: Tensor, caches: Caches | None = None) -> Tensor:  # type: ignore[override]
         if caches is None:
-            return super().forward(x)[0]
+            with _differentiable(self):
+                return super().forward(x)[0]
         return _in_parts(x, caches, self.num_layers, super().forward)
 
 
@@ -69,7 +82,8 @@ class GRU(nn.GRU):
             return output, (hidden, hidden)
 
         if caches is None:
-            return super().forward(x)[0]
+            with _differentiable(self):
+                return super().forward(x)[0]
         return _in_parts(x, caches, self.num_layers, step)
 
 
@@ -177,8 +191,9 @@ def _delta_rule(
     Each token's key finds a value in the matrix, and a share of the difference to its own value is
     added. What it finds depends on the tokens before it, so this solves a triangular system.
     """
-    total = decay.cumsum(dim=2)
-    later = torch.ones(2 * total.shape[-1:], dtype=torch.bool, device=total.device).triu(1)
+    later = torch.ones(2 * decay.shape[-1:], dtype=torch.bool, device=decay.device).triu(1)
+    # CUDA's cumsum is not deterministic.
+    total = decay.cumsum(dim=2) if decay.is_cpu else F.linear(decay, (~later).float())
     # How much of what a token added is still there at another one.
     left = (total[..., :, None] - total[..., None, :]).masked_fill(later, -math.inf).exp()
     kept = total.exp()[..., None]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 import shutil
@@ -241,7 +242,10 @@ def save_multimodal(path: Path, kind: str, text: str, **settings: Any) -> None:
 
     torch.manual_seed(3)
     family, own = MODELS[text]
-    text_config = {**LLAMA, **own, "model_type": family}
+    text_config = copy.deepcopy({**LLAMA, **own, "model_type": family, "pad_token_id": 0})
+    if kind == "qwen3_vl":
+        rope = {"rope_type": "default", "mrope_section": [4, 2, 2], "mrope_interleaved": True}
+        text_config |= {"model_type": "qwen3_vl_text", "rope_parameters": rope}
     config = transformers.CONFIG_MAPPING[kind](text_config=text_config, **settings)
     getattr(transformers, IMAGE_TEXT).from_config(config).save_pretrained(path)
 
@@ -251,14 +255,24 @@ def save_multimodal(path: Path, kind: str, text: str, **settings: Any) -> None:
     [
         ("gemma3", "gemma3", {"vision_config": VISION, "mm_tokens_per_image": 4}, [IMAGE_TEXT]),
         ("mistral3", "mistral", {"vision_config": VISION}, [IMAGE_TEXT]),
-        (
+        pytest.param(
             "qwen3_5",
             "qwen3.5",
             {"vision_config": QWEN_VISION},
             [IMAGE_TEXT, "AutoModelForCausalLM"],
+            # Each of the two classes ignores the names that are for the other.
+            marks=pytest.mark.filterwarnings("ignore:Found unexpected adapter keys"),
+        ),
+        pytest.param("gemma4", "gemma4 E2B", {}, [IMAGE_TEXT], marks=pytest.mark.more),
+        pytest.param(
+            "qwen3_vl",
+            "qwen3",
+            {"vision_config": QWEN_VISION},
+            [IMAGE_TEXT],
+            marks=pytest.mark.more,
         ),
     ],
-    ids=["gemma3", "mistral3", "qwen3.5"],
+    ids=["gemma3", "mistral3", "qwen3.5", "gemma4", "qwen3-vl"],
 )
 def test_adapters_of_a_multimodal_model(
     kind: str, text: str, settings: dict[str, Any], autos: list[str], tmp_path: Path

@@ -1,0 +1,119 @@
+"""A stand-in for a GPU: tensors that are on the device "meta", but have numbers.
+
+Like those on a GPU they refuse `.numpy()`, and operations together with tensors of the CPU (but for
+scalars, indices and copies). They also raise `CudaWouldFail` for what torch's documentation says
+that CUDA refuses, or does badly. Nothing here shows how a real GPU rounds, or how fast it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._mode_utils import no_dispatch
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves, tree_map
+
+from p2pnet.vnode import components
+from p2pnet.vnode.frozen_weights import unfilled
+
+DEVICE = "meta"
+_DEVICE = torch.device(DEVICE)
+_aten: Any = torch.ops.aten
+# See `torch.use_deterministic_algorithms`.
+_NONDETERMINISTIC = (
+    "_adaptive_avg_pool2d_backward", "adaptive_max_pool2d_backward", "upsample_linear1d_backward",
+    "upsample_bilinear2d_backward", "upsample_bicubic2d_backward", "nll_loss2d_forward", "cumsum",
+)  # fmt: skip
+
+
+class CudaWouldFail(AssertionError):
+    """Not a RuntimeError, which components take for a misfit of their inputs."""
+
+
+class OnDevice(Tensor):
+    """A tensor on the stand-in; `held` has its numbers."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
+    held: Tensor
+
+    def __new__(cls, held: Tensor) -> Any:
+        made = cls._make_wrapper_subclass(
+            cls, held.shape, held.stride(), held.storage_offset(), dtype=held.dtype, device=_DEVICE
+        )
+        made.held = held
+        return made
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        return _compute(func, args, kwargs or {})
+
+
+def _held(value: Any) -> Any:
+    return value.held if isinstance(value, OnDevice) else value
+
+
+def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+    is_used = any(isinstance(tensor, OnDevice) for tensor in tensors)
+    if not is_used and kwargs.get("device") != _DEVICE:
+        return func(*args, **kwargs)
+    name = func.overloadpacket.__name__
+    may_mix = name in ("copy_", "index") or "index_put" in name
+    if not may_mix and any(it.ndim and not isinstance(it, OnDevice) for it in tensors) and is_used:
+        raise CudaWouldFail(f"{name}: tensors on two devices")
+    if name in _NONDETERMINISTIC:
+        raise CudaWouldFail(f"{name} has no deterministic implementation")
+    stays = kwargs.get("device") in (None, _DEVICE)
+    if kwargs.get("device") == _DEVICE:
+        kwargs = {**kwargs, "device": torch.device("cpu")}
+    try:
+        found = func(*tree_map(_held, args), **tree_map(_held, kwargs))
+    except IndexError as error:
+        raise CudaWouldFail(f"{name}: a device-side assert ends the context") from error
+    if func._schema.is_mutable and args and found is _held(args[0]):
+        if func is _aten.transpose_.default:  # the wrapper has a shape of its own
+            with no_dispatch():
+                func(*args)
+        return args[0]
+    return tree_map(lambda it: OnDevice(it) if stays and isinstance(it, Tensor) else it, found)
+
+
+class _Operations(TorchDispatchMode):
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _compute(func, args, kwargs or {})
+
+
+class _Functions(TorchFunctionMode):
+    """What is decided before a function becomes operations."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = dict(kwargs or {})
+        if func is torch.tensor and kwargs.get("device") in (DEVICE, _DEVICE):
+            return func(*args, **{**kwargs, "device": "cpu"}).to(_DEVICE)
+        if args and isinstance(args[0], OnDevice):
+            if kwargs.get("enable_gqa"):
+                raise CudaWouldFail("in float32, only the math kernel takes enable_gqa")
+            if func in (torch.lstm, torch.gru):
+                is_training, has_backward = args[6], torch.is_grad_enabled()
+                if has_backward and not is_training and torch.backends.cudnn.enabled:
+                    raise CudaWouldFail("cudnn RNN backward can only be called in training mode")
+        return func(*args, **kwargs)
+
+
+@contextmanager
+def _really_unfilled() -> Iterator[None]:
+    with _disable_current_modes(), unfilled():  # type: ignore[no-untyped-call]
+        yield
+
+
+@contextmanager
+def other_device() -> Iterator[None]:
+    """Within it, `DEVICE` is the stand-in."""
+    with mock.patch.object(components, "unfilled", _really_unfilled), _Operations(), _Functions():  # type: ignore[no-untyped-call]
+        yield

@@ -1,0 +1,183 @@
+"""Every component gives the same on a stand-in for a GPU as on the CPU, and as CUDA allows."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import pytest
+import torch
+from other_device import DEVICE, CudaWouldFail, other_device
+from test_components import SAMPLE, SAMPLES, a_component
+from torch import Tensor
+
+from p2pnet.errors import MalformedError, ResourceError
+from p2pnet.graph.catalogue import COMPONENTS
+from p2pnet.graph.shapes import HEAD_POOL
+from p2pnet.vnode import attention, fingerprint
+from p2pnet.vnode.caches import Caches
+from p2pnet.vnode.components import Component
+from p2pnet.vnode.executor import ComputeThread
+
+
+def check_same(run: Callable[[str], Sequence[Tensor]]) -> None:
+    wanted = run("cpu")
+    with other_device():
+        found = run(DEVICE)
+    torch.testing.assert_close(found, wanted, atol=1e-4, rtol=1e-4)
+
+
+def inputs_for(type: str, shapes: Sequence[tuple[int, ...]] = ()) -> list[Tensor]:
+    torch.manual_seed(0)
+    inputs = [torch.rand(3, *shape) for shape in shapes or SAMPLES.get(type, [SAMPLE])]
+    if type == "Embedding":
+        return [torch.randint(7, (3, 4))]
+    if type in ("LocalHead", "TokenEmbedding"):
+        return [inputs[0], torch.randint(3, (3,) if type == "LocalHead" else (3, 2))]
+    if type == "SharedKVAttention":
+        return [inputs[0], torch.rand(3, 2, 8)]
+    return inputs
+
+
+def a_step(component: Component, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """The output and the gradients of a training step, then the output of inference."""
+    wanted = [True, False] if component.type == "MaskedAttention" else None
+    output, _ = component.forward(0, inputs, wanted)
+    if component.type in ("Constant", "Compare"):
+        return [output]
+    back, held = component.backward(0, [] if component.is_loss else [torch.ones_like(output)])
+    component.apply(held)
+    component.load(component.state(), 1)
+    found = [output, *(gradient for gradient in back if gradient is not None), *held]
+    return found if component.is_loss else [*found, component.infer(inputs)]
+
+
+@pytest.mark.parametrize("type", sorted(set(COMPONENTS) - {"TiedLinear", "HivemindExpert"}))
+def test_every_component(type: str) -> None:
+    check_same(lambda device: a_step(a_component(type, device=device), inputs_for(type)))
+
+
+GROUPED = [(4, 5, 6), (2, 5, 6), (2, 5, 6)]  # four heads of queries, two of keys and values
+
+
+@pytest.mark.parametrize(
+    ("type", "config", "shapes"),
+    [
+        ("ScaledDotProductAttention", {}, GROUPED),
+        ("RotaryAttention", {"num_heads": 4, "num_kv_heads": 2, "window": 2}, [(5, 6)]),
+        ("Upsample", {"mode": "bicubic"}, []),
+        ("Upsample", {"mode": "linear"}, [SAMPLE]),
+        ("AdaptiveAvgPool2d", {"output_size": 1}, []),
+        ("Function", {"function": "cumsum", "values": [], "dim": 1}, []),
+        (
+            "LocalHead",
+            {"over": "picture", "in_features": 2 * HEAD_POOL**2},
+            [(2, HEAD_POOL + 1, HEAD_POOL + 2)],
+        ),
+    ],
+)
+def test_further_settings(type: str, config: dict[str, Any], shapes: list[tuple[int, ...]]) -> None:
+    inputs = inputs_for(type, shapes)
+    check_same(lambda device: a_step(a_component(type, device=device, **config), inputs))
+
+
+@pytest.mark.parametrize("type", ["CrossEntropyLoss", "NLLLoss"])
+@pytest.mark.parametrize("places", [(), (5,), (5, 2)])
+def test_losses_of_classes(type: str, places: tuple[int, ...]) -> None:
+    torch.manual_seed(0)
+    inputs = [torch.randn(3, 4, *places), torch.randint(4, (3, *places))]
+    check_same(lambda device: a_step(a_component(type, device=device, weight=[1, 2, 3, 4]), inputs))
+
+
+def test_grouped_attention_to_a_cache() -> None:
+    inputs = inputs_for("ScaledDotProductAttention", GROUPED)
+
+    def in_parts(device: str) -> list[Tensor]:
+        component = a_component("ScaledDotProductAttention", device=device)
+        cache = component.new_cache()
+        assert cache is not None
+        parts = zip(*(tensor.split([2, 2, 1], dim=2) for tensor in inputs), strict=True)
+        return [component.infer(part, caches=Caches([cache])) for part in parts]
+
+    check_same(in_parts)
+
+
+@pytest.mark.parametrize("type", ["LSTM", "GRU"])
+def test_recurrent_layers_give_gradients_in_eval_mode(type: str) -> None:
+    def gradient(device: str) -> Sequence[Tensor]:
+        x = inputs_for(type)[0].requires_grad_()
+        output = a_component(type, device=device, num_layers=2, dropout=0.5).flow([x])
+        return torch.autograd.grad(output, x, torch.ones_like(output))
+
+    check_same(gradient)
+    assert torch.backends.cudnn.enabled
+
+
+@pytest.mark.parametrize("index", [2.0, -1.0, 1e30, float("nan"), float("inf")])
+@pytest.mark.parametrize("type", ["Function", "Lookup"])
+def test_a_bad_index_never_reaches_the_device(type: str, index: float) -> None:
+    select = {"function": "index_select", "values": [], "dim": 1}
+    config = select if type == "Function" else {"num_embeddings": 2}
+    before = [torch.ones(1, 2, 6)] if type == "Function" else []
+    with other_device():
+        component = a_component(type, device=DEVICE, **config)
+        good = component.infer([*before, torch.tensor([[1.0, 0.0]])])
+        with pytest.raises(MalformedError, match="use 0 to 1"):
+            component.infer([*before, torch.tensor([[1.0, index]])])
+    assert good.shape == (1, 2, 6)
+
+
+def test_mutant_that_mixes_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    def forward(self: Any, x: Tensor) -> Tensor:
+        return x + torch.nn.Embedding.forward(self, torch.arange(x.shape[1]))
+
+    monkeypatch.setattr(attention.PositionalEmbedding, "forward", forward)
+    with pytest.raises(CudaWouldFail, match="two devices"):
+        test_every_component("PositionalEmbedding")
+
+
+def test_an_operation_that_is_not_deterministic_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def forward(x: Tensor) -> Tensor:
+        raise RuntimeError("some_cuda does not have a deterministic implementation, but you set")
+
+    component = a_component("ReLU")
+    monkeypatch.setattr(component._module, "forward", forward)
+    with pytest.raises(ResourceError, match=r"needs some_cuda.* --device cpu"):
+        component.infer([torch.ones(1, 2)])
+
+
+@pytest.fixture
+def torch_settings(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Restores what a compute thread for a GPU changes in its process."""
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
+    yield
+    torch.use_deterministic_algorithms(False)
+    torch.utils.deterministic.fill_uninitialized_memory = True  # type: ignore[attr-defined]
+
+
+@pytest.mark.runs_on("asyncio")
+@pytest.mark.usefixtures("torch_settings")
+@pytest.mark.parametrize("device", ["cpu", "cuda:0"])
+async def test_a_gpu_is_made_deterministic(device: str) -> None:
+    compute = ComputeThread(device=device)
+    try:
+        found = await compute.run(torch.get_deterministic_debug_mode)
+    finally:
+        compute.close()
+    is_gpu = device != "cpu"
+    assert found == (2 if is_gpu else 0), "with a mere warning, attention is not deterministic"
+    assert torch.backends.cudnn.benchmark != is_gpu
+    assert (os.environ.get("CUBLAS_WORKSPACE_CONFIG") == ":4096:8") == is_gpu
+
+
+def test_gpus_of_other_models_are_not_compared_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The few small sums of a fingerprint may be equal where larger ones are not."""
+    found = []
+    for name in ("NVIDIA A", "NVIDIA A", "NVIDIA B"):
+        monkeypatch.setattr(torch.cuda, "get_device_name", lambda device, name=name: name)
+        with other_device():
+            found.append(fingerprint._of_sums(DEVICE))
+    assert found[0] == found[1] != found[2]
