@@ -305,7 +305,7 @@ def client_options(verb: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option(
         "--bootstrap",
         multiple=True,
-        metavar="FILE|MULTIADDR",
-        help="Connect through these peers instead of the local node.",
+        metavar="SOURCE",
+        help="Connect through these peers instead of the local node; sources as for `join`.",
     )(command)
     return data_dir_option(command)

@@ -361,9 +361,11 @@ class AsyncClient(CharterCalls):
                 return AsyncNetwork(self, taken, tokenizer)
             raise name_taken(taken)
         owner = self.owner()
-        dataset = await checkpoints.keep_files(self.session, owner, files)
+        dataset, upload = await checkpoints.prepare_files(self.session, owner, files)
         graph = replace(graph, tokenizer=dataset)
-        info = await self.session.submit(graph, owner, states, orchestrator, stored=kept)
+        info = await self.session.submit(
+            graph, owner, states, orchestrator, stored=kept, after_upload=upload
+        )
         return AsyncNetwork(self, info, tokenizer)
 
     async def register_data(self, name: str, data: Data) -> dict[str, Any]:

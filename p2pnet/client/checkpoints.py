@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -166,23 +166,25 @@ def _digest(states: Mapping[str, bytes], vnode: str) -> bytes:
     return sha256(states[vnode])
 
 
-async def keep_files(session: Session, owner: KeyPair, files: Mapping[str, str]) -> str:
-    """Has peers keep a checkpoint's small files; returns the id of the dataset.
+async def prepare_files(
+    session: Session, owner: KeyPair, files: Mapping[str, str]
+) -> tuple[str, Callable[[], Awaitable[None]] | None]:
+    """The id of the dataset with a checkpoint's small files, and the function that uploads it.
 
-    The same files are kept only once. Raises the same errors as `kept_datasets.register`.
+    That is None if peers have the same files already. Raises as `kept_datasets.register`.
     """
     content = json.dumps(files, sort_keys=True).encode()
     name = f"tokenizer-{sha256(owner.public_key + content).hex()[:16]}"
     known = await kept_datasets.find(session, name)
     if known is not None and known.about.owner == owner.public_key:
-        return known.dataset_id
+        return known.dataset_id, None
     packed = np.frombuffer(content, np.uint8)
     rows = -(-len(packed) // _ROW)
     padded = np.full(rows * _ROW, ord(" "), np.uint8)
     padded[: len(packed)] = packed
     x, y = padded.reshape(rows, _ROW), np.zeros(rows, np.uint8)
-    dataset = await kept_datasets.register(session, owner, name, x, y, "tokenizer")
-    return dataset.dataset_id
+    dataset, upload = await kept_datasets.prepare(session, owner, name, x, y, "tokenizer")
+    return dataset.dataset_id, upload
 
 
 async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
