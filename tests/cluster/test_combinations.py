@@ -1,0 +1,255 @@
+"""Every pair of training mode, kind of data and option works, or is refused at once.
+
+A pairwise test through the command line, with tiny networks in one swarm.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import signal
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from PIL import Image
+from swarm import START_S, Process, Result, Swarm, until
+
+MODES: dict[str, dict[str, Any]] = {
+    "attached": {},
+    "detached": {},
+    "rounds": {"rounds": {"steps": 4}},
+    "replicas": {"replicas": 2, "lanes": 2, "micro_batches": 2},
+    "local": {"learning": "local"},
+}
+KINDS = ("arrays", "table", "text", "images", "conversations", "registered", "url", "slice")
+OPTIONS = ("validate", "check", "resume", "adapter")
+
+CASES = [
+    (mode, kind, OPTIONS[(row + column) % len(OPTIONS)])
+    for row, mode in enumerate(MODES)
+    for column, kind in enumerate(KINDS)
+]
+QUICK = [("rounds", "text", "validate")]
+REFUSED = {
+    ("local", "check"): "check needs learning: chain",
+    ("local", "adapter"): "needs learning: chain",
+}
+
+SAMPLES, BATCH, EPOCHS = 32, 8, 3
+IN_EPOCH = SAMPLES // BATCH
+LENGTH = 8
+CLASSES = np.array(["bee", "cat", "dog"])
+
+
+def test_cases_cover_every_pair() -> None:
+    axes = (tuple(MODES), KINDS, OPTIONS)
+    for one, other in itertools.combinations(range(len(axes)), 2):
+        covered = {(case[one], case[other]) for case in CASES}
+        assert covered == set(itertools.product(axes[one], axes[other]))
+    assert set(QUICK) <= set(CASES)
+
+
+def linear(name: str, inputs: int, outputs: int) -> dict[str, Any]:
+    config = {"in_features": inputs, "out_features": outputs}
+    return {"id": name, "type": "Linear", "config": config}
+
+
+CLASSIFIER: dict[str, Any] = {
+    "inputs": {"x": {"shape": [12]}},
+    "nodes": [linear("hidden", 12, 8), linear("out", 8, 3)],
+    "loss": {"id": "loss", "type": "CrossEntropyLoss"},
+}
+VISION = CLASSIFIER | {
+    "inputs": {"x": {"shape": [3, 2, 2]}},
+    "nodes": [{"id": "flat", "type": "Flatten"}, *CLASSIFIER["nodes"]],
+}
+LANGUAGE: dict[str, Any] = {
+    "inputs": {"x": {"shape": [LENGTH], "dtype": "int64"}},
+    "nodes": [
+        {"id": "embed", "type": "Embedding", "config": {"num_embeddings": 256, "embedding_dim": 8}},
+        linear("hidden", 8, 8),
+        linear("out", 8, 256),
+    ],
+    "loss": {"id": "loss", "type": "CrossEntropyLoss", "config": {"class_dim": -1}},
+}
+
+
+@dataclass(frozen=True)
+class Data:
+    """A network for a kind of data, SAMPLES samples, and a few of one class to validate with."""
+
+    spec: dict[str, Any]
+    train: str
+    validation: str
+
+
+def write_files(folder: Path) -> None:
+    y = np.arange(SAMPLES) % 3
+    x = np.random.default_rng(0).random((SAMPLES, 12)) / 4 + np.repeat(np.eye(3), 4, 1)[y] * 0.7
+    for name, rows in (("train", np.arange(SAMPLES)), ("valid", np.flatnonzero(y == 2))):
+        np.savez(folder / f"{name}.npz", x=x[rows], y=y[rows].astype(np.int32))
+        lines = [",".join([*map(str, x[row]), CLASSES[y[row]]]) for row in rows]
+        (folder / f"{name}.csv").write_text(
+            "\n".join([",".join("abcdefghijkl") + ",label", *lines])
+        )
+        for row in rows:
+            (folder / name / CLASSES[y[row]]).mkdir(parents=True, exist_ok=True)
+            pixels = (255 * x[row]).astype(np.uint8).reshape(3, 2, 2).transpose(1, 2, 0)
+            Image.fromarray(pixels).save(folder / name / CLASSES[y[row]] / f"{row}.png")
+        turns = [{"prompt": f"{y[row]}=", "completion": CLASSES[y[row]]} for row in rows]
+        (folder / f"{name}.jsonl").write_text("\n".join(map(json.dumps, turns)))
+        (folder / f"{name}.txt").write_text(("the fox " * len(rows)) + "t")
+    (folder / "long.txt").write_text("the fox " * 3 * SAMPLES)
+
+
+class Files(SimpleHTTPRequestHandler):
+    def log_message(self, *said: Any) -> None:
+        pass
+
+
+@pytest.fixture(scope="module")
+def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
+    with Swarm(tmp_path_factory.mktemp("pairs")) as swarm:
+        swarm.grow(2)
+        yield swarm
+
+
+@pytest.fixture(scope="module")
+def kinds(swarm: Swarm, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Data]]:
+    folder = tmp_path_factory.mktemp("data")
+    write_files(folder)
+    for name in ("train", "valid"):
+        swarm.nodes[0].client.register_data(name, f"text:{folder}/{name}.txt")
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Files, directory=str(folder))) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        url, long = f"http://127.0.0.1:{server.server_port}", f"text:{folder}/long.txt"
+        yield {
+            "arrays": Data(CLASSIFIER, f"{folder}/train.npz", f"{folder}/valid.npz"),
+            "table": Data(CLASSIFIER, f"{folder}/train.csv", f"{folder}/valid.csv"),
+            "text": Data(LANGUAGE, f"text:{folder}/train.txt", f"text:{folder}/valid.txt"),
+            "images": Data(VISION, f"{folder}/train", f"{folder}/valid"),
+            "conversations": Data(LANGUAGE, f"{folder}/train.jsonl", f"{folder}/valid.jsonl"),
+            "registered": Data(LANGUAGE, "train", "valid"),
+            "url": Data(CLASSIFIER, f"{url}/train.csv", f"{url}/valid.csv"),
+            "slice": Data(LANGUAGE, f"{long}[5:{5 + SAMPLES}]", f"{long}[50:60]"),
+        }
+        server.shutdown()
+
+
+@dataclass
+class Case:
+    """The commands of one combination."""
+
+    swarm: Swarm
+    name: str
+    mode: str
+    data: Data
+
+    def cli(self, *args: str) -> Result:
+        return self.swarm.cli(*args, "--json", node=self.swarm.nodes[0])
+
+    def start(self, *args: str) -> Process:
+        return self.swarm.process(*args, "--json", "--data-dir", str(self.swarm.nodes[0].data_dir))
+
+    def lines(self, *args: str) -> list[Any]:
+        done = self.cli(*args)
+        assert done.rc == 0, done
+        return done.lines
+
+    def submit(self, option: str) -> Result:
+        spec = self.data.spec | {"name": self.name, "optimizer": {"type": "Adam", "lr": 0.02}}
+        spec |= MODES[self.mode] | ({} if self.mode == "rounds" else {"cut_every": IN_EPOCH})
+        if option == "check":
+            spec |= {"check": "all"} | ({} if self.mode in ("rounds", "local") else {"replicas": 2})
+        path = self.swarm.directory / f"{self.name}.json"
+        path.write_text(json.dumps(spec))
+        return self.cli("submit", str(path))
+
+    def train(self, epochs: int) -> list[str]:
+        detach = ["--detach"] * (self.mode == "detached")
+        sizes = ["--batch-size", str(BATCH), "--epochs", str(epochs)]
+        return ["train", self.name, "--data", self.data.train, *sizes, *detach]
+
+    def flags(self, option: str) -> list[str]:
+        if option == "validate":
+            return ["--validate", self.data.validation]
+        return ["--adapter", "r=2,lr=0.02"] if option == "adapter" else []
+
+    def loss(self, name: str) -> float:
+        return float(self.swarm.nodes[0].client.network(name).evaluate(self.data.train)["loss"])
+
+    def committed_step(self) -> int:
+        return int(self.swarm.nodes[0].client.network(self.name).status().committed_step)
+
+
+def trains(case: Case, option: str) -> str:
+    """Trains to the end; returns the name of the network that has learned."""
+    trained = f"{case.name}-adapter" if option == "adapter" else case.name
+    lines = case.lines(*case.train(EPOCHS), *case.flags(option))
+    if case.mode == "detached":
+        lines = case.lines("attach", trained)
+    assert (lines[-1]["event"], lines[-1]["steps"]) == ("done", EPOCHS * IN_EPOCH)
+    assert [line["epoch"] for line in lines if "epoch" in line] == [1, 2, 3]
+    if option == "validate":
+        scores = [line for line in lines if line.get("event") == "validated"]
+        assert [score["step"] for score in scores] == [IN_EPOCH, 2 * IN_EPOCH, 3 * IN_EPOCH]
+        [evaluated] = case.lines("evaluate", trained, "--data", case.data.validation)
+        assert evaluated["loss"] == pytest.approx(scores[-1]["loss"], rel=1e-4)
+    if option == "check":
+        sizes = ["--batch-size", str(BATCH), "--epochs", str(EPOCHS)]
+        [audit] = case.lines("audit", trained, "--data", case.data.train, *sizes)
+        assert audit["verdict"] == "same"
+    if option == "adapter":
+        assert case.committed_step() == 0
+    return trained
+
+
+def resumes(case: Case) -> str:
+    """Interrupts a run that has no end in sight, twice; the second goes on with the first."""
+    command, steps = case.train(10_000), 0
+    if case.mode == "detached":
+        case.lines(*command)
+        assert "another job trains the network" in case.cli(*command).sentence()
+        command = ["attach", case.name]
+    for is_resumed in (False, True):
+        process = case.start(*command)
+        first = json.loads(process.next_line() or process.describe())
+        until(lambda at=steps: case.committed_step() >= at + 2 * IN_EPOCH, START_S, "it trains")
+        process.signal(signal.SIGINT)
+        assert process.wait() == 130, process.describe()
+        steps = case.committed_step()
+        if case.mode != "detached":
+            assert (first["epoch"] > 2) == is_resumed
+            assert ("of a run that was interrupted" in process.err) == is_resumed
+    if case.mode == "detached":
+        case.lines("stop", case.name)
+    return case.name
+
+
+@pytest.mark.parametrize(
+    ("mode", "kind", "option"),
+    [pytest.param(*case, marks=() if case in QUICK else pytest.mark.more) for case in CASES],
+)
+def test_combination(
+    swarm: Swarm, kinds: dict[str, Data], mode: str, kind: str, option: str
+) -> None:
+    case = Case(swarm, f"{mode}-{kind}", mode, kinds[kind])
+    result = case.submit(option)
+    if (mode, option) in REFUSED:
+        if result.rc == 0:
+            result = case.cli(*case.train(EPOCHS), *case.flags(option))
+        assert REFUSED[mode, option] in result.sentence()
+        return
+    assert result.rc == 0, result
+    before = case.loss(case.name)
+    trained = resumes(case) if option == "resume" else trains(case, option)
+    assert case.loss(trained) < 0.95 * before
+    for name in {trained, case.name}:
+        swarm.nodes[0].client.network(name).cancel()
