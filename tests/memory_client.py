@@ -24,6 +24,9 @@ class MemorySession(ClientSession):
         self._world = world
         super().__init__(world.dialer(name), Records(world, self._me))
 
+    async def close(self) -> None:
+        """It has no connections of its own."""
+
     async def ask_node(self, request: Any, timeout_s: float = 0.0) -> Any:
         if isinstance(request, control_pb2.FindNetworkRequest):
             return await super().ask_node(request)

@@ -123,8 +123,8 @@ def train(
     """Train a submitted network.
 
     It goes on from its current weights. Ctrl-C still commits what was decided, and the same command
-    then goes on at the sample where it stopped, also after a crash. If the orchestrator dies, this
-    waits up to 10 minutes for another one.
+    then goes on at the sample where it stopped, also after a crash; in rounds, with that epoch. If
+    the orchestrator dies, this waits up to 10 minutes for another one.
 
     \b
     JSON, one line each:

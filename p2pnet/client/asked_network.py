@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
@@ -115,7 +116,9 @@ class AskedNetwork(OpenNetwork):
         if isinstance(messages, str):
             messages = [{"role": "user", "content": messages}]
         writer = await self.writer()
-        prompt = writer.tokenizer.converse(messages, tools)
+        prompt = await asyncio.to_thread(
+            writer.tokenizer.converse, messages, tools, limit=writer.context
+        )
         wanted = {"temperature": temperature, "top_p": top_p, "top_k": top_k}
         given: dict[str, Any] = {name: it for name, it in wanted.items() if it is not None}
         sampling = Sampling(

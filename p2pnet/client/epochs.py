@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pnet.client.batches import joined
 from p2pnet.client.training_data import Data, TrainingData
-from p2pnet.client.training_jobs import usual_batch
+from p2pnet.client.training_jobs import steps_in_epoch, usual_batch
 from p2pnet.data.arrays import read_samples
 from p2pnet.data.datasets import batches, sample_order, steps_of
 from p2pnet.data.fitting import check_learnable
@@ -69,7 +69,7 @@ async def epochs_of(
         number, order = size or usual_batch(graph), seed or 0
         return EpochBatches(
             lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
-            steps_of(len(y), number, smallest),
+            steps_in_epoch(graph, len(y), number),
             (x, y),
         )
     if not is_dataset(given) and not (size is None and seed is None):

@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.clock import wall_ms
+from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import kept_datasets, training_jobs
 from p2pnet.client.batches import checked, named
@@ -66,6 +67,7 @@ class Feeding:
     def __init__(self, connect: Callable[[], Session], key: KeyPair) -> None:
         self._connect, self._key = connect, key
         self._running: dict[bytes, asyncio.Task[None]] = {}  # by the job's statement
+        self._tasks = TaskSet("feeding jobs")
 
     async def feed_only(self, open_jobs: Sequence[OpenJob]) -> None:
         """Feeds these jobs from now on, and no others."""
@@ -74,13 +76,12 @@ class Feeding:
             self._running.pop(key).cancel()
         for key, it in wanted.items():
             if key not in self._running:
-                self._running[key] = asyncio.create_task(self._feed_one(it))
+                self._running[key] = self._tasks.spawn(self._feed_one(it))
 
     async def close(self) -> None:
         """Feeds nothing any more."""
-        running = list(self._running.values())
-        await self.feed_only(())
-        await asyncio.gather(*running, return_exceptions=True)
+        self._running.clear()
+        await self._tasks.close()
 
     async def _feed_one(self, it: OpenJob) -> None:
         session = self._connect()

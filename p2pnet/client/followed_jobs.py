@@ -26,10 +26,13 @@ async def follow(
     status: Callable[[], Awaitable[orchestrator_pb2.StatusReply]],
     listeners: Sequence[Callback],
     on_notice: Callable[[str], None],
+    *,
+    epochs_before: int = 0,
 ) -> list[dict[str, Any]]:
     """Tells listeners of steps, epochs and scores; returns a row for each epoch.
 
-    `on_notice` is told why network `name` makes no progress.
+    `on_notice` is told why network `name` makes no progress. `epochs_before`: those of the same
+    run that earlier jobs have trained.
 
     Raises:
         NotFoundError: the network has no job.
@@ -69,9 +72,9 @@ async def follow(
                     judged[score["step"]] = None
                     await run_callbacks(it.on_validation(score) for it in listeners)
             for row in epochs_json(reply):
-                if row["epoch"] not in rows:
-                    rows[row["epoch"]] = row
-                    done = row["epoch"] * (begin.steps // max(1, begin.epochs))
+                if (epoch := row["epoch"]) not in rows:
+                    rows[epoch], row["epoch"] = row, epochs_before + epoch
+                    done = epoch * (begin.steps // max(1, begin.epochs))
                     await tell_step(listeners, done, begin.after_step + done, row["loss"])
                     if await run_callbacks(it.on_epoch(row) for it in listeners):
                         return list(rows.values())

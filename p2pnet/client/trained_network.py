@@ -25,6 +25,7 @@ from p2pnet.client.epochs import (
     is_dataset,
 )
 from p2pnet.client.followed_jobs import follow
+from p2pnet.client.job_runs import begin_or_resume
 from p2pnet.client.networks import access_of
 from p2pnet.client.open_network import STEP_TIMEOUT_S, OpenNetwork, limited
 from p2pnet.client.parts import PartCalls
@@ -36,6 +37,7 @@ from p2pnet.client.training_shell import QueuedBatch, async_batches
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.tensors import Array
+from p2pnet.v1 import log_pb2
 
 T = TypeVar("T")
 
@@ -91,7 +93,8 @@ class TrainedNetwork(OpenNetwork):
             callbacks: see `p2pnet.client.callbacks.Callback`.
             log: a .csv file to add to, or a directory for TensorBoard.
             progress: whether to show a notebook's bar; by default in each notebook.
-            resume: if the same run was interrupted, it goes on at the sample where it stopped.
+            resume: if the same run was interrupted, it goes on at the sample where it stopped; in
+                rounds, with that epoch.
             options: see `begin_job`; `validation` may be whatever `batches` may be.
 
         Raises:
@@ -105,7 +108,8 @@ class TrainedNetwork(OpenNetwork):
         heard = [Functions(on_step, on_epoch), *callbacks], log, progress
         graph = await self.graph()
         if graph.rounds or access_of(await self.status(), graph).datasets:
-            return await self._train_by_job(batches, all_callbacks(*heard), epochs, lr, options)
+            listeners = all_callbacks(*heard)
+            return await self._train_by_job(batches, listeners, terms, options, resume=resume)
         fed = await epochs_of(self, batches, epochs, options.get("batch_size"), options.get("seed"))
         judges = options.get("validation")
         unseen = None if judges is None else await all_samples(self, judges)
@@ -125,21 +129,43 @@ class TrainedNetwork(OpenNetwork):
         self,
         given: Any,
         listeners: Sequence[Callback],
-        epochs: int,
-        lr: float | None,
+        terms: log_pb2.JobBegin,
         options: TrainingOptions,
+        *,
+        resume: bool,
     ) -> list[dict[str, Any]]:
         """Trains by a job that ends with this call: in rounds, or on a charter's datasets."""
-        await self.begin_job(await self._whole(given), epochs=epochs, lr=lr, **options)
+        session, owner = self._client.session, self._client.owner()
+        say, validation = self._on_notice or logger.warning, options.get("validation")
+        if validation is not None and not is_data(validation):
+            validation = await all_samples(self, validation)
+        data, size = await self._whole(given), options.get("batch_size")
+        samples = await self._keep_data(terms, data, validation, size)
+        if not resume:
+            self._note.forget()
+        before = await limited(
+            begin_or_resume(session, self.info, owner, self._note, terms, samples, say)
+        )
         try:
-            rows = await follow(
-                self.name, self.status, listeners, self._on_notice or logger.warning
-            )
-        except BaseException:
+            rows = await follow(self.name, self.status, listeners, say, epochs_before=before)
+        finally:
             await self._end_job()
-            raise
-        await self._end_job()
+        self._note.forget()
         return rows
+
+    async def _keep_data(
+        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, batch_size: int | None
+    ) -> int:
+        """Has peers keep a job's data, and completes its terms; returns the number of samples."""
+        await self.finish()
+        session, owner, graph = self._client.session, self._client.owner(), await self.graph()
+        if batch_size is None:
+            terms.batch_size = training_jobs.usual_batch(graph)
+        terms.dataset, samples = await (await self._named(data)).kept(session, owner, graph)
+        if validation is not None:
+            named_data = await self._named(validation, held_out=True)
+            terms.validation, _ = await named_data.kept(session, owner, graph, held_out=True)
+        return samples
 
     async def _whole(self, given: Any) -> Data:
         """All samples and targets, for peers to keep."""
@@ -192,15 +218,10 @@ class TrainedNetwork(OpenNetwork):
             UsageError: the data does not fit, somebody else trains the network, or you may not.
         """
         terms = training_jobs.terms_of(**options)
-        await self.finish()
+        validation = options.get("validation", options.get("validate"))
+        samples = await self._keep_data(terms, data, validation, options.get("batch_size"))
         self._note.forget()
-        session, owner, graph = self._client.session, self._client.owner(), await self.graph()
-        if options.get("batch_size") is None:
-            terms.batch_size = training_jobs.usual_batch(graph)
-        terms.dataset, samples = await (await self._named(data)).kept(session, owner, graph)
-        if (unseen := options.get("validation", options.get("validate"))) is not None:
-            validation = await self._named(unseen, held_out=True)
-            terms.validation, _ = await validation.kept(session, owner, graph, held_out=True)
+        session, owner = self._client.session, self._client.owner()
         return await limited(training_jobs.begin(session, self.info, owner, terms, samples))
 
     async def job(self) -> dict[str, Any] | None:

@@ -31,6 +31,23 @@ def usual_batch(graph: CompiledGraph) -> int:
     return min(USUAL_BATCH, graph.batch_max)
 
 
+def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
+    """The number of batches of an epoch; raises UsageError if the network cannot take them."""
+    size, least = min(batch_size, samples), graph.micro_batches
+    if size < least:
+        cause = "the data has" if samples < least else "the batch size is"
+        raise UsageError(
+            f"there is nothing to train on: a batch of {graph.name} needs a sample for each of its "
+            f"micro_batches, so at least {least}, but {cause} {size}"
+        )
+    if size > graph.batch_max and not graph.rounds:  # there, peers divide a batch
+        raise UsageError(
+            f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
+            f"reserve memory: use a smaller batch size than {batch_size}"
+        )
+    return steps_of(samples, batch_size, least)
+
+
 class TrainingOptions(TypedDict, total=False):
     """How a network is trained: keyword arguments of `AsyncNetwork.train` and `begin_job`."""
 
@@ -118,9 +135,7 @@ async def begin(
     status = await session.status(network)
     graph = CompiledGraph.from_json(status.graph)
     terms.dataset = await _as_listed(session, terms.dataset, access_of(status, graph).datasets)
-    in_epoch = steps_of(samples, terms.batch_size, graph.micro_batches)
-    if not in_epoch:
-        raise UsageError("there is nothing to train on: the data has no batches")
+    in_epoch = steps_in_epoch(graph, samples, terms.batch_size)
     terms.after_step, terms.steps = status.committed_step, in_epoch * terms.epochs
     if terms.validation and not terms.validate_every:
         terms.validate_every = in_epoch

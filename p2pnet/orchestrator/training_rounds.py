@@ -248,12 +248,12 @@ class TrainingRounds:
         self.tick()
 
     def _job_begins(self, job: bytes) -> None:
-        """What failed in the job before may succeed in this one."""
+        """All are asked anew: what was refused or failed before may succeed in this job."""
         self._job, self._round, self._gather_until, self._given_up = job, None, None, ""
         self._failures.forget()
         for trainer in self._trainers.values():
-            if trainer.has_failed:
-                trainer.at, trainer.why, trainer.has_failed = self._network.now, "", False
+            trainer.at = trainer.heard_at = self._network.now
+            trainer.why, trainer.code, trainer.has_failed = "", 0, False
 
     def _training_failed(self, peer: str, trainer: _Trainer, after_step: int) -> None:
         """A peer cannot compute the round after a step. The first time it is retried at once."""

@@ -11,7 +11,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import commits_of
 from small_network import SMALL
-from test_training_jobs import DONE, STOPPED, FedSwarm, ended, submitted
+from test_training_jobs import DONE, STOPPED, FedSwarm, User, ended, submitted
 
 from p2pnet.base.keys import peer_id_of
 from p2pnet.client.network import AsyncNetwork
@@ -202,6 +202,39 @@ async def test_training_ends_with_who_began_it(tmp_path: Path) -> None:
         await asyncio.gather(run, return_exceptions=True)
         assert (await ended(network))["state"] == STOPPED
         assert (await network.status()).committed_step >= 2 * ROUND
+
+
+async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:
+    """Trains until Ctrl-C comes, within the second epoch."""
+    run = asyncio.create_task(network.train(data(), resume=True, **options))
+    await swarm.until(lambda: any(it["step"] >= 2 * ROUND for it in swarm.emitted("committed")))
+    run.cancel()
+    await asyncio.gather(run, return_exceptions=True)
+
+
+@pytest.mark.parametrize("how", ["stopped", "crashed", "scheduled"])
+async def test_interrupted_run_resumes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    monkeypatch.setattr(User, "runs", tmp_path / "runs", raising=False)
+    options: dict[str, Any] = {"epochs": EPOCHS, "batch_size": BATCH}
+    options["schedule"] = "cosine" if how == "scheduled" else "constant"
+    async with FedSwarm(tmp_path, "a") as swarm:
+        network = await submitted(swarm, **ROUNDS)
+        with monkeypatch.context() as patch:
+            if how == "crashed":  # so nobody stops the job
+                patch.setattr(network, "stop_job", lambda: asyncio.sleep(0))
+            await interrupted(swarm, network, **options)
+        if how == "scheduled":
+            with pytest.raises(UsageError, match=r"cannot resume the schedule .* --again"):
+                await network.train(data(), resume=True, **options)
+            return
+        said: list[str] = []
+        rows = await network.train(data(), resume=True, on_notice=said.append, **options)
+        assert "interrupted" in said[0]
+        assert [row["epoch"] for row in rows] == [1, 2, 3, 4][how == "stopped" :]
+        repeated = 2 * ROUND % (SAMPLES // BATCH) if how == "stopped" else 0
+        assert (await network.status()).committed_step == STEPS + repeated
 
 
 async def test_frozen_weights_stay_and_are_not_sent(tmp_path: Path) -> None:

@@ -136,3 +136,24 @@ async def test_the_columns_of_a_dataframe_go_by_name(tmp_path: Path) -> None:
         ):
             with pytest.raises(UsageError, match=says):
                 await net.samples(wrong)
+
+
+async def test_held_out_data_may_have_one_class_and_decides_no_names(tmp_path: Path) -> None:
+    first = table(tmp_path, "train.csv", [*FLOWERS] * 4)
+    tulips = table(tmp_path, "tulips.csv", ["tulip"] * 3)
+    other = table(tmp_path, "other.csv", ["tulip", "daisy"])
+    async with MemorySwarm(tmp_path, "a") as swarm, InMemory(swarm, tmp_path) as client:
+        net = await client.submit(SMALL)
+        with pytest.raises(UsageError, match="by number only, so 'tulip' may be any of them"):
+            await net.evaluate(tulips)
+        await client.register_data("tulips", tulips)
+        for train, ref in ((net.train, tulips), (net.begin_job, tulips), (net.begin_job, "tulips")):
+            with pytest.raises(UsageError, match="all 3 labels are of one class"):
+                await train(ref)
+        with pytest.raises(UsageError, match="does not know the label 'daisy'"):
+            await net.train(first, validation=other)
+        assert await net.classes() == tuple(FLOWERS)
+        [row] = await net.train(first, validation=tulips)
+        found = await net.evaluate(tulips)
+        assert found["loss"] == row["val_loss"]
+        assert [sum(counts) for counts in found["confusion"]] == [0, 0, 3]

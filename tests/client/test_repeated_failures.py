@@ -69,6 +69,7 @@ async def test_one_faulty_host_does_not_end_the_run(tmp_path: Path, mode: str, f
         assert await outcome(await network_for(swarm, mode), mode) == DONE
 
 
+@pytest.mark.more
 async def test_faulty_host_does_not_end_rounds_while_others_pause(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "ab") as swarm:
         break_hosts(swarm, "b")

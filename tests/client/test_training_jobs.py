@@ -366,3 +366,22 @@ async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
             await kept_datasets.fetch(session, "mine")
         with pytest.raises(NotFoundError, match="yours"):
             await kept_datasets.fetch(session, "yours")
+
+
+@pytest.mark.parametrize(
+    ("samples", "batch_size", "says"),
+    [
+        (SAMPLES, 3, "at least 4, but the batch size is 3"),
+        (3, 8, "at least 4, but the data has 3"),
+        (SAMPLES, 17, "at most 16 samples"),
+    ],
+)
+async def test_batches_that_cannot_be_trained_are_refused_at_once(
+    tmp_path: Path, samples: int, batch_size: int, says: str
+) -> None:
+    x, _ = data()
+    async with MemorySwarm(tmp_path, "a") as swarm:
+        network = await submitted(swarm, micro_batches=4, batch_max=16)
+        for train in (network.train, network.begin_job):
+            with pytest.raises(UsageError, match=says):
+                await train((x[:samples], np.arange(samples) % 3), batch_size=batch_size)

@@ -267,7 +267,7 @@ def test_a_network_ends_by_its_owners_word_alone_and_then_for_good(calm: Swarm) 
 
 ARRAYS: dict[str, tuple[Any, tuple[str, ...]]] = {
     "a wrong shape": (np.zeros((3, 63), np.float32), ("[64]", "[63]")),
-    "a wrong dtype": (np.zeros((3, 64), np.int64), ("float32", "int64")),
+    "a wrong dtype": (np.zeros((3, 64), np.complex64), ("float32", "complex64")),
     "no samples": (np.float32(1), ("float32", "samples first")),
 }
 
