@@ -1,37 +1,53 @@
-# Five nodes whose networks keep their logs and states in MinIO:
+# Five nodes whose networks keep their logs and states in SeaweedFS, an S3 server:
 #
 #     docker compose up --build --detach
 #     docker compose exec first p2pnet members
+
+x-keys: &keys
+  AWS_ACCESS_KEY_ID: p2pnet
+  AWS_SECRET_ACCESS_KEY: only-within-compose
 
 x-node: &node
   build: .
   image: p2pnet
   stop_grace_period: 45s  # to move its VNodes to others
   environment:
-    AWS_ACCESS_KEY_ID: p2pnet
-    AWS_SECRET_ACCESS_KEY: only-within-compose
+    <<: *keys
     AWS_REGION: us-east-1
-    AWS_ENDPOINT_URL: http://minio:9000
+    AWS_ENDPOINT_URL: http://s3:8333
 
 services:
-  minio:
-    image: minio/minio:RELEASE.2025-04-22T22-12-26Z
-    entrypoint: ["sh", "-c", "mkdir -p /data/p2pnet && exec minio server /data"]  # with a bucket
-    environment:
-      MINIO_ROOT_USER: p2pnet
-      MINIO_ROOT_PASSWORD: only-within-compose
-    volumes: ["states:/data"]
-    healthcheck:
-      test: ["CMD", "mc", "ready", "local"]
+  s3:
+    # Not an earlier version: there several writers can win one conditional write, and fork a log.
+    image: chrislusf/seaweedfs:4.18
+    entrypoint: ["weed"]
+    command:
+      - server
+      - -dir=/data
+      - -ip=127.0.0.1  # only the S3 port is open to other containers: the others ask for no keys
+      - -s3
+      - -s3.ip.bind=0.0.0.0
+      - -s3.port.iceberg=0
+      - -master.telemetry=false
+      - -master.volumeSizeLimitMB=256
+      - -volume.max=0  # as many volumes as the disk has room for
+    environment: *keys
+    volumes: ["s3:/data"]
+    healthcheck:  # creates the bucket
+      test: >-
+        wget -q -O /dev/null http://127.0.0.1:8333/healthz &&
+        { wget -q -O /dev/null http://127.0.0.1:8888/buckets/p2pnet/ ||
+        { echo 's3.bucket.create -name p2pnet' | weed shell -master=127.0.0.1:9333; false; }; }
       interval: 2s
-      retries: 30
+      timeout: 20s
+      retries: 60
 
   first:
     <<: *node
     command: ["join", "--state", "s3://p2pnet/swarm"]
     volumes: ["first:/data"]
     depends_on:
-      minio: {condition: service_healthy}
+      s3: {condition: service_healthy}
     healthcheck:  # writes down where the others find it
       test: p2pnet members | awk 'NR > 1 {print $$NF "/p2p/" $$1}' > /data/swarm.txt && test -s /data/swarm.txt
       interval: 5s
@@ -48,5 +64,5 @@ services:
       replicas: 4
 
 volumes:
-  states:
+  s3:
   first:

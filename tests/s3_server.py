@@ -4,7 +4,7 @@ Conditional writes are atomic, as Amazon's are. Faults are put in by tests: answ
 of a given status, cut short, or lost after the work is done.
 
 With P2PNET_TEST_S3=http://HOST:PORT it stands before another object store, which does the work:
-one for tests, with the keys `testtest`, as CONTRIBUTING.md starts it.
+one for tests, with the keys `testtest`, as compose_s3.py starts it.
 """
 
 from __future__ import annotations
@@ -144,6 +144,9 @@ class _Remote(MutableMapping[str, bytes]):
 
     def __len__(self) -> int:
         return len(list(iter(self)))
+
+    def clear(self) -> None:
+        obstore.delete(self._s3.store(), list(self))
 
 
 class _Handler(BaseHTTPRequestHandler):

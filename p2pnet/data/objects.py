@@ -23,6 +23,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from p2pnet.base.waits import waiting
 from p2pnet.data.s3_settings import s3_settings
 from p2pnet.errors import ResourceError, UsageError
 
@@ -209,7 +210,8 @@ class Bucket:
         from obstore.exceptions import BaseError, PermissionDeniedError, UnauthenticatedError
 
         try:
-            yield
+            with waiting(f"the object store {self.url}"):
+                yield
         except (PermissionDeniedError, UnauthenticatedError):
             raise ResourceError(self._sentence(verb, key, "status code: 403")) from None
         except (BaseError, FileNotFoundError, PermissionError, OSError) as error:

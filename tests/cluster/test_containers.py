@@ -57,14 +57,14 @@ def test_the_image_is_built_from_what_is_there_and_joins() -> None:
 def test_five_nodes_share_a_bucket(services: dict[str, Any]) -> None:
     nodes = [it for it in services.values() if it.get("image") == "p2pnet"]
     assert sum(it.get("deploy", {}).get("replicas", 1) for it in nodes) == 5
-    store = services["minio"]
+    store = services["s3"]
     for it in nodes:
         url = node(it["command"]).params["state_url"]
         check_state(url)
         assert it["stop_grace_period"] == f"{STOP_S}s"
-        assert f"mkdir -p /data/{urlsplit(url).netloc} " in store["entrypoint"][-1]
+        assert f"create -name {urlsplit(url).netloc}'" in store["healthcheck"]["test"]
         assert urlsplit(it["environment"]["AWS_ENDPOINT_URL"]).hostname in services
-        assert it["environment"]["AWS_ACCESS_KEY_ID"] == store["environment"]["MINIO_ROOT_USER"]
+        assert store["environment"].items() < it["environment"].items()
         assert all("healthcheck" in services[name] for name in it["depends_on"])
 
 

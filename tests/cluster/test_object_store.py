@@ -9,7 +9,7 @@ from digits import DIGITS, STEPS, digits_batches
 from s3_server import serving
 from swarm import Figure, Swarm
 
-BUCKET = "p2pnet"
+BUCKET = "networks"
 URL = f"s3://{BUCKET}/shared"
 DIES_AFTER = 12  # between two cuts
 

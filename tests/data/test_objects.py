@@ -55,13 +55,15 @@ def test_an_object_is_created_once(s3: S3Server) -> None:
     assert bucket.get("k/1", 10) == b"over"
 
 
-@WITH_MOTO
 def test_of_many_creators_one_wins(s3: S3Server) -> None:
+    """Not with moto, whose conditional writes are not atomic."""
     bucket = open_bucket("s3://states")
+    bucket.create("first", b"")  # the probe, for which creators would wait one by one
     with ThreadPoolExecutor(8) as pool:
-        won = list(pool.map(lambda n: bucket.create("k", b"%d" % n), range(32)))
-    assert won.count(True) == 1
-    assert s3.objects["k"] == b"%d" % won.index(True)
+        for key in "abcd":
+            won = list(pool.map(bucket.create, key * 8, (b"%d" % n for n in range(8))))
+            assert won.count(True) == 1
+            assert s3.objects[key] == b"%d" % won.index(True)
 
 
 def test_a_long_listing_is_whole_and_in_order(s3: S3Server) -> None:
