@@ -7,6 +7,7 @@ sent again. That is slower once, but the text goes on as it was.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from dataclasses import dataclass
@@ -22,10 +23,11 @@ from p2pnet.errors import RefusedError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.language.sampling import Sampler
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.batching import Choice, log_shares
+from p2pnet.vnode.batching import EVICTED, Choice, log_shares
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # at a time: hosts keep a few sessions for each
+CROWDED_S = 60.0
 Small = Callable[[Array, int], Awaitable[Array]]  # guesses so many tokens, or fewer, after a text
 
 
@@ -47,10 +49,15 @@ class SessionRoom:
 
     Texts are served in the order of their arrival: if all together become too long, the newest
     ones wait until others have ended.
+
+    Args:
+        tokens_max: what hosts with free memory keep.
+        tokens_min: what every host keeps; the limit for CROWDED_S after a cache was evicted.
     """
 
-    def __init__(self, tokens_max: int) -> None:
-        self._tokens_max = tokens_max
+    def __init__(self, tokens_max: int, tokens_min: int = 0) -> None:
+        self._tokens_max, self._tokens_min = tokens_max, tokens_min
+        self._crowded_until = -math.inf
         self._taken: dict[object, int] = {}  # the oldest first
         self._changed = asyncio.Event()
 
@@ -60,6 +67,15 @@ class SessionRoom:
         while not self._fits(text):
             self._changed.clear()
             await self._changed.wait()
+
+    async def evicted(self, text: object) -> bool:
+        """A host had no memory for a text: waits until it fits, and says whether it had to."""
+        if text not in self._taken or self.is_quiet:
+            return False
+        self._crowded_until = loop_time() + CROWDED_S
+        must_wait = not self._fits(text)
+        await self.reserve(text, self._taken[text])
+        return must_wait
 
     def release(self, text: object) -> None:
         """The text has ended."""
@@ -77,13 +93,17 @@ class SessionRoom:
             total, number = total + tokens, number + 1
             if other is text:
                 break
-        return number == 1 or (total <= self._tokens_max and number <= TEXTS_MAX)
+        limit = self._tokens_min if loop_time() < self._crowded_until else self._tokens_max
+        return number == 1 or (total <= limit and number <= TEXTS_MAX)
 
 
 class TextSession:
     """Feeds a growing sequence to the network, and restarts lost sessions."""
 
-    def __init__(self, passes: Passes, together: bool) -> None:
+    def __init__(self, passes: Passes, together: bool, room: SessionRoom | None = None) -> None:
+        self._room = room
+        self._is_running = False  # a part of the present text was computed
+        self._evictions: Patience | None = None  # since it last reached the end of the text
         self._passes = passes
         self._graph = passes.graph
         self._input = next(iter(passes.graph.inputs))
@@ -116,6 +136,7 @@ class TextSession:
     def end(self) -> None:
         """Its text has ended: the next one may want other values."""
         self._rows, self._journey = self._rows[:0], (0, 0, 0.0)
+        self._is_running, self._evictions = False, None
 
     async def embed(self, text: Array, *, last: bool) -> Array:
         """What the last layer takes for each token of a whole text, or for the last one."""
@@ -219,6 +240,15 @@ class TextSession:
     def _patience(self) -> Patience:
         return Patience(f"an answer of network {self._graph.name}", TOKEN_GIVE_UP_S)
 
+    async def _make_way(self, error: NotReached) -> None:
+        """Waits after an eviction: long texts on a full host would evict each other forever."""
+        if self._room is not None and await self._room.evicted(self):
+            self._evictions = None
+        elif self._evictions is None:
+            self._evictions = self._patience()
+        else:  # the other texts are another client's
+            await self._passes.wait_to_retry(self._evictions, error)
+
     async def _advance(
         self,
         window: Array,
@@ -255,7 +285,12 @@ class TextSession:
         except NotReached as error:
             if not known:  # otherwise first retry with a new session, at once
                 await self._passes.wait_to_retry(patience, error)
+            elif self._is_running and EVICTED in str(error):
+                await self._make_way(error)
             return None
+        self._is_running = True
+        if end == len(window):
+            self._evictions = None
         found: Array = output[0]
         self._seen = window[:end] if found.ndim > 1 else np.append(window, found[:-1])
         if part.writing is not None:

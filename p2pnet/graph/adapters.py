@@ -12,7 +12,7 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer
 from p2pnet.graph.compiler import changed, draft_of
-from p2pnet.graph.draft import FORWARD, TRAIN, Draft, Settings, usual_warmup
+from p2pnet.graph.draft import CHAIN, FORWARD, TRAIN, Draft, Settings, usual_warmup
 from p2pnet.graph.shapes import matrices
 
 RANK_MAX = 1024
@@ -73,6 +73,11 @@ def with_adapters(graph: CompiledGraph, how: Adaptation) -> CompiledGraph:
         raise SpecError(f"an adapter has a rank r of 1 to {RANK_MAX}, not {how.rank}")
     if adapters_of(graph):
         raise SpecError(f"{graph.name} has adapters already: train it as it is")
+    if graph.learning != CHAIN:
+        raise SpecError(
+            f"an adapter needs learning: chain, but {graph.name} learns locally: "
+            "train it without one"
+        )
     drafts: list[Draft] = []
     for node in graph.nodes:
         frozen = not node.tied and not neighbour_of(node.type)

@@ -20,7 +20,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
 from p2pnet.language.sampling import Sampler
-from p2pnet.vnode.batching import ALL, Choice, Part, Session
+from p2pnet.vnode.batching import ALL, EVICTED, Choice, Part, Session
 
 if TYPE_CHECKING:
     from p2pnet.vnode.stage_runner import StageRunner
@@ -183,9 +183,7 @@ def _earliest(caches: Mapping[str, Any]) -> int:
 
 
 def evicted(stage: Stage, position: int) -> No:
-    return No(
-        f"{stage.nodes[0]}: the session was evicted before token {position}: resend all tokens"
-    )
+    return No(f"{stage.nodes[0]}: {EVICTED} before token {position}: resend all tokens")
 
 
 def _joined(arrays: Sequence[Any]) -> Array:

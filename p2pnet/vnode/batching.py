@@ -286,6 +286,7 @@ SESSIONS_MAX = 64
 NETWORKS_MAX = 64
 SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
 IDLE_S = 120.0
+EVICTED = "the session was evicted"  # clients know the failure by these words
 
 
 @dataclass(slots=True)

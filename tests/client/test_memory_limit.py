@@ -19,6 +19,7 @@ from tiny_language import CONTEXT, language_graph, plain_greedy
 
 from p2pnet.client.generation import Writer
 from p2pnet.client.passes import Passes
+from p2pnet.client.text_sessions import CROWDED_S, SessionRoom
 from p2pnet.data.corpora import decode, encode
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.language.sampling import Sampling
@@ -112,11 +113,13 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
         await reply
 
 
-async def hosting_the_model(swarm: MemorySwarm, spare_bytes: int) -> Writer:
-    swarm.add("a", lent_bytes=size_of(LM) + spare_bytes)
+async def hosting_the_model(
+    swarm: MemorySwarm, spare_bytes: int, graph: CompiledGraph = LM
+) -> Writer:
+    swarm.add("a", lent_bytes=size_of(graph) + spare_bytes)
     session = MemorySession(swarm)
-    network = await session.submit(LM, keypair_of("owner"), {}, swarm["a"].peer_id)
-    return Writer(Passes(session, network, LM), Bytes(), together=True)
+    network = await session.submit(graph, keypair_of("owner"), {}, swarm["a"].peer_id)
+    return Writer(Passes(session, network, graph), Bytes(), together=True)
 
 
 async def check_answer(writer: Writer, prompt: str) -> None:
@@ -142,3 +145,28 @@ async def test_a_full_host_answers_without_kernels_and_says_so(
         assert not swarm.emitted("refused")
         assert swarm["a"].host.usage.memory_bytes == size_of(LM)
     assert "lend 100.0 MiB more with --memory" in caplog.text
+
+
+async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_path: Path) -> None:
+    in_parts = {"tokens": {"shape": [2], "dtype": "int64"}}
+    graph = language_graph(trainable=False, context=CONTEXT, inputs=in_parts)
+    async with MemorySwarm(tmp_path, "") as swarm:
+        writer = await hosting_the_model(swarm, 0, graph)
+        async with asyncio.timeout(3):
+            await asyncio.gather(
+                check_answer(writer, "Ab ovo us"), check_answer(writer, "Ad mala v")
+            )
+
+
+async def test_after_an_eviction_newer_texts_wait_for_older_ones() -> None:
+    room = SessionRoom(tokens_max=100, tokens_min=10)
+    for text in ("older", "newer"):
+        await room.reserve(text, 8)
+    assert not await room.evicted("older")
+    waiting = asyncio.create_task(room.evicted("newer"))
+    assert not (await asyncio.wait([waiting], timeout=1))[0]
+    room.release("older")
+    assert await waiting
+    await asyncio.sleep(CROWDED_S)
+    async with asyncio.timeout(1):
+        await room.reserve("third", 80)

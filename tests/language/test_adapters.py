@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -214,10 +215,9 @@ async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: 
             with pytest.raises(RefusedError, match=r"lm cannot be trained.* --adapter r=8"):
                 await learn(network, 1)
         before = await session.cut(network)
-        sent = len([it for it in swarm.letters if it.method == "Blob/Put"])
-        adapter = await adapt(session, owner, network, graph, how)
-        puts = len([it for it in swarm.letters if it.method == "Blob/Put"]) - sent
-        assert puts == 3 * len(trained)  # whose states have more than weights
+        with mock.patch.object(session, "put_blob", wraps=session.put_blob) as put:
+            adapter = await adapt(session, owner, network, graph, how)
+        assert put.call_count == 3 * len(trained)  # whose states have more than weights
         after = await learn(adapter, 21)
         same = [it for it in states if after[it].digest == before[it].digest]
         assert sorted(same) == sorted(set(states) - set(trained))
