@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from importlib import resources, util
 from pathlib import Path
+from typing import Literal
 
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.base.texts import decode_text
@@ -106,12 +107,26 @@ def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
     return sources, tuple(flags)
 
 
-def absolute(source: str) -> list[str]:
-    """A valid source, as sources that mean the same in any working directory."""
-    return [
-        it if it.startswith(_NO_FILE) else os.path.abspath(os.path.expanduser(it))
-        for it in split_command(source)[0]
-    ]
+def durable(sources: Sequence[str], found: Bootstrap) -> list[str]:
+    """Sources that another process can read again, in any working directory.
+
+    Args:
+        found: what `read_all` made of them; it takes the place of a pipe.
+    """
+    result: list[str] = []
+    for source in (it for each in sources for it in split_command(each)[0]):
+        path = os.path.abspath(os.path.expanduser(source))
+        if source.startswith(_NO_FILE):
+            result.append(source)
+        elif path.startswith(("/dev/fd/", "/dev/stdin", "/proc/")) or _is_pipe(path):
+            result += found.addrs
+        else:
+            result.append(path)
+    return list(dict.fromkeys(result))
+
+
+def _is_pipe(path: str) -> bool:
+    return os.path.exists(path) and Path(path).is_fifo()
 
 
 def _parse(source: str) -> Bootstrap:
@@ -253,13 +268,15 @@ def given(sources: Sequence[str]) -> list[str]:
     return list(sources) or [s for s in os.environ.get("P2PNET_BOOTSTRAP", "").split(",") if s]
 
 
-def read_all(sources: Sequence[str], *, optional: bool = False) -> Bootstrap:
+def read_all(
+    sources: Sequence[str], optional: Literal["none", "remote", "all"] = "none"
+) -> Bootstrap:
     """Reads the `given` sources; if there are none, a clone's list, else the packaged one.
 
     A URL or name that cannot be read is only a problem as long as there are other peers.
 
     Args:
-        optional: whether every source that cannot be read is only a problem.
+        optional: the sources that are only a problem if they cannot be read, in any case.
 
     Raises:
         UsageError: a source is invalid, or there is nothing but remote ones that cannot be read.
@@ -270,7 +287,7 @@ def read_all(sources: Sequence[str], *, optional: bool = False) -> Bootstrap:
         try:
             parts.append(read(source))
         except UsageError as error:
-            if not optional:
+            if optional != "all":
                 raise
             parts.append(Bootstrap((), (str(error),)))
     wanted = list(_merged(parts).remote)
@@ -285,6 +302,6 @@ def read_all(sources: Sequence[str], *, optional: bool = False) -> Bootstrap:
             failures[source] = f"--bootstrap {source}: {error}"
     found = _merged(parts)
     problems = tuple(failures.values())[:PROBLEMS_MAX]
-    if problems and not (optional or found.addrs or found.ways_in):
+    if problems and optional == "none" and not (found.addrs or found.ways_in):
         raise UsageError(f"{problems[0]}; check it, or give another source")
     return replace(found, problems=(*found.problems, *problems), remote=tuple(failures))

@@ -184,7 +184,7 @@ class Setting:
 
     Attributes:
         source: flag, environment, the file's path, remembered or default.
-        replaces: the value of the last run, if the file has another say; else None.
+        replaces: the value of the last run, if the file has another; else None.
     """
 
     key: str

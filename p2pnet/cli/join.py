@@ -277,7 +277,7 @@ def join(
         announce=announce,
         grpc_port=grpc_port,
         bootstrap=peers.addrs,
-        bootstrap_sources=tuple(flags.absolute_sources()),
+        bootstrap_sources=tuple(flags.durable_sources()),
         bootstrap_unread=bool(peers.remote),
         ways_in=peers.ways_in,
         cpus=cpus,

@@ -41,9 +41,9 @@ class JoinFlags:
         self._peers = sources.Bootstrap(())
         self.recalled = {it.key: it.value for it in settings if it.source == REMEMBERED}
 
-    def absolute_sources(self) -> list[str]:
-        """`sources`, as they mean the same in any working directory."""
-        return [it for source in self.sources for it in sources.absolute(source)]
+    def durable_sources(self) -> list[str]:
+        """`sources`, as they can be read again after `read_peers`."""
+        return sources.durable(self.sources, self._peers)
 
     def read_peers(self) -> sources.Bootstrap:
         """Reads the bootstrap sources, and logs their problems.
@@ -54,11 +54,12 @@ class JoinFlags:
         Raises:
             UsageError: a source is invalid, or has flags that the user may take to apply.
         """
-        if "bootstrap" not in self.recalled:
-            for source in self.sources:
-                sources.read(source)  # mistakes in what was just typed are errors
-        has_run = "bootstrap" in self.recalled or os.path.exists(self._data_dir / "peers")
-        peers = self._peers = sources.read_all(self.sources, optional=has_run)
+        if "bootstrap" in self.recalled:
+            peers = sources.read_all(self.sources, "all")
+        else:  # mistakes in what was just typed are errors
+            has_run = os.path.exists(self._data_dir / "peers")
+            peers = sources.read_all(self.sources, "remote" if has_run else "none")
+        self._peers = peers
         for flag in peers.flags:
             setting = self._settings.get(flag.removeprefix("--"))
             if setting is not None and setting.source == DEFAULT:
@@ -72,6 +73,10 @@ class JoinFlags:
 
     def remember(self, service_id: str) -> None:
         """Stores the flags for the next run. The node must hold the data dir's lock."""
+        for it in self._settings.values():
+            if it.replaces is not None:
+                before = remembered.as_typed({it.key: it.replaces})
+                logger.warning("%s in %s replaces %s of the last run", it.key, it.source, before)
         flags = {
             key: self._durable(setting, service_id)
             for key, setting in self._settings.items()
@@ -89,7 +94,7 @@ class JoinFlags:
             case "service":
                 return service_id  # the node keeps the list itself, so the file may go
             case "bootstrap":
-                return self.absolute_sources()
+                return self.durable_sources()
             case "config":
                 return os.path.abspath(str(setting.value))
             case "credential":
@@ -103,10 +108,6 @@ class JoinFlags:
         if self.recalled:
             yield f"Remembered from the last run: {remembered.as_typed(self.recalled)}"
             yield "`p2pnet join --forget FLAG` drops one of these, `--forget all` all."
-        for it in self._settings.values():
-            if it.replaces is not None:
-                before = remembered.as_typed({it.key: it.replaces})
-                yield f"{it.key} in {it.source} replaces {before} of the last run."
         if self._clone_list is not None:
             peers = counted(len(self._peers.addrs), "bootstrap peer")
             yield f"Read {peers} from this clone's {self._clone_list}."

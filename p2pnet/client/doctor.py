@@ -168,7 +168,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
     Args:
         members: the peer ids of the running node and of those that it sees alive.
     """
-    peers = read_all(sources, optional=True)
+    peers = read_all(sources, optional="all")
     found = [Finding("bootstrap", it, "correct or remove it") for it in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.ways_in or peers.problems):

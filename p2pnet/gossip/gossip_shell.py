@@ -21,6 +21,7 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import MalformedError, RemoteError, UnreachableError, VersionError
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
+from p2pnet.gossip.messages import NO_MESSAGE
 from p2pnet.gossip.statements import Capabilities, OpenAdvert, Versions
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import ConnectionChange, Network, copy_of_us
@@ -234,6 +235,8 @@ class Gossip:
                     log.info("member %s %s, as far as we can see", short(peer_id), said)
                 case ev.PeerRefused(peer_id, detail):
                     self._warn_once(peer_id, f"cannot talk to peer {short(peer_id)}: {detail}")
+                case ev.Misbehaved(peer_id, detail) if detail == NO_MESSAGE:
+                    log.info("peer %s does not serve gossip, as while it starts", short(peer_id))
                 case ev.Misbehaved(peer_id, detail):
                     self._warn_once(peer_id, f"peer {short(peer_id)} misbehaves: {detail}")
                 case ev.Copied(addrs):

@@ -21,6 +21,7 @@ from p2pnet.v1.gossip_pb2 import SyncResult
 
 MESSAGE_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 1024
+NO_MESSAGE = "it sent no valid gossip message"
 DETAIL_CHARS_MAX = 256
 _TAG_BYTES = 4  # a statement's tag and length
 _ADVERTS_TAG = bytes([pb.GossipMessage.ADVERTS_FIELD_NUMBER << 3 | 2])  # 2: length-delimited
@@ -63,7 +64,7 @@ def read_message(data: bytes) -> Message:
     if len(data) > MESSAGE_BYTES_MAX:
         raise MalformedError(f"a gossip message of {len(data)} bytes is too long")
     if not data:  # of a peer that is about to begin or to end, too
-        raise MalformedError("it sent no valid gossip message")
+        raise MalformedError(NO_MESSAGE)
     message = parse_message(pb.GossipMessage, data)
     if len(message.adverts) + len(message.accusations) > STATEMENTS_MAX:
         raise MalformedError("a gossip message has too many statements")

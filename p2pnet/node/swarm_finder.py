@@ -104,7 +104,7 @@ class SwarmFinder:
             if not self._is_alone:
                 backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._node.rng)
                 continue
-            read = partial(read_all, sources, optional=True)
+            read = partial(read_all, sources, optional="all")
             found = await trio.to_thread.run_sync(read, abandon_on_cancel=True)  # type: ignore[call-arg]
             if found.addrs:
                 self.joining.start_from(found.addrs)

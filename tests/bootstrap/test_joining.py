@@ -378,6 +378,21 @@ async def test_a_member_that_left_is_found_when_it_returns(restarts: bool) -> No
         await world.settle([1, 2], 60)
 
 
+async def test_a_peer_that_is_still_starting_is_no_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with a_world() as world:
+        world.fabric.network(keypair(0), addr(0))  # it listens, but serves nothing yet
+        advert = build_advert(
+            keypair(0), incarnation=5, sequence=0, addrs=(addr(0).split("/p2p")[0],)
+        )
+        with caplog.at_level(logging.INFO):
+            node = await world.start(1, [], [Known(advert, wall_ms())])
+            await node.joining.tried.wait()
+        assert "does not serve gossip" in caplog.text
+        assert "misbehaves" not in caplog.text
+
+
 class Elsewhere:
     """Where nodes introduce themselves; `listed` are they, None: it cannot be reached."""
 

@@ -125,7 +125,7 @@ def test_a_url_without_a_list_is_an_error_unless_there_are_other_peers(
 ) -> None:
     with pytest.raises(UsageError, match=says):
         read_all([site + path])
-    for found in (read_all([site + path, A]), read_all([site + path], optional=True)):
+    for found in (read_all([site + path, A]), read_all([site + path], optional="remote")):
         assert says in found.problems[0]
         assert found.remote == (site + path,)
 

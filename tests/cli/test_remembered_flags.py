@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -111,13 +112,15 @@ def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None
     assert [key for key, (_, source) in shown().items() if source == "remembered"] == ["cpus"]
 
 
-def test_the_file_goes_before_the_last_run_which_is_said(join: Join, tmp_path: Path) -> None:
+def test_the_file_goes_before_the_last_run_which_is_said(
+    join: Join, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     file = tmp_path / "config.toml"
     join("--memory", "1GiB")
     file.write_text('memory = "3GiB"\ndisk = "1GiB"')
-    config, said = join()
+    config, _ = join()
     assert config.memory_bytes == 3 << 30
-    assert f"memory in {file} replaces --memory 1GiB of the last run." in said
+    assert f"memory in {file} replaces --memory 1GiB of the last run" in caplog.text
     file.unlink()
     assert remembered.read(tmp_path) == {}
 
@@ -141,6 +144,15 @@ def test_paths_and_variables_hold_in_another_shell(
         (tmp_path / name).unlink()
         with pytest.raises(P2PNetError, match=f"remembered from the last run.*--forget {key}"):
             join()
+
+
+def test_the_peers_of_a_pipe_are_remembered_in_its_place(join: Join) -> None:
+    out, into = os.pipe()
+    with open(out), open(into, "w") as writer:
+        writer.write(PEER)
+        writer.close()
+        assert join("--bootstrap", f"/dev/fd/{out}")[0].bootstrap == (PEER,)
+    assert shown()["bootstrap"] == ([PEER], "remembered")
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"memory": 1}', '{"later": "1"}'])
