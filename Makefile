@@ -1,9 +1,10 @@
 # make demo    the main job: a swarm trains a network and survives three kills
 # make test    lint, types, layers and the tests
-# make more    the tests that `make test` leaves out: mutants, more seeds, more processes
+# make more    the tests that `make test` leaves out: mutants, more seeds, more processes, other CPUs
+# make s3      the object-store tests against compose.yaml's S3 server, from conda-forge (micromamba)
 # make pythons `make test` with every Python that is supported, from conda-forge (micromamba)
 # make bar     every test as written, the reliability bar's rows first of all: hours; ARGS='-k r18'
-# make bench   beside hivemind and py-libp2p (docs/performance.md); ARGS=--quick
+# make bench   beside hivemind and py-libp2p (docs/performance.md); ARGS=--quick or --smoke
 # make programs  quickstarts of openai, langchain and others against two nodes (docs/api.md)
 # make gpu     the GPU of this machine, or else its CPU, beside plain torch (docs/performance.md)
 # make dist    a wheel and a source archive, in dist
@@ -17,6 +18,7 @@ PYTHONS := 3.11 3.12 3.13
 NEIGHBOUR := $(VENV)/.neighbour
 WRITER := $(VENV)/.writer
 PROGRAMS := build/programs
+S3 := build/s3
 DIAGRAMS := $(VENV)/diagrams/node_modules
 
 # Without bytecode on disk, every process compiles all of p2pnet, and pytest all tests.
@@ -28,7 +30,11 @@ TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 # Where there are tests with a marker: other files need not be loaded for them.
 marked = $(sort $(shell grep -rlE --include='test_*.py' '$(1)' tests))
 
-.PHONY: demo test more pythons lint bar bench programs gpu dist docs clean setup
+# Tests that compute with torch or compare with it, other than those over processes.
+NUMERIC = $(filter-out tests/cluster/% tests/gateway/% tests/packaging/%, \
+  $(call marked,torch|plain_|three_models|by_hand|talkative))
+
+.PHONY: demo test more other-cpus s3 pythons lint bar bench programs gpu dist docs clean setup
 
 demo: $(READY)
 	@$(BIN)/p2pnet demo $(ARGS)
@@ -39,6 +45,23 @@ test: $(NEIGHBOUR) lint
 more: $(NEIGHBOUR)
 	$(TOGETHER) -m 'more and not alone' $(call marked,mark\.more|mutant)
 	$(BIN)/pytest -m alone $(call marked,mark\.alone)
+	$(MAKE) other-cpus
+
+# No test may pass only by one CPU's rounding: torch, MKL and oneDNN take other CPUs' code paths.
+other-cpus: $(READY)
+	ATEN_CPU_CAPABILITY=default MKL_CBWR=COMPATIBLE MKL_ENABLE_INSTRUCTIONS=SSE4_2 \
+	  ONEDNN_MAX_CPU_ISA=SSE41 $(TOGETHER) -q -m 'not more' $(NUMERIC)
+	if grep -q avx2 /proc/cpuinfo; then \
+	  ATEN_CPU_CAPABILITY=avx2 MKL_CBWR=AVX2,STRICT MKL_ENABLE_INSTRUCTIONS=AVX2 \
+	  ONEDNN_MAX_CPU_ISA=AVX2 $(TOGETHER) -q -m 'not more' $(NUMERIC); fi
+
+s3: $(READY)
+	test -x $(S3)/bin/weed || micromamba create --yes --quiet --prefix $(CURDIR)/$(S3) \
+	  --channel conda-forge seaweedfs=4.18 docker-compose
+	$(S3)/bin/docker-compose config --quiet
+	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/compose_s3.py $(BIN)/pytest \
+	  tests/data/test_objects.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
+	  tests/cluster/test_object_store.py
 
 pythons:
 	set -e; for version in $(PYTHONS); do \
