@@ -1,0 +1,56 @@
+"""Gemma 4 over several nodes: later layers need the tokens, and keys of layers on other hosts."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from swarm import Swarm
+from talkative import config, tokenizer_files
+
+from p2pnet.client.checkpoints import network_of
+from p2pnet.language.checkpoint import open_checkpoint
+from p2pnet.language.tokenizer import Published
+
+SETTINGS = {
+    "num_hidden_layers": 6, "layer_types": ["sliding_attention", "full_attention"] * 3,
+    "head_dim": 8, "global_head_dim": 16, "sliding_window": 5, "num_kv_shared_layers": 4,
+    "hidden_size_per_layer_input": 32, "vocab_size_per_layer_input": 259,
+    "final_logit_softcapping": 30.0, "eos_token_id": 258,
+}  # fmt: skip
+
+
+@pytest.mark.more
+def test_it_answers_as_transformers_does(tmp_path: Path) -> None:
+    from transformers import Gemma4ForCausalLM, Gemma4TextConfig
+
+    torch.manual_seed(5)
+    settings = config(**SETTINGS)
+    del settings["model_type"]
+    model: Any = Gemma4ForCausalLM(Gemma4TextConfig(**settings)).eval()
+    with torch.no_grad():
+        for param in model.parameters():  # so that the likeliest tokens are not all alike
+            param.add_(0.2 * torch.randn(param.shape))
+    model.save_pretrained(path := tmp_path / "model")
+    for name, text in tokenizer_files().items():
+        (path / name).write_text(text)
+    tokenizer = Published(tokenizer_files())
+    prompt = tokenizer.converse([{"role": "user", "content": "Hello"}])
+    made = model.generate(torch.tensor([prompt]), max_new_tokens=20, do_sample=False)
+    decoder = tokenizer.decoder()
+    wanted = "".join(decoder.feed(int(token)) for token in made[0, len(prompt) :])
+    wanted += decoder.finish()
+    assert len(set(wanted)) > 3
+
+    graph, _ = network_of(open_checkpoint(path), "lm")
+    needed = sum(map(graph.memory_bytes, graph.vnodes()))
+    asked = ("--message", "Hello", "--temperature", "0", "--tokens", "20", "--json")
+    with Swarm(tmp_path) as swarm:
+        swarm.grow(3, "--memory", f"{int(needed / 2.2 / 1024)}KiB")
+        node = swarm.nodes[0]
+        swarm.cli("import", str(path), "--name", "lm", node=node)
+        hosts = {row["peer_id"] for row in swarm.cli("whereis", "lm", "--json", node=node).json}
+        assert len(hosts) == 3
+        assert swarm.cli("chat", "lm", *asked, node=node).json["answer"] == wanted
