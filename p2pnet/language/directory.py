@@ -74,7 +74,7 @@ class Directory:
 
         for file in found:
             try:
-                opened = safe_open(file, framework="pt")  # numpy has no bfloat16
+                opened: Any = safe_open(file, framework="pt")  # numpy has no bfloat16
             except (SafetensorError, OSError) as error:
                 raise UsageError(
                     f"{file} cannot be read ({error}): is the download complete?"

@@ -1,6 +1,6 @@
 """Reads GGUF files, the format of llama.cpp, as if they were checkpoints of transformers.
 
-Quantised weights are unpacked where hosts cannot take them as they are.
+Quantized weights are dequantized where hosts cannot take them as they are.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.kernels.packing import GROUP, joined
 from p2pnet.language.checkpoint import CONFIG, POOLING, check_files
 from p2pnet.language.design import Source
 from p2pnet.language.gguf_config import (
@@ -35,6 +34,7 @@ Array = np.ndarray[Any, np.dtype[Any]]
 _WHOLE = ("F32", "F16")
 # By GGUF's names of types, those that `p2pnet.kernels.packing` has in as many bits.
 _FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
+_GROUP = 32
 _EXPERT = re.compile(r"layers\.(\d+)\..*experts\d+\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
 _PART = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
@@ -104,13 +104,16 @@ class GgufFile:
         if kind != "int4" or type not in _FOUR_BITS:
             return None
         data, wanted = self._blocks(tensor, source.part, source.columns)
-        by_head = tensor.endswith("ssm_out.weight") and self.config["linear_value_head_dim"] % GROUP
-        if wanted.start % GROUP or by_head:  # scales would belong to other groups
+        by_head = (
+            tensor.endswith("ssm_out.weight") and self.config["linear_value_head_dim"] % _GROUP
+        )
+        if wanted.start % _GROUP or by_head:  # scales would belong to other groups
             return None
         values, scales = _super_groups(data) if type == "Q4_K" else _groups(data, type)
-        groups = slice(wanted.start // GROUP, wanted.stop // GROUP)
+        groups = slice(wanted.start // _GROUP, wanted.stop // _GROUP)
+        values = self._ordered(tensor, values[:, wanted])
         return {
-            "int4": joined(self._ordered(tensor, values[:, wanted])),
+            "int4": values[:, ::2] | (values[:, 1::2] << 4),
             "scales": self._ordered(tensor, scales[:, groups]),
         }
 
@@ -229,7 +232,7 @@ def _weights(tensors: Mapping[str, Tensor]) -> str:
 def _groups(data: Array, type: str) -> tuple[Array, Array]:
     """The values of Q4_0 or Q4_1, [rows, columns], and the scale and lowest value of each group."""
     front = 2 if type == "Q4_0" else 4  # bytes
-    blocks = data.reshape(len(data), -1, front + GROUP // 2)
+    blocks = data.reshape(len(data), -1, front + _GROUP // 2)
     scales = np.ascontiguousarray(blocks[..., :front]).view(np.float16)
     if front == 2:  # the lowest value is -8 times the scale
         scales = np.concatenate([scales, -8 * scales], axis=2)
@@ -242,11 +245,11 @@ def _super_groups(data: Array) -> tuple[Array, Array]:
     """The same for Q4_K, whose scales are themselves in 6 bits, in blocks of 8 groups."""
     from gguf.quants import Q4_K
 
-    blocks = data.reshape(-1, 16 + 4 * GROUP)
+    blocks = data.reshape(-1, 16 + 4 * _GROUP)
     whole = np.ascontiguousarray(blocks[:, :4]).view(np.float16).astype(np.float32)
     scale, low = Q4_K.get_scale_min(np.ascontiguousarray(blocks[:, 4:16]))
     scales = np.stack([whole[:, :1] * scale, -whole[:, 1:] * low], axis=2)
-    pairs = blocks[:, 16:].reshape(-1, 4, 1, GROUP)
+    pairs = blocks[:, 16:].reshape(-1, 4, 1, _GROUP)
     values = np.concatenate([pairs & 15, pairs >> 4], axis=2)
     return values.reshape(len(data), -1), scales.astype(np.float16).reshape(len(data), -1, 2)
 

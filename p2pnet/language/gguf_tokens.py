@@ -15,7 +15,7 @@ from p2pnet.errors import SpecError
 
 Value = Callable[..., Any]  # the value of a field, and what it is if there is none
 
-_NORMAL, _CONTROL, _USER_DEFINED = 1, 3, 4  # types of tokens
+_NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # types of tokens
 _SPECIAL = {
     "bos": "bos", "eos": "eos", "eot": "eot", "eom": "eom", "unk": "unknown", "sep": "seperator",
     "pad": "padding",
@@ -243,7 +243,8 @@ def _unigrams(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[An
     from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
     scored = list(zip(words, _scores(of), strict=True))
-    tokenizer = Tokenizer(models.Unigram(scored, of("unknown_token_id", 2)))
+    unknown = types.index(_UNKNOWN) if _UNKNOWN in types else of("unknown_token_id")
+    tokenizer = Tokenizer(models.Unigram(scored, unknown))
     if rules := of("precompiled_charsmap"):
         tokenizer.normalizer = normalizers.Precompiled(bytes(byte & 255 for byte in rules))
     scheme = "always" if of("add_space_prefix", True) else "never"

@@ -128,7 +128,10 @@ def _part(repo: str, file: str, revision: str | None, shown: type[Any] | None) -
 def _header(repo: str, file: str, revision: str | None) -> Header:
     """Downloads a GGUF file up to the end of its header."""
     from huggingface_hub import constants, get_session, hf_hub_url
-    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
+    from huggingface_hub.utils import (  # type: ignore[attr-defined]
+        build_hf_headers,
+        hf_raise_for_status,
+    )
 
     with get_session().stream(
         "GET",

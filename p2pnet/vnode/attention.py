@@ -275,9 +275,8 @@ def frequencies(
     if kind == "linear":
         return turns / scaling[0], 1.0
     if kind == "proportional":
-        share, factor = scaling
-        turns[int(share * head_dim // 2) :] = 0
-        return turns / factor, 1.0
+        turns[int(scaling[0] * head_dim // 2) :] = 0
+        return turns / scaling[1], 1.0
     if kind == "longrope":  # Ding et al., "LongRoPE", ICML 2024
         return turns / torch.tensor(scaling[1:], device="cpu"), scaling[0]
     if kind == "llama3":

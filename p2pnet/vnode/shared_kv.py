@@ -29,7 +29,7 @@ class KVProjection(Joinable):
 
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         outputs = self.outputs(x, self._sizes, pairs(adapter, self._sizes))
-        key, value = (outputs[at].unflatten(-1, (-1, self.head_dim)) for at in (0, -1))
+        key, value = (outputs[at].reshape(*x.shape[:2], -1, self.head_dim) for at in (0, -1))
         both = [self.k_norm(key), F.rms_norm(value, [self.head_dim], eps=self.eps)]
         return torch.cat(both, dim=2).flatten(2)
 
@@ -67,9 +67,9 @@ class SharedKVAttention(nn.Module):
         self, x: Tensor, kv: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
     ) -> Tensor:
         into, out = pairs(adapter, self._sizes)
-        heads = (-1, self.head_dim)
-        query = self.q_norm(adapted(self.q_proj, x, into).unflatten(-1, heads)).transpose(1, 2)
-        key, value = kv.unflatten(-1, heads).transpose(1, 2).chunk(2, dim=1)
+        heads = (*x.shape[:2], -1, self.head_dim)
+        query = self.q_norm(adapted(self.q_proj, x, into).reshape(heads)).transpose(1, 2)
+        key, value = kv.reshape(heads).transpose(1, 2).chunk(2, dim=1)
         if self.rope is not None:
             query, key = rotated(query, key, self.rope, caches)
         attend = causal if caches is None else caches.attend

@@ -4,6 +4,7 @@ import copy
 from typing import Any
 
 import pytest
+from scale import first
 from test_families import ENCODERS, LLAMA, LONGROPE, MODELS
 
 from p2pnet.language.config_json import DEFAULTS
@@ -30,7 +31,7 @@ def test_a_config_with_nothing_but_its_family(family: str) -> None:
     assert network(config) == network(completed(config))
 
 
-@pytest.mark.parametrize("name", CONFIGS)
+@pytest.mark.parametrize("name", first(CONFIGS))
 def test_a_config_without_any_one_key(name: str) -> None:
     family, settings = CONFIGS[name]
     sizes = {"hidden_size": 256, "num_attention_heads": 32} if name != "longrope" else {}

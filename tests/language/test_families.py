@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from scale import first
 
 from p2pnet.client.checkpoints import States, network_of, write_checkpoint
 from p2pnet.errors import SpecError, UsageError
@@ -344,7 +345,7 @@ def test_the_part_for_texts_of_a_model_for_pictures(tmp_path: Path) -> None:
     np.testing.assert_allclose(outputs(runner(tmp_path), TOKENS), wanted, atol=1e-4)
 
 
-@pytest.mark.parametrize("kind", ["qwen3_vl", "qwen3_vl_moe", "gemma4", "gemma4_unified"])
+@pytest.mark.parametrize("kind", first(["qwen3_vl_moe", "qwen3_vl", "gemma4", "gemma4_unified"]))
 def test_the_text_part_of_further_multimodal_models(kind: str, tmp_path: Path) -> None:
     from safetensors.torch import load_file, save_file
     from transformers import CONFIG_MAPPING, AutoModelForImageTextToText

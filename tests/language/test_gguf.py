@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from gguf import GGMLQuantizationType as Type
+from scale import first
 from test_families import ENCODERS, LONGROPE, MODELS, TOKENS, outputs, runner, saved
 from test_tokenizer import KINDS, WORDS, files
 from test_tokenizer import TEXT as LONG
@@ -138,7 +139,7 @@ def computed(model: Any) -> Any:
         return model(TOKENS)[0].numpy()
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", first(FAMILIES))
 def test_each_family_is_read_and_exported(name: str, tmp_path: Path) -> None:
     from transformers import AutoModel
 
@@ -165,6 +166,7 @@ def test_each_family_is_read_and_exported(name: str, tmp_path: Path) -> None:
         ("qwen3.5", {"linear_value_head_dim": 32}),  # rows and columns in another order
     ],
 )
+@pytest.mark.more
 def test_pieces_of_four_bit_tensors_are_not_rounded_again(
     name: str, more: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -268,14 +270,14 @@ def test_a_model_in_parts(tmp_path: Path) -> None:
     settings = MODELS["llama"][1] | {"vocab_size": tokenizer.get_vocab_size()}
     model = saved(tmp_path / "in", "llama", settings)
     written(tmp_path / "model.gguf", model, tokenizer, parts=12)
-    first, second, third = sorted(tmp_path.glob("model-*.gguf"))
+    one, second, third = sorted(tmp_path.glob("model-*.gguf"))
     with torch.no_grad():
         wanted = model(TOKENS).logits.numpy()
     np.testing.assert_allclose(outputs(runner(second), TOKENS), wanted, atol=1e-4)
     third.rename(tmp_path / "other.gguf")
     with pytest.raises(UsageError, match=f"{third.name} is not beside it"):
-        open_checkpoint(first)
-    first.rename(tmp_path / "renamed.gguf")
+        open_checkpoint(one)
+    one.rename(tmp_path / "renamed.gguf")
     with pytest.raises(UsageError, match="is one of 3 parts"):
         open_checkpoint(tmp_path / "renamed.gguf")
 
@@ -343,12 +345,19 @@ def test_the_tokenizers_of_encoders(kind: str) -> None:
         )
     own.train_from_iterator([TEXT] * 9, trainer)
     words = [own.id_to_token(number) for number in range(own.get_vocab_size())]
-    more = {"bos_token_id": 0, "seperator_token_id": 2, "unknown_token_id": 3, "model": kind}
+    more: dict[str, Any] = {
+        "bos_token_id": 0,
+        "seperator_token_id": 2,
+        "unknown_token_id": 3,
+        "model": kind,
+    }
     if kind == "bert":
         words[4:] = [word[2:] if word[:2] == "##" else f"\u2581{word}" for word in words[4:]]
     else:
         more["scores"] = [score for _, score in json.loads(own.to_str())["model"]["vocab"]]
     more |= {"tokens": words, "token_type": [3 if word in special else 1 for word in words]}
+    if kind == "t5":  # XLM-RoBERTa's file has no number for it, only a type
+        more["token_type"][more.pop("unknown_token_id")] = 2
     given = {f"tokenizer.ggml.{key}": value for key, value in more.items()}
     found = Published(tokenizer_files({"general.architecture": "bert", **given}.get, embeds=True))
     text = f"{TEXT} Unseen \u732b"
@@ -371,6 +380,7 @@ def test_how_llama_3_came_to_longer_texts(tmp_path: Path) -> None:
         llama3_scaling(np.linspace(1, 8, 32), 500_000.0, 64)
 
 
+@pytest.mark.more
 def test_a_damaged_header_is_refused_or_harmless(tmp_path: Path) -> None:
     path = tmp_path / "model.gguf"
     written(path, saved(tmp_path / "in", *FAMILIES["gemma4 26B"]), trained())

@@ -19,6 +19,7 @@ from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.tapes import Tape, just_do
 
 NODE = "layers.0.self_attn"
+NAMES = [pytest.param(name, marks=[pytest.mark.more] * ("26B" in name)) for name in MODELS]
 
 
 def session(lm: StageRunner) -> dict[str, Cache]:
@@ -29,7 +30,7 @@ def together(*sessions: dict[str, Cache]) -> dict[str, Caches]:
     return {node: Caches([it[node] for it in sessions]) for node in sessions[0]}
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path: Path) -> None:
     """Which has the same weights as float32."""
     model = saved(tmp_path, *MODELS[name])
@@ -46,7 +47,7 @@ def test_logits_with_bfloat16_are_near_those_of_transformers(name: str, tmp_path
 
 
 @pytest.mark.parametrize("weights", ["float32", "bfloat16", "int8", "int4"])
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_logits_do_not_depend_on_what_is_computed_together(
     name: str, weights: str, tmp_path: Path
 ) -> None:
@@ -113,7 +114,7 @@ def test_a_session_of_several_samples_gives_each_its_own(tmp_path: Path) -> None
     np.testing.assert_allclose(found, outputs(lm, texts), atol=1e-4)
 
 
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_tape_repeats_a_token_to_the_bit(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
