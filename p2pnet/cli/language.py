@@ -85,8 +85,8 @@ def import_model(
 
     PATH is the directory of a checkpoint (config.json, safetensors, tokenizer.json), a GGUF
     file, or the name of a model on the Hugging Face hub: owner/name or owner/name/FILE.gguf, with
-    @REVISION if you like. Families: Llama, Mistral, Phi-3, Gemma 3, Qwen 2 and 3, SmolLM, GPT-2,
-    gpt-oss, and BERT for embeddings. If an import breaks off, the same command goes on with it.
+    @REVISION if you like. Families: Llama, Mistral, Phi, Gemma 3 and 4, Qwen 2 to 3.5, SmolLM,
+    GPT-2, gpt-oss, and BERT for embeddings. If an import breaks off, the same command resumes it.
 
     JSON: {"network_id", "name", "vnodes", "parameters", "context", "orchestrator"}.
     """

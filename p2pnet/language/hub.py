@@ -103,7 +103,8 @@ def _telling(told: Callable[[int, int], object]) -> type[Any]:
 
     class Telling(tqdm):  # type: ignore[misc]
         def __init__(self, *args: Any, **options: Any) -> None:
-            super().__init__(*args, **{**options, "file": io.StringIO()})
+            options.pop("name", None)  # older versions pass what only their own class takes
+            super().__init__(*args, **{**options, "file": io.StringIO(), "disable": False})
 
         def update(self, n: float | None = 1) -> None:
             super().update(n)

@@ -76,6 +76,14 @@ def test_only_the_models_own_weights_are_downloaded(get: Get) -> None:
     assert came == sorted([*tokenizer_files(), "config.json", "model.safetensors"])
 
 
+def test_progress_is_reported_with_the_arguments_of_huggingface_hub_1_1() -> None:
+    told: list[tuple[int, int]] = []
+    bar = hub._telling(lambda *both: told.append(both))
+    with bar(unit="B", total=9, disable=True, name="huggingface_hub.http_get") as shown:
+        shown.update(4)
+    assert told == [(4, 9)]
+
+
 def test_an_adapter_has_no_model(get: Get) -> None:
     files = {"adapter_config.json": "{}", "adapter_model.safetensors": "", "optimizer.pt": ""}
     _, came = get(files, "owner/name")
