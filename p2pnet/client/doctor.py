@@ -26,6 +26,7 @@ from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
 from p2pnet.node.cgroups import own_limits
+from p2pnet.node.dial_back import accepts
 from p2pnet.node.hardware import choose_device, local_capabilities
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
@@ -187,7 +188,8 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
                     result = Finding("bootstrap", hole.problem, hole.advice)
         except RemoteError as error:
             result = Finding("bootstrap", str(error), _why_not(end))
-            if end.peer_id in members:  # a closed swarm admits the node, but not this probe
+            # A closed swarm admits the node, but not this probe.
+            if end.peer_id in members and await accepts(end.host, end.port):
                 result = Finding("bootstrap", f"{short(end.peer_id)} is a member")
         results[addr] = result
 

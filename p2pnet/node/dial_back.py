@@ -34,7 +34,7 @@ def serve_dialling(network: Network) -> None:
         reached: list[int] = []
 
         async def dial_one(host: str, port: int) -> None:
-            if await _answers(host, port):
+            if await accepts(host, port):
                 reached.append(port)
 
         if seen := network.seen_at(peer_id):
@@ -46,7 +46,8 @@ def serve_dialling(network: Network) -> None:
     network.serve(REACH, dial)
 
 
-async def _answers(host: str, port: int) -> bool:
+async def accepts(host: str, port: int) -> bool:
+    """Whether anything accepts TCP connections there."""
     try:
         with trio.fail_after(DIAL_S):
             stream = await trio.open_tcp_stream(host, port)

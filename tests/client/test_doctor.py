@@ -7,10 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 
+from p2pnet.base.keys import KeyPair
 from p2pnet.client import doctor
 from p2pnet.client.doctor import Finding, of_bootstrap, of_machine, of_reach, of_swarm
-from p2pnet.net.multiaddr import parse
+from p2pnet.net.libp2p import open_network
+from p2pnet.net.multiaddr import named, parse
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWJ4aVKaXFY7TscaN2jrx1utZbpKQupvuhfxSYfqf53v1n"
@@ -120,4 +123,14 @@ def test_failed_test_connections_get_advice(public: bool) -> None:
 
 def test_a_lost_bootstrap_peer_does_not_stop_a_node_that_has_joined() -> None:
     assert advised(of_bootstrap([NOBODY], ["me", "other"])) == {"bootstrap": False}
-    assert advised(of_bootstrap([NOBODY], ["me", parse(NOBODY).peer_id])) == {}
+
+
+@pytest.mark.runs_on("trio")
+async def test_a_member_that_refuses_strangers_is_no_problem() -> None:
+    keypair = KeyPair.from_seed(bytes(32))
+    listen = ["/ip4/127.0.0.1/tcp/0"]
+    async with open_network(keypair, listen=listen, admits=lambda peer_id: False) as closed:
+        addrs = named(closed.addrs(), keypair.peer_id)
+        (found,) = await trio.to_thread.run_sync(of_bootstrap, addrs, ["me", keypair.peer_id])
+    assert "is a member" in found.detail
+    assert not found.advice
