@@ -54,6 +54,7 @@ def plan(spec: Path, batch_size: int, dataset: str | None, asked: Asked) -> None
         again; unseen: the probability that 1, 10 or 100 lies of a host go unseen
     warnings: {"peer_id", "factor", "step_ms_without", "text"} for peers without which
         a step would take at most 4/5 of the time
+    kernel_warning: names hosts of a language model without memory for compiled kernels, or ""
     data: with --data, as `p2pnet data show` prints it
 
     If the swarm is too small, the exit code is 1, and JSON has {"name", "error",
@@ -149,3 +150,5 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
         yield f"... and {len(found['rejected']) - _ROWS_MAX} more; --json shows all"
     for warning in found["warnings"]:
         yield click.style(f"Warning: {warning['text']}.", fg="yellow")
+    if warning := found.get("kernel_warning"):  # older nodes do not say
+        yield click.style(f"Warning: {warning}.", fg="yellow")

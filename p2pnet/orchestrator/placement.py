@@ -14,9 +14,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 
+from p2pnet.base.keys import short
 from p2pnet.base.units import format_size
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.memory import headroom_bytes
+from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, uses_kernels
 from p2pnet.orchestrator.costs import (
     OTHERS_NS,
     Forecast,
@@ -297,3 +298,24 @@ def rejected(graph: CompiledGraph, hosts: Sequence[HostView]) -> Iterator[tuple[
                 why = f"needs {need}, has {format_size(max(0, host.memory_free_bytes))} free"
             if why:
                 yield from ((vnode, host.peer_id, why) for vnode in unit.vnodes)
+
+
+def kernel_warning(
+    graph: CompiledGraph, hosts: Sequence[HostView], placed: Mapping[str, str]
+) -> str:
+    """Names the hosts that are sure to have no room for compiled kernels; "" if there are none."""
+    taken = memory_by_host(graph, placed.items())
+    lacking = [
+        short(host.peer_id)
+        for host in hosts
+        if host.peer_id in taken
+        and host.memory_bytes - host.memory_free_bytes < KERNEL_BYTES  # so it has not loaded them
+        and host.memory_free_bytes - taken[host.peer_id] < KERNEL_BYTES
+    ]
+    if not (lacking and uses_kernels(graph)):
+        return ""
+    return (
+        f"{graph.name} leaves no memory for compiled kernels on {', '.join(lacking[:8])}, which "
+        f"makes a CPU many times slower: add a peer, or lend {format_size(headroom_bytes(graph))} "
+        "more on each with --memory"
+    )

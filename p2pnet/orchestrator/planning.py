@@ -39,7 +39,7 @@ from p2pnet.orchestrator.costs import (
     speed_of,
     work_of,
 )
-from p2pnet.orchestrator.placement import place, rejected
+from p2pnet.orchestrator.placement import kernel_warning, place, rejected
 from p2pnet.orchestrator.rebalance import Rebalancer
 from p2pnet.orchestrator.rounds_forecast import forecast
 from p2pnet.orchestrator.too_small import SwarmTooSmallError
@@ -354,6 +354,7 @@ def plan_json(
         "rounds": forecast(graph, hosts, batch_size=batch_size, step_s=step_s, me=me),
         "checks": checks_json(graph),
         "warnings": _warnings(graph, hosts, placed, step, batch_size),
+        "kernel_warning": kernel_warning(graph, hosts, placed),
     }
 
 

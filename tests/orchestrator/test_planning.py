@@ -7,9 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from tiny_language import CONTEXT, language_graph
+
 import p2pnet
 from p2pnet.gossip.coordinates import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.memory import KERNEL_BYTES
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement import place
@@ -185,3 +188,18 @@ def test_hosts_on_one_machine_are_no_faster_than_its_cpus() -> None:
     assert copies(2, apart=False) == copies(2, apart=True) < 0.6 * one
     assert copies(8, apart=True) < 0.2 * one
     assert copies(8, apart=False) > copies(2, apart=False)
+
+
+def test_it_warns_of_hosts_without_memory_for_kernels() -> None:
+    graph = language_graph(trainable=False, context=CONTEXT)
+    needed = sum(map(graph.memory_bytes, graph.vnodes()))
+
+    def warning(spare_bytes: int, used_bytes: int = 0) -> str:
+        lent_bytes = needed + used_bytes + spare_bytes
+        host = member("p0", memory_bytes=lent_bytes, memory_used_bytes=used_bytes)
+        return str(plan_json(graph, [host], batch_size=1)["kernel_warning"])
+
+    assert "no memory for compiled kernels on p0" in warning(KERNEL_BYTES - 1)
+    assert not warning(KERNEL_BYTES)
+    assert not warning(0, used_bytes=KERNEL_BYTES), "it may have loaded them"
+    assert not planned([member("p0", memory_bytes=KERNEL_BYTES)])["kernel_warning"]
