@@ -104,7 +104,11 @@ class Writer:
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
         # As if one host had all VNodes.
         self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached  # as so many tokens
-        self._room = SessionRoom(self._fixed + self.context + SESSION_BYTES_MAX // cached)
+        # A cache may have room for twice its tokens.
+        self._room = SessionRoom(
+            self._fixed + self.context + SESSION_BYTES_MAX // cached,
+            self._fixed + self.context // 2,
+        )
         self._vocabulary: Vocabulary | None = None  # once an answer has a form
         self._idle: list[TextSession] = []  # the last one that was used is the last
         self._embedding: list[TextSession] = []  # idle, too; hosts keep no more for further texts
@@ -229,7 +233,10 @@ class Writer:
         """
         self._check_writes()
         self.check_length(text)
-        reader, found = TextSession(self._passes, self._together), [Chance(text[0], None)]
+        reader, found = (
+            TextSession(self._passes, self._together, self._room),
+            [Chance(text[0], None)],
+        )
         await self._room.reserve(reader, len(text))
         try:
             async with aclosing(reader.score(np.array(text, np.int64), count)) as parts:
@@ -294,7 +301,7 @@ class Writer:
         """The idle session whose text begins most like this one, or a new one."""
         found = max(self._idle, key=lambda it: it.shared(window), default=None)
         if found is None or not found.shared(window):
-            return TextSession(self._passes, self._together)
+            return TextSession(self._passes, self._together, self._room)
         self._idle.remove(found)
         return found
 
