@@ -119,7 +119,7 @@ def _xml_call(rule: str, name: str, parameters: Schema) -> list[str]:
     if (
         free_form
         or set(parameters) - _OBJECT_KEYS
-        or any(key not in properties for key in required)
+        or any(str(key) not in properties for key in required)
     ):
         return []
     rules, sequence = [], [_literal(f"{xml_calls.FUNCTION}{name}>\n")]
@@ -139,8 +139,9 @@ def _xml_value(rule: str, schema: Any, root: Schema) -> str:
     strings = [part for part in parts if "string" in xml_calls.types_of(part)]
     end = _literal(f"\n{xml_calls.PARAMETER_END}")
     if not strings:
-        alone = _moved({**schema, "$defs": {"tool": root}}, "/$defs/tool")
-        return f"{rule}: {embedded(alone)} {end}"
+        if '"$ref"' in json.dumps(schema):
+            schema = _moved({**schema, "$defs": {"tool": root}}, "/$defs/tool")
+        return f"{rule}: {embedded(schema)} {end}"
     others = {kind for part in parts for kind in xml_calls.types_of(part)} - {"string"}
     if others - {"null"} or any(key in part for part in strings for key in _STRING_RULES):
         return ""

@@ -32,8 +32,11 @@ _BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 
 
 def json_form(schema: Mapping[str, Any]) -> str:
-    """The form of JSON values with this schema."""
-    return llguidance.LLMatcher.grammar_from_json_schema(_narrowed(schema), overrides=_SPACING)
+    """The form of JSON values with this schema; raises UsageError if it cannot be read."""
+    try:
+        return llguidance.LLMatcher.grammar_from_json_schema(_narrowed(schema), overrides=_SPACING)
+    except ValueError as error:
+        raise UsageError(f"the schema cannot be read: {error}"[:_REFUSED_CHARACTERS]) from None
 
 
 def pattern_form(pattern: str) -> str:

@@ -86,7 +86,7 @@ def tool_output(parts: Iterable[tuple[str, str | None]], unused: list[str]) -> s
 def parsed_arguments(text: str) -> dict[str, Any]:
     """A call's arguments as an object; as far as they go, if the call was cut off or is broken."""
     try:
-        found = from_json(text or "{}", allow_partial="trailing-strings")
+        found = from_json(text.encode(errors="replace") or b"{}", allow_partial="trailing-strings")
     except ValueError:
         found = text
     return found if isinstance(found, dict) else {"arguments": found}
@@ -101,4 +101,4 @@ def _plain_call(call: _Call) -> dict[str, Any]:
 
 def _call_id(given: str) -> str:
     """A call's id as every template takes it, the same for the same one."""
-    return given if _ID.fullmatch(given) else sha256(given.encode()).hexdigest()[:9]
+    return given if _ID.fullmatch(given) else sha256(given.encode(errors="replace")).hexdigest()[:9]

@@ -57,6 +57,8 @@ def failure_of(error: Exception) -> Failure:
             return Failure(404, str(error), "model", "model_not_found")
         case UsageError():
             return Failure(400, str(error))
+        case RecursionError():
+            return Failure(400, "the request is nested too deeply: simplify its schemas")
         case P2PNetError():
             return Failure(503, str(error))
     logger.error("a request to the HTTP API failed: %r", error, exc_info=error)

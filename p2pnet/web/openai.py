@@ -243,11 +243,10 @@ class ChatAsked(Asked):
         settings: dict[str, Any] = {"enable_thinking": effort != NO_THOUGHTS} if effort else {}
         given = self.chat_template_kwargs
         unused = [name for name, value in given.items() if not tokenizer.accepts(name, value)]
-        if effort and effort != NO_THOUGHTS:
-            if tokenizer.accepts("reasoning_effort", effort):
-                settings["reasoning_effort"] = effort
-            else:
-                unused.append("reasoning effort")
+        if effort and effort != NO_THOUGHTS and tokenizer.accepts("reasoning_effort", effort):
+            settings["reasoning_effort"] = effort
+        elif effort and not (effort == NO_THOUGHTS and tokenizer.accepts("enable_thinking", False)):
+            unused.append("reasoning effort")
         return settings | given, unused
 
     @property

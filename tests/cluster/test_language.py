@@ -130,11 +130,14 @@ def test_an_answer_survives_its_hosts(lm: Spoken) -> None:
 
 
 def test_a_node_serves_them_itself(lm: Spoken) -> None:
-    node = lm.swarm.join("--memory", "0", "--api", "127.0.0.1:0")
+    origin = "app://notes.example"
+    node = lm.swarm.join("--memory", "0", "--api", "127.0.0.1:0", "--allow-origin", origin)
     with openai.OpenAI(base_url=f"{node.ready['api']}/v1", api_key="none", max_retries=0) as client:
         answer = client.chat.completions.create(
             model="lm", messages=[{"role": "user", "content": "Hi"}], temperature=0, max_tokens=9
         )
+        listed = client.models.with_raw_response.list(extra_headers={"Origin": origin})
+        assert listed.headers["Access-Control-Allow-Origin"] == origin
         (row,) = client.embeddings.create(model="lm", input="It means something. " * 9).data
     with torch.no_grad():
         tokens = Published(tokenizer_files()).encode("It means something. " * 9)

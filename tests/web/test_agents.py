@@ -201,7 +201,13 @@ def test_a_call_that_was_cut_off_can_be_sent_back() -> None:
             create, tools = served.openai.responses.create, [{"type": "function", **function}]
             answer = await create(model="lm", input="Hi", tools=tools, max_output_tokens=limit)
             assert answer.output[-1].status == "incomplete"
-            for arguments in (answer.output[-1].arguments, "not JSON", "[1]", '{"a": 1}}'):
+            for arguments in (
+                answer.output[-1].arguments,
+                "not JSON",
+                "[1]",
+                '{"a": 1}}',
+                "[" * 999,
+            ):
                 broken = {**answer.output[-1].to_dict(), "arguments": arguments}
                 await create(model="lm", input=[*said("Hi"), broken], max_output_tokens=1)
 

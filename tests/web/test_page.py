@@ -12,6 +12,8 @@ import pytest
 from later import later
 from test_openai import ANSWERS, ENDLESS, Swarm, run, server
 
+from p2pnet.web import sse
+
 api = later("playwright.async_api")
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
@@ -115,5 +117,37 @@ def test_a_long_talk_goes_on_and_says_what_is_forgotten() -> None:
                 await api.expect(page.locator(".assistant").nth(number)).to_have_text(ANSWERS["Hi"])
             await api.expect(page.locator(".note").first).to_contain_text("it has forgotten")
             await api.expect(page.locator(".error")).to_have_count(0)
+
+    run(use())
+
+
+@pytest.mark.more
+def test_the_page_reads_past_keep_alives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sse, "KEEP_ALIVE_S", 0.0001)
+
+    async def use() -> None:
+        async with opened() as (page, _):
+            await say(page, "Sing")
+            await api.expect(page.locator("#talk p")).to_have_text(["Sing", ENDLESS])
+
+    run(use())
+
+
+@pytest.mark.more
+def test_a_browser_lets_only_an_allowed_origin_call_the_api() -> None:
+    call = """async url => {
+      const headers = {"Authorization": "Bearer secret", "Content-Type": "application/json"};
+      const body = JSON.stringify({model: "lm", prompt: "Once upon", temperature: 0});
+      const reply = await fetch(url, {method: "POST", headers, body}).catch(() => null);
+      return reply && (await reply.json()).choices[0].text;
+    }"""
+
+    async def use() -> None:
+        async with opened() as (page, _):
+            origin = page.url.removesuffix("/")
+            await page.goto(f"{origin}/health")  # the chat page may call only its own server
+            for origins, expected in (([origin], ANSWERS["Once upon"]), ([], None)):
+                async with server("secret", origins) as (_, url):
+                    assert await page.evaluate(call, f"{url}/v1/completions") == expected
 
     run(use())

@@ -69,17 +69,20 @@ def test_the_clients_read_past_keep_alives(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("path", KEEP_ALIVES)
 def test_errors_that_are_known_before_the_headers_keep_their_status(path: str) -> None:
-    long, schema = "x" * 2 * CONTEXT, {"type": "nonsense"}
-    no_grammar = {
-        "json_schema": schema,
-        "output_config": {"format": {"schema": schema}},
-        "text": {"format": {"type": "json_schema", "schema": schema}},
-    }
+    def with_schema(schema: Any) -> dict[str, Any]:
+        return {
+            "json_schema": schema,
+            "output_config": {"format": {"schema": schema}},
+            "text": {"format": {"type": "json_schema", "schema": schema}},
+        }
+
     wrong: list[tuple[int, dict[str, Any]]] = [
         (404, {"model": "other"}),
-        (400, request_for(path, long)),
-        (400, no_grammar),
+        (400, request_for(path, "x" * 2 * CONTEXT)),
+        (400, with_schema({"type": "nonsense"})),
         (400, {"temperature": 9}),
+        (400, with_schema({"type": "\ud800"})),
+        (400, with_schema(json.loads('{"items": [' * 400 + "]}" * 400))),
         (
             400,
             {"messages": [{"role": "user", "content": [7]}], "input": [{"content": [7]}], "n": 0},
