@@ -18,13 +18,7 @@ import numpy as np
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.language.checkpoint import CONFIG, POOLING, check_files
 from p2pnet.language.design import Source
-from p2pnet.language.gguf_config import (
-    ARCHITECTURES,
-    ROPE_FACTORS,
-    ROPE_FREQS,
-    Metadata,
-    config_of,
-)
+from p2pnet.language.gguf_config import ARCHITECTURES, Metadata, config_of
 from p2pnet.language.gguf_header import Header, Tensor, damaged, read_header
 from p2pnet.language.gguf_names import name_of
 from p2pnet.language.gguf_tokens import tokenizer_files
@@ -119,7 +113,7 @@ class GgufFile:
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
         """See `Checkpoint`."""
-        known = {*tensors, ROPE_FREQS, *ROPE_FACTORS.values()}
+        known = {*tensors, *self._meta.asked}
         drafts = range(self._meta.layers, self._meta.whole("block_count"))
         return [
             name

@@ -17,8 +17,8 @@ Array = np.ndarray[Any, np.dtype[Any]]
 Json = dict[str, Any]
 
 # Tensors that become settings of positions.
-ROPE_FREQS = "rope_freqs.weight"
-ROPE_FACTORS = {f"{kind}_factor": f"rope_factors_{kind}.weight" for kind in ("short", "long")}
+_ROPE_FREQS = "rope_freqs.weight"
+_ROPE_FACTORS = {f"{kind}_factor": f"rope_factors_{kind}.weight" for kind in ("short", "long")}
 # Settings that llama.cpp applies, and that only some families have or none.
 _RARE = (
     "logit_scale", "embedding_scale", "residual_scale", "attn_logit_softcapping",
@@ -26,7 +26,7 @@ _RARE = (
     "attention.sliding_window", "attention.temperature_scale", "expert_count",
     "expert_weights_scale", "rope.scaling.yarn_log_multiplier", "rope.scaling.alpha",
 )  # fmt: skip
-_NEVER_TURNS = 1e29  # how much slower such a pair is in `ROPE_FREQS`, at least
+_NEVER_TURNS = 1e29  # how much slower such a pair is in `_ROPE_FREQS`, at least
 
 
 class Metadata:
@@ -34,6 +34,9 @@ class Metadata:
 
     Args:
         read: gives a small tensor; None before the download, when only the header is checked.
+
+    Attributes:
+        asked: the keys and tensors that have been looked at; others must not matter.
     """
 
     def __init__(
@@ -42,7 +45,7 @@ class Metadata:
         tensors: Mapping[str, Tensor],
         read: Callable[[str], Array] | None,
     ) -> None:
-        self.values, self.tensors, self.read = values, tensors, read
+        self.values, self.tensors, self._read = values, tensors, read
         self.architecture = str(values.get("general.architecture"))
         self.asked: set[str] = set()
 
@@ -80,6 +83,11 @@ class Metadata:
             f"{self.architecture}.{key}={str(self.get(key, 0))[:80]} of this GGUF file is not "
             "supported: use a model without it"
         )
+
+    def vector(self, tensor: str) -> Array | None:
+        """A tensor that is a setting; None if there is none, or no data yet."""
+        self.asked.add(tensor)
+        return self._read(tensor).flatten() if self._read and tensor in self.tensors else None
 
     def rows(self, tensor: str) -> int:
         if tensor not in self.tensors:
@@ -151,8 +159,8 @@ def _llama(meta: Metadata) -> Json:
     config = _decoder(meta)
     if "blk.0.ffn_up.bias" in meta.tensors:
         config["mlp_bias"] = True
-    if ROPE_FREQS in meta.tensors and meta.read:
-        slower = meta.read(ROPE_FREQS).astype(np.float64).flatten()
+    if (slower := meta.vector(_ROPE_FREQS)) is not None:
+        slower = slower.astype(np.float64)
         config["rope_scaling"] = llama3_scaling(slower, config["rope_theta"], config["head_dim"])
     return config
 
@@ -192,7 +200,7 @@ def _experts(meta: Metadata) -> Json:
         "num_experts": meta.whole("expert_count"),
         "num_experts_per_tok": meta.whole("expert_used_count"),
         "moe_intermediate_size": hidden,
-        "intermediate_size": meta.whole("feed_forward_length", hidden),
+        "intermediate_size": hidden,  # of dense layers, which there are none of
         "norm_topk_prob": bool(meta.get("expert_weights_norm", True)),
     }
 
@@ -239,12 +247,12 @@ def _gpt_oss(meta: Metadata) -> Json:
 def _phi3(meta: Metadata) -> Json:
     window = meta.whole("attention.sliding_window", 0, least=0)
     config = _partly_turned(meta, sliding_window=window or None, pad_token_id=None)
-    if meta.read and all(name in meta.tensors for name in ROPE_FACTORS.values()):
+    vectors = {key: meta.vector(name) for key, name in _ROPE_FACTORS.items()}
+    attention = meta.number("rope.scaling.attn_factor", 1.0)
+    if factors := {key: vector.tolist() for key, vector in vectors.items() if vector is not None}:
         length = meta.whole("rope.scaling.original_context_length")
-        scaling: Json = {key: meta.read(name).tolist() for key, name in ROPE_FACTORS.items()}
-        scaling["attention_factor"] = meta.number("rope.scaling.attn_factor", 1.0)
         config["original_max_position_embeddings"] = length
-        config["rope_scaling"] = {"rope_type": "longrope", **scaling}
+        config["rope_scaling"] = {"rope_type": "longrope", "attention_factor": attention, **factors}
     return config
 
 
@@ -282,8 +290,7 @@ def _gemma4(meta: Metadata) -> Json:
     experts = meta.whole("expert_count", 0, least=0)
     config = _gemma(meta, intermediate_size=hidden[0], num_key_value_heads=heads[0])
     share = 0.25
-    if meta.read and ROPE_FREQS in meta.tensors:
-        slower = meta.read(ROPE_FREQS).flatten()
+    if (slower := meta.vector(_ROPE_FREQS)) is not None:
         turning = int((slower < _NEVER_TURNS).sum())
         if (slower[:turning] != 1).any():
             raise _undescribed()
@@ -389,7 +396,7 @@ def config_of(meta: Metadata) -> Json:
         )
     known = ARCHITECTURES[meta.architecture]
     config = known.config(meta)
-    for key in _RARE:
+    for key, neutral in (dict.fromkeys(_RARE, 0) | {"rope.scaling.attn_factor": 1}).items():
         if key not in meta.asked:
-            meta.only(key, 0)
+            meta.only(key, neutral)
     return {"model_type": known.model_type, "architectures": [known.model_class], **config}

@@ -64,8 +64,6 @@ def turns(
     """The settings of a RotaryAttention for what config.json says of positions."""
     kind, length = _kind(config, given), _original_length(config, given, longest)
     share = given.get("partial_rotary_factor") or config.get("partial_rotary_factor") or 1.0
-    if share != 1.0 and config.family not in _TURNED_IN_PART and kind != "proportional":
-        raise SpecError(f"partial_rotary_factor={share} is not supported: only 1")
     try:
         theta = float(given.get("rope_theta") or usual_theta)
         factor = float(given.get("factor") or (longest / length if kind == "yarn" else 1.0))
@@ -96,6 +94,8 @@ def turns(
         raise SpecError(
             f"positions of the type {kind!r} are not supported: {', '.join(scaling)} are"
         )
+    if partly and config.family not in _TURNED_IN_PART:
+        raise SpecError(f"partial_rotary_factor={share} is not supported with {kind} positions")
     used = "default" if kind == "dynamic" else kind
     if kind == "yarn" and given.get("truncate") is False:
         used = "yarn_exact"

@@ -208,6 +208,9 @@ def test_only_layers_that_draft_tokens_are_left_out(tmp_path: Path) -> None:
     written(path, model, trained(), tensors=more)
     with pytest.raises(SpecError, match=r"has blk\.3\.nextn"):
         runner(path)
+    written(path, model, trained(), tensors={"rope_freqs.weight": np.ones(2, np.float32)})
+    with pytest.raises(SpecError, match="has rope_freqs"):
+        runner(path)
 
 
 def test_a_model_for_embeddings_says_how_they_are_made(tmp_path: Path) -> None:
