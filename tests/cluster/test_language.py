@@ -230,7 +230,7 @@ def test_a_real_model_talks_sense(tmp_path: Path) -> None:
     except UsageError as error:
         pytest.skip(f"the model hub cannot be reached: {error}")
     with Swarm(tmp_path) as swarm:
-        first, *_ = swarm.grow(3, "--memory", "250MiB")
+        first, *_ = swarm.grow(3, "--memory", "366MiB")
         done = swarm.cli(
             "import", str(path), "--name", "smol", "--context", "1024", "--json", node=first
         )
