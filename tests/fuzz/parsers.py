@@ -62,7 +62,7 @@ from p2pnet.gossip.statements import (
     open_advert,
 )
 from p2pnet.graph.tickets import new_ticket, open_ticket
-from p2pnet.net import libp2p, multiaddr, port_requests, streams
+from p2pnet.net import libp2p, multiaddr, port_requests, streams, tunnel
 from p2pnet.net.caller_proof import SessionTable, make_proof
 from p2pnet.net.identity import make_certificate, pem_of
 from p2pnet.net.network import PeerInfo
@@ -797,6 +797,9 @@ PARSERS = (
     Parser("multiaddr as text", 5_000, text_frame, stateless(read_text_addr)),
     Parser("list of peers", 2_000, lambda rng: b"\n".join(text_frame(rng) for _ in range(4)),
            stateless(read_list), errors=()),
+    Parser("tunnel request", 2_000, lambda rng: mutated(rng, (
+           f"CONNECT {OWNER.peer_id}:1 HTTP/1.1\r\n\r\n".encode(),)),
+           stateless(tunnel.parse_request)),
     Parser("peer id", 4_000, lambda rng: mutated(rng, (keys.peer_id_bytes(OWNER.peer_id),
            OWNER.peer_id.encode())), stateless(read_peer_id)),
     Parser("varint frames", 6_000, lambda rng: mutated(rng, OPENINGS), start_unframing),
