@@ -21,7 +21,7 @@ from p2pnet.base.datadir import default_data_dir, read_whole
 from p2pnet.base.texts import decode_text
 from p2pnet.cli import remembered
 from p2pnet.cli.options import AnyPath, F
-from p2pnet.errors import MalformedError, UsageError
+from p2pnet.errors import MalformedError, P2PNetError, UsageError
 
 NAME = "config.toml"
 BYTES_MAX = 1 << 20
@@ -88,7 +88,20 @@ class Configured(click.Command):
                 raise
             if name in sources.in_file:
                 raise UsageError(f"{sources.path}: {_key(param)}: {error.message}") from None
-            raise UsageError(f"{error.message.rstrip('.')}{how_to_forget(_key(param))}") from None
+            raise UsageError(f"{error.message.rstrip('.')}{_how_to_forget(_key(param))}") from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """See click. An error about a remembered flag says so, as the user has not typed it."""
+        try:
+            return super().invoke(ctx)
+        except P2PNetError as error:
+            for setting in settings_of(ctx):
+                paths = [text for text in remembered.texts_of(setting.value) if "/" in text]
+                is_named = any(mark in str(error) for mark in (f"--{setting.key}", *paths))
+                if setting.source == REMEMBERED and is_named:
+                    error.args = (f"{error}{_how_to_forget(setting.key)}",)
+                    break
+            raise
 
     def _read_sources(self, given: Mapping[str, Any]) -> _Sources:
         if "config" in given:  # an empty name is refused by click
@@ -100,7 +113,7 @@ class Configured(click.Command):
         if "config" in last_run:
             path = Path(str(last_run["config"]))
             if not os.path.exists(path):
-                raise UsageError(f"{path} does not exist{how_to_forget('config')}")
+                raise UsageError(f"{path} does not exist{_how_to_forget('config')}")
             in_file = read_config(path, self)
             in_file.pop("data_dir", None)  # it has led to this one
             return _Sources(given, path, in_file, last_run)
@@ -123,7 +136,7 @@ def _last_run(given: Mapping[str, Any], data_dir: Path) -> remembered.Flags:
     return {key: value for key, value in flags.items() if key not in forget}
 
 
-def how_to_forget(key: str) -> str:
+def _how_to_forget(key: str) -> str:
     """The end of an error message about a remembered flag."""
     return f" (--{key} is remembered from the last run: give another value, or --forget {key})"
 

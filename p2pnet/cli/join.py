@@ -264,7 +264,6 @@ def join(
     share_heap()
     context = click.get_current_context()
     flags = JoinFlags(settings_of(context), bootstrap, data_dir)
-    context.with_resource(flags.explaining_errors())
     _check(announce, grpc_port, memory, state_url)
     in_environment = context.get_parameter_source("origins") is ParameterSource.ENVIRONMENT
     if origins and not (api_address or in_environment):

@@ -5,15 +5,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 from p2pnet.base.keys import is_peer_id
 from p2pnet.base.texts import counted
 from p2pnet.bootstrap import sources
 from p2pnet.cli import remembered
-from p2pnet.cli.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting, how_to_forget
-from p2pnet.errors import P2PNetError, ResourceError, UsageError
+from p2pnet.cli.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting
+from p2pnet.errors import ResourceError, UsageError
 
 logger = logging.getLogger(__name__)
 
@@ -111,16 +110,3 @@ class JoinFlags:
         if self._clone_list is not None:
             peers = counted(len(self._peers.addrs), "bootstrap peer")
             yield f"Read {peers} from this clone's {self._clone_list}."
-
-    @contextmanager
-    def explaining_errors(self) -> Iterator[None]:
-        """Has an error say so if it is about a remembered flag, which the user has not typed."""
-        try:
-            yield
-        except P2PNetError as error:
-            for key, value in self.recalled.items():
-                marks = [f"--{key}", *(it for it in remembered.texts_of(value) if "/" in it)]
-                if any(mark in str(error) for mark in marks):
-                    error.args = (f"{error}{how_to_forget(key)}",)
-                    break
-            raise
