@@ -118,10 +118,12 @@ class LoadedVNodes:
         try:
             yield
         finally:
-            size_bytes = runner.captured_bytes
-            if self._released or not memory.reserve(use, self, size_bytes, runner.drop_captured):
-                runner.drop_captured()
+            # An empty reservation would keep these VNodes in memory after a newer commit's.
+            size_bytes = 0 if self._released else runner.captured_bytes
+            if not (size_bytes and memory.reserve(use, self, size_bytes, runner.drop_captured)):
                 memory.release(use, self)
+                if runner.captured_bytes:
+                    runner.drop_captured()
 
     def release(self) -> None:
         """Gives back what these VNodes have reserved while they answered: they are dropped."""

@@ -128,10 +128,15 @@ async def check_answer(writer: Writer, prompt: str) -> None:
     assert found == decode(np.array(plain_greedy(encode(prompt), 6)))
 
 
-async def test_kernels_are_advertised_as_used(tmp_path: Path) -> None:
+async def test_kernels_stay_reserved_and_captured_graphs_do_not(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "") as swarm:
         await check_answer(await hosting_the_model(swarm, 200 * MIB), "Ab ovo")
-        assert swarm["a"].host.usage.memory_bytes == size_of(LM) + 100 * MIB
+        host = swarm["a"].host
+        assert host.usage.memory_bytes == size_of(LM) + 100 * MIB
+        assert host._memory.used_bytes > host.usage.memory_bytes, "a graph was captured"
+        swarm["a"].loop.enter(host.drop_all)
+        await asyncio.sleep(0.1)
+        assert host._memory.used_bytes == host.usage.memory_bytes == 100 * MIB
 
 
 async def test_a_full_host_answers_without_kernels_and_says_so(
