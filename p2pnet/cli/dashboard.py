@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from p2pnet.base import source_code
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
@@ -52,4 +53,5 @@ def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> 
     if url := found(data_dir):
         show(url)
     else:
+        source_code.pin()
         asyncio.run(run())

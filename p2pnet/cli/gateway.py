@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from p2pnet.base import source_code
 from p2pnet.cli.options import Real, Verbs, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_event
@@ -109,6 +110,7 @@ def hivemind(
     from p2pnet.gateway.daemon_shell import DaemonSettings
     from p2pnet.gateway.gateway_process import GatewayOptions, run_gateway
 
+    source_code.pin()
     options = GatewayOptions(
         DaemonSettings(data_dir, (listen,), announce, initial_peers, nat),
         networks,

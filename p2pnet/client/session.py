@@ -188,6 +188,8 @@ class Session(Networks):
         plan = json.loads((await self.ask_node(request, PLAN_TIMEOUT_S)).json)
         if "error" in plan:
             raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
+        if warning := plan.get("kernel_warning"):
+            logger.warning("%s", warning)
 
     async def _share(
         self, network_id: str, states: Sequence[common_pb2.BlobRef], alive: Sequence[str]

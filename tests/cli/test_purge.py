@@ -22,6 +22,7 @@ OURS = [
     *("gateway/identity", "gateway/lock", "config.toml", "dashboard.url"),
     *("hosts", "today", f"guards/{DIGEST}", "tickets/0123456789abcdef", "peers.json"),
     *("governor", "charter", f"runs/{ID}", f"promised/{ID}", f"services/{ID}.1"),
+    *("join.json", "blob_owners"),
 ]
 OF_A_KILLED_NODE = ["control.path", "control.sock", "way7.sock"]  # the next one removes them
 THEIRS = ["thesis.txt", "datasets/photos.zip", "blobs/README", "keeper/of/bees", "events.json"]
@@ -44,7 +45,7 @@ def purge(directory: Path, *options: str, answer: str | None = None) -> Result:
 
 
 def test_each_file_of_a_data_dir_is_known() -> None:
-    named = re.findall(r"^([a-z.]+)/?  +", datadir.__doc__ or "", re.MULTILINE)
+    named = re.findall(r"^([a-z._]+)/?  +", datadir.__doc__ or "", re.MULTILINE)
     assert len(named) > 15
     assert {*named} <= {path.partition("/")[0] for path in [*OURS, *OF_A_KILLED_NODE]}
 
