@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 
-TRIES = 2  # by one peer at one step, before its failure counts
+TRIES = 2  # by one peer since the last commit, before its failure counts
 PEERS_MAX = 1024
 
 
@@ -28,23 +28,23 @@ class RepeatedFailures:
         self._failures: dict[str, _Failure] = {}
 
     def failed(self, peer: str, step: int, reason: str) -> None:
-        """A peer could not compute that step, or the round that begins with it."""
+        """A peer could not compute what follows the commit of that step."""
         before = self._failures.get(peer)
         tries = before.tries + 1 if before is not None and before.step == step else 1
         keep_latest(self._failures, peer, _Failure(step, tries, reason), PEERS_MAX)
 
     def keeps_failing(self, peer: str, step: int) -> bool:
-        """Whether a peer's retry of that step has failed, too."""
+        """Whether a peer's retry after that commit has failed, too."""
         failure = self._failures.get(peer)
         return failure is not None and failure.step == step and failure.tries >= TRIES
 
     def final_error(self, step: int, candidates: Iterable[str]) -> str:
-        """The error that ends the run at that step; "": it goes on.
+        """The error that ends the run after that commit; "": it goes on.
 
         That takes two peers whose retries have failed, or one if it is the only candidate.
 
         Args:
-            candidates: the peers that could compute the step, now or once they are back.
+            candidates: the peers that may yet succeed, now or once they are back.
         """
         failed = [peer for peer in self._failures if self.keeps_failing(peer, step)]
         if not failed or (len(failed) == 1 and any(peer not in failed for peer in candidates)):

@@ -422,19 +422,24 @@ class Training:
         network.trouble(f"{report.vnode}: {reason}", culprit)
 
     def _final_error(self, host: str, report: orchestrator_pb2.ReportRequest) -> str:
-        """Counts a host's own failure; returns the error if that ends the run."""
-        network, step, hosts = self._network, int(report.id.step), self._network.hosts
+        """Counts a host's own failure; returns the error if that ends the run.
+
+        After a failure a host is shunned. So it only gets to fail again before the next commit if
+        the other members cannot do without it; but those that pause, or are shunned, may yet.
+        """
+        network, hosts = self._network, self._network.hosts
         if report.vnode not in network.placement:
             return ""
+        step, needed_bytes = network.committed_step, network.graph.memory_bytes(report.vnode)
         self._failures.failed(host, step, report.trouble.reason[:REASON_CHARS_MAX])
-        needed_bytes = network.graph.memory_bytes(report.vnode)
-        candidates = [
+        untried = [
             peer
-            for peer in hosts.alive
-            if peer not in hosts.condemned
-            and (peer not in hosts.members or hosts.members[peer].memory_bytes >= needed_bytes)
+            for peer, member in hosts.members.items()
+            if member.memory_bytes >= needed_bytes
+            and peer not in hosts.condemned
+            and not (member.hosting and hosts.may_host(peer, network.now))
         ]
-        return self._failures.final_error(step, candidates)
+        return self._failures.final_error(step, untried)
 
     def _refuse_data(self, reason: str) -> None:
         """Ends the run, as a retry would not help."""

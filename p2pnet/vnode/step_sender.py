@@ -101,7 +101,7 @@ class StepSender:
             try:
                 await self._deliver(events)
             except RefusedError as no:
-                await self._on_failed(event.step, sender, f"{to}: {no}", "")
+                await self._on_failed(event.step, sender, f"{to}: {no}", "", False)
                 return False
             return True
         began_ns, request = time.time_ns(), m.request_of(net.network_id, events)

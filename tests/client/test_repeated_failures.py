@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from small_network import small_graph, submit
 from test_jobs_in_rounds import BATCH, ROUNDS, data
-from test_training_jobs import FedSwarm, ended, submitted
+from test_training_jobs import FedSwarm, User, ended, submitted
 
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import P2PNetError
 from p2pnet.log.job_statements import DONE
+from p2pnet.orchestrator.failures import TRIES
 from p2pnet.vnode.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -67,6 +69,30 @@ async def test_one_faulty_host_does_not_end_the_run(tmp_path: Path, mode: str, f
     async with FedSwarm(tmp_path, "abc") as swarm:
         break_hosts(swarm, faulty)
         assert await outcome(await network_for(swarm, mode), mode) == DONE
+
+
+async def test_error_on_a_host_that_is_needed_ends_the_run(tmp_path: Path) -> None:
+    graph = small_graph()
+    lent_bytes = sum(map(graph.memory_bytes, graph.vnodes())) * 4 // 5
+    async with FedSwarm(tmp_path, "") as swarm:
+        for name in "ab":
+            swarm.add(name, lent_bytes=lent_bytes, says_bytes=lent_bytes)
+        break_hosts(swarm, "b")
+        async with asyncio.timeout(60):
+            assert "every retry fails" in await outcome(await submitted(swarm), "attached")
+
+
+async def test_faulty_host_does_not_end_steps_while_others_pause(tmp_path: Path) -> None:
+    async with FedSwarm(tmp_path, "b") as swarm:
+        swarm.add("a", hosting=False)
+        break_hosts(swarm, "b")
+        info = await submit(User(swarm).session, swarm["b"].peer_id)
+        network = AsyncNetwork(User(swarm), info)
+        training = asyncio.ensure_future(outcome(network, "attached"))
+        await swarm.until(lambda: len(swarm.emitted("recovering")) > 2 * TRIES or training.done())
+        assert not training.done()
+        swarm["b"].host.faults.make_runner = None
+        assert await training == DONE
 
 
 @pytest.mark.more
