@@ -32,7 +32,7 @@ class Sharing(Swarm):
 
     def options(self, number: int) -> list[str]:
         """See `Swarm`."""
-        return [*super().options(number), "--memory", "250MiB"]
+        return [*super().options(number), "--memory", "366MiB"]
 
 
 def measure(directory: Path, run: Run) -> Found:

@@ -141,7 +141,7 @@ def measure_guesses(directory: Path, run: Run) -> Found:
             guesser = _MODELS[model][1].get("guesser", "")
             # The home that asks has room for the guesser, and none for all of the other model.
             room = (
-                {"memory": "200MiB", "first_memory": "560MiB"} if guesser else {"memory": "250MiB"}
+                {"memory": "316MiB", "first_memory": "676MiB"} if guesser else {"memory": "366MiB"}
             )
             swarm = AtHome(processes, directory / model, internet, [_FAST] * 3, **room)
             clients[model] = swarm.client
