@@ -47,7 +47,7 @@ class FakeNetwork:
 
     def inputs(self, data: Any, name: str) -> Any:
         nobody: Any = None
-        return asyncio.run(data.inputs(nobody, self.graph, name or "x"))
+        return asyncio.run(data.inputs(nobody, self.graph))
 
     def classes(self) -> tuple[str, ...]:
         return self.names

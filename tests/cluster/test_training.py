@@ -22,7 +22,7 @@ def test_what_is_exported_is_what_was_trained(
     output = calm.directory / "quiet.safetensors"
     done = calm.cli("export", "quiet", "--output", str(output), "--json", node=calm.nodes[3])
     assert (done.rc, done.err) == (0, "")
-    assert done.json == {"tensors": 6, "model_digest": quiet_digest}
+    assert done.json == {"tensors": 6, "model_digest": quiet_digest, "release_digest": None}
     assert model_digest(quiet.weights()) == quiet_digest
 
 
