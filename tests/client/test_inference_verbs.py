@@ -20,6 +20,7 @@ from safetensors.numpy import save_file
 from p2pnet.cli import generate, infer, options
 from p2pnet.client.inference import Chunk, Missing
 from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.v1.control_pb2 import InfoReply
 
 
 class FakeNetwork:
@@ -63,7 +64,8 @@ def network(monkeypatch: pytest.MonkeyPatch) -> FakeNetwork:
 
     @contextmanager
     def connect(*where: Any) -> Iterator[Any]:
-        yield SimpleNamespace(network=lambda name: made)
+        session = SimpleNamespace(info=InfoReply)  # asked after an error
+        yield SimpleNamespace(network=lambda name: made, session=session, run=lambda done, _: done)
 
     monkeypatch.setattr(options, "connect", connect)
     return made
