@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from p2pnet.base import source_code
 from p2pnet.cli.options import Asked, client_options
 from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
@@ -41,6 +42,7 @@ def api(address: str, token: str, origins: tuple[str, ...], asked: Asked) -> Non
     from p2pnet.web.api import listen, serve, url_of
 
     access = Access(token, origins)
+    source_code.pin()
 
     async def run() -> None:
         stop = stop_event(asked.as_json)
