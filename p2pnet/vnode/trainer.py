@@ -50,6 +50,7 @@ logger = logging.getLogger(__name__)
 
 NETWORKS_MAX = 4
 LEASE_S = 60.0  # after the last call
+IDLE_S = 15.0  # without a call, after which a network gives way to another: its job is likely over
 WAITS_S = 5.0  # for something to tell; after that the caller asks again
 LOOKUP_TIMEOUT_S = 5.0
 
@@ -105,7 +106,7 @@ class Trainer:
             raise RefusedError("a round has fewer steps and samples", code=BAD_REQUEST)
         it = self._trained.get(network_id)
         if it is None:
-            if len(self._trained) >= NETWORKS_MAX:
+            if len(self._trained) >= NETWORKS_MAX and not self._end_idlest():
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
             log = open_log(self._swarm, network_id, request.manifest, keepers=request.keepers[:16])
@@ -218,6 +219,14 @@ class Trainer:
         for network_id in [name for name, it in self._trained.items() if it.until <= now]:
             self._end(network_id)
         return min((it.until for it in self._trained.values()), default=math.inf)
+
+    def _end_idlest(self) -> bool:
+        """Gives up the network that has been idle longest; False: none is idle."""
+        network_id = min(self._trained, key=lambda name: self._trained[name].until)
+        is_idle = self._trained[network_id].until - LEASE_S + IDLE_S <= loop_time()
+        if is_idle:
+            self._end(network_id)
+        return is_idle
 
     def _end(self, network_id: str) -> None:
         it = self._trained.pop(network_id)

@@ -19,6 +19,7 @@ from p2pnet.client.training_jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
+from p2pnet.vnode import trainer
 from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.trainer import Trainer
 
@@ -202,6 +203,18 @@ async def test_training_ends_with_who_began_it(tmp_path: Path) -> None:
         await asyncio.gather(run, return_exceptions=True)
         assert (await ended(network))["state"] == STOPPED
         assert (await network.status()).committed_step >= 2 * ROUND
+
+
+async def test_finished_network_gives_way_before_its_lease_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trainer, "NETWORKS_MAX", 1)
+    async with FedSwarm(tmp_path, "a") as swarm:
+        for name in ("first", "second"):
+            network = await submitted(swarm, **ROUNDS, name=name)
+            async with asyncio.timeout(trainer.IDLE_S):
+                await network.train(data(), batch_size=BATCH)
+            await asyncio.sleep(trainer.IDLE_S)
 
 
 async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:
