@@ -162,7 +162,13 @@ class CheckedRounds:
             if case.by in peers and now < case.until:
                 continue
             others = {peer: kind for peer, kind in peers.items() if peer != case.by}
-            case.by = self._drawn(case.made, others) if case.after >= since else ""
+            if case.after < since:
+                case.by = ""
+            elif case.by in peers and self._judge.me in peers:
+                # No second draw: the deadline follows from the speed that the author claims.
+                case.by = self._judge.me
+            else:
+                case.by = self._drawn(case.made, others)
             case.until = math.inf
             if case.is_contested or not case.by:
                 found.append(self._close(case))

@@ -401,7 +401,7 @@ class TrainingRounds:
         return {
             peer: it.kind
             for peer, it in self._trainers.items()
-            if it.ready and peer in hosts.alive and hosts.may_host(peer, now)
+            if it.invited and peer in hosts.alive and hosts.may_host(peer, now)
         }
 
     def _repeats(self, peer: str) -> bool:

@@ -15,6 +15,7 @@ from virtual_time import InlineCompute
 from p2pnet.client import audit_rounds
 from p2pnet.client.demo.lying_hosts import lying
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.orchestrator.checked_rounds import CheckedRounds
 from p2pnet.v1.pnode_pb2 import RoundReply
 from p2pnet.vnode import updates
 from p2pnet.vnode.stage_runner import StageRunner
@@ -129,3 +130,31 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
         before = await network.digest()
         await swarm.until(lambda: any(it["step"] >= ROUND for it in swarm.emitted("committed")))
         assert await network.digest() != before
+
+
+async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with FedSwarm(tmp_path) as swarm:
+        first, begin = {swarm[name].peer_id for name in "cd"}, Trainer._begin
+
+        async def slow(self: Trainer, *given: Any) -> None:
+            if self._swarm.keypair.peer_id not in first:
+                await asyncio.sleep(40)  # in virtual time
+            await begin(self, *given)
+
+        pools: list[list[str]] = []
+        drawn = CheckedRounds._drawn
+
+        def noted(self: CheckedRounds, made: Any, peers: Any) -> str:
+            pools.append(sorted(swarm.names(list(peers))))
+            return drawn(self, made, peers)
+
+        monkeypatch.setattr(Trainer, "_begin", slow)
+        monkeypatch.setattr(CheckedRounds, "_drawn", noted)
+        await begun(swarm, check="all")
+        await swarm.until(lambda: bool(swarm.emitted("round_over")))
+        assert set(swarm.emitted("round_begun")[0]["hosts"]) == first
+        assert pools[0] == list("abcd")
+        assert counted(swarm)[0]
+        assert condemned(swarm) == []

@@ -107,3 +107,11 @@ def test_nobody_is_kept_busy_with_what_cannot_be_repeated_any_more() -> None:
     core.asked(ME, late)
     assert core.without(PEERS, core.deadline(), since=60) == [Found("a", 30)]
     assert core.cases == []
+
+
+def test_an_author_that_claims_to_be_fast_gets_no_second_draw() -> None:
+    peers, core = {"b": USUAL, "friend": USUAL, "a": USUAL, ME: USUAL}, checks()
+    core.made(made("a", b"1"), 0, 0.001, peers)
+    for verifier in ("b", ME, ME):
+        assert core.asked(verifier, 0.0) is not None
+        assert core.without(peers, core.deadline()) == []
