@@ -65,7 +65,11 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         return func(*args, **kwargs)
     name = func.overloadpacket.__name__
     may_mix = name in ("copy_", "index") or "index_put" in name
-    if not may_mix and any(it.ndim and not isinstance(it, OnDevice) for it in tensors) and is_used:
+    if (
+        not may_mix
+        and any(tensor.ndim and not isinstance(tensor, OnDevice) for tensor in tensors)
+        and is_used
+    ):
         raise CudaWouldFail(f"{name}: tensors on two devices")
     if name in _NONDETERMINISTIC:
         raise CudaWouldFail(f"{name} has no deterministic implementation")

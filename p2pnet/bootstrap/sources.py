@@ -72,7 +72,8 @@ def parse_list(text: str, name: str) -> Bootstrap:
             continue
         try:
             sources, flags = split_command(source)
-            parts += [_parse(it.strip(_AROUND)) for it in sources] + [Bootstrap((), flags=flags)]
+            parts += [_parse(entry.strip(_AROUND)) for entry in sources]
+            parts.append(Bootstrap((), flags=flags))
         except (MalformedError, UsageError) as error:
             problems.append(f"{name}, line {number}: {error}; the line is skipped")
     if more := problems[PROBLEMS_MAX:]:
@@ -114,7 +115,7 @@ def durable(sources: Sequence[str], found: Bootstrap) -> list[str]:
         found: what `read_all` made of them; it takes the place of a pipe.
     """
     result: list[str] = []
-    for source in (it for each in sources for it in split_command(each)[0]):
+    for source in (part for each in sources for part in split_command(each)[0]):
         path = os.path.abspath(os.path.expanduser(source))
         if source.startswith(_NO_FILE):
             result.append(source)
@@ -210,7 +211,9 @@ def read(source: str) -> Bootstrap:
     """
     try:
         sources, flags = split_command(source)
-        parts = [_parse(it) if it.startswith(_NO_FILE) else _read_file(it) for it in sources]
+        parts = [
+            _parse(word) if word.startswith(_NO_FILE) else _read_file(word) for word in sources
+        ]
     except MalformedError as error:
         raise UsageError(f"--bootstrap {' '.join(source.split())}: {error}") from None
     return replace(merged := _merged(parts), flags=(*flags, *merged.flags))
@@ -242,12 +245,14 @@ def _read_remote(source: str) -> Bootstrap:
     if text.lstrip().startswith("<"):
         raise MalformedError("this is a web page: give the URL of the raw list")
     found = parse_list(text, source)
-    names = tuple(it for it in found.remote if it.startswith(remote.DNSADDR))
+    names = tuple(name for name in found.remote if name.startswith(remote.DNSADDR))
     if names != found.remote:  # a server must not make this machine request other URLs
         problem = f"{source} names other URLs, which are skipped"
         found = replace(found, remote=names, problems=(*found.problems, problem))
     if not (found.addrs or found.ways_in or found.remote):
-        raise MalformedError(f"it lists no peers{''.join(f' ({it})' for it in found.problems[:1])}")
+        raise MalformedError(
+            f"it lists no peers{''.join(f' ({problem})' for problem in found.problems[:1])}"
+        )
     return found
 
 
@@ -256,7 +261,9 @@ def clone_list() -> Path | None:
     try:
         here = Path.cwd()
         for root in (here, *here.parents, Path(__file__).parents[2]):
-            if all((root / it).is_file() for it in (LIST_NAME, "p2pnet/__init__.py", "setup.py")):
+            if all(
+                (root / file).is_file() for file in (LIST_NAME, "p2pnet/__init__.py", "setup.py")
+            ):
                 return root / LIST_NAME
     except OSError:  # the working directory is gone, or closed to this user
         pass
@@ -297,7 +304,7 @@ def read_all(
             if number >= REMOTE_MAX:
                 raise MalformedError(f"only {REMOTE_MAX} URLs and names are read")
             parts.append(_read_remote(source))
-            wanted += [it for it in parts[-1].remote if it not in wanted][:REMOTE_MAX]
+            wanted += [name for name in parts[-1].remote if name not in wanted][:REMOTE_MAX]
         except (UnreachableError, MalformedError) as error:
             failures[source] = f"--bootstrap {source}: {error}"
     found = _merged(parts)

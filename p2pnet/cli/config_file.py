@@ -237,7 +237,7 @@ def settings_of(context: click.Context) -> list[Setting]:
 def _options(command: click.Command) -> list[click.Option]:
     """Those that the file may have."""
     options = (it for it in command.params if isinstance(it, click.Option) and not it.hidden)
-    return [it for it in options if it.name not in ("config", "forget")]
+    return [option for option in options if option.name not in ("config", "forget")]
 
 
 def _key(param: click.Parameter) -> str:

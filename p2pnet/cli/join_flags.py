@@ -33,12 +33,14 @@ class JoinFlags:
     def __init__(
         self, settings: Sequence[Setting], bootstrap: Sequence[str], data_dir: Path
     ) -> None:
-        self._settings = {it.key: it for it in settings}
+        self._settings = {setting.key: setting for setting in settings}
         self._data_dir = data_dir.expanduser()
         self.sources = sources.given(bootstrap)
         self._clone_list = None if self.sources else sources.clone_list()
         self._peers = sources.Bootstrap(())
-        self.recalled = {it.key: it.value for it in settings if it.source == REMEMBERED}
+        self.recalled = {
+            setting.key: setting.value for setting in settings if setting.source == REMEMBERED
+        }
 
     def durable_sources(self) -> list[str]:
         """`sources`, as they can be read again after `read_peers`."""
@@ -72,10 +74,12 @@ class JoinFlags:
 
     def remember(self, service_id: str) -> None:
         """Stores the flags for the next run. The node must hold the data dir's lock."""
-        for it in self._settings.values():
-            if it.replaces is not None:
-                before = remembered.as_typed({it.key: it.replaces})
-                logger.warning("%s in %s replaces %s of the last run", it.key, it.source, before)
+        for setting in self._settings.values():
+            if setting.replaces is not None:
+                before = remembered.as_typed({setting.key: setting.replaces})
+                logger.warning(
+                    "%s in %s replaces %s of the last run", setting.key, setting.source, before
+                )
         flags = {
             key: self._durable(setting, service_id)
             for key, setting in self._settings.items()
@@ -97,9 +101,11 @@ class JoinFlags:
             case "config":
                 return os.path.abspath(str(setting.value))
             case "credential":
-                return [os.path.abspath(it) for it in values]
+                return [os.path.abspath(path) for path in values]
             case "members":
-                return [it if is_authority(it) else os.path.abspath(it) for it in values]
+                return [
+                    given if is_authority(given) else os.path.abspath(given) for given in values
+                ]
         return setting.value
 
     def notes(self) -> Iterator[str]:

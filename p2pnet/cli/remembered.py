@@ -48,7 +48,9 @@ def read(data_dir: Path) -> Flags:
         flags = json.loads(data)
     except (ValueError, RecursionError):
         flags = None
-    if not isinstance(flags, dict) or not all(it in KEYS and _is_value(flags[it]) for it in flags):
+    if not isinstance(flags, dict) or not all(
+        key in KEYS and _is_value(flags[key]) for key in flags
+    ):
         raise ResourceError(
             f"{path}, with the flags of the last run, is damaged or of a newer p2pnet: give them "
             f"again, together with --forget {ALL}"
@@ -65,7 +67,7 @@ def write(data_dir: Path, flags: Flags) -> None:
 
 def texts_of(value: object) -> list[str]:
     """The values of a flag, which may be repeatable."""
-    return [str(it) for it in (value if isinstance(value, list) else [value])]
+    return [str(text) for text in (value if isinstance(value, list) else [value])]
 
 
 def as_typed(flags: Flags) -> str:
@@ -79,4 +81,4 @@ def as_typed(flags: Flags) -> str:
 
 def _is_value(value: object) -> bool:
     several = value if isinstance(value, list) else [value]
-    return value is True or all(isinstance(it, str) for it in several)
+    return value is True or all(isinstance(text, str) for text in several)

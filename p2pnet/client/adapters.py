@@ -189,7 +189,7 @@ def write_adapter(
         for number, it in enumerate(places):
             columns = slice(number * rank, (number + 1) * rank)
             up[it.begin : it.begin + it.rows, columns] = weights[it.name("lora_B")]
-        down = np.concatenate([weights[it.name("lora_A")] for it in places])
+        down = np.concatenate([weights[place.name("lora_A")] for place in places])
         for prefix in prefixes:
             tensors[f"{_PEFT}{prefix}{layer}.lora_A.weight"] = down
             tensors[f"{_PEFT}{prefix}{layer}.lora_B.weight"] = up
@@ -266,7 +266,7 @@ class AdapterFile:
                     "it into the model with peft's merge_and_unload(), and import that model"
                 )
             rows = max((it.begin + it.rows for it in layers.get(layer, ())), default=0)
-            if len(up) != rows or any((it.columns,) != down.shape[1:] for it in layers[layer]):
+            if len(up) != rows or any((pair.columns,) != down.shape[1:] for pair in layers[layer]):
                 raise SpecError(
                     f"the adapter changes {layer}, {list(up.shape[:1])} x {list(down.shape[1:])}, "
                     f"which {graph.name} does not have: is it one of another model?"

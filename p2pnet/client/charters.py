@@ -254,7 +254,10 @@ def _new_release(seen: Governed, proposal: Service) -> records_pb2.Release | Non
     """What a proposal releases, unless that holds already."""
     assert proposal.charter is not None
     release = proposal.charter.release
-    holds = any(it.charter is not None and it.charter.release == release for it in seen.standing)
+    holds = any(
+        version.charter is not None and version.charter.release == release
+        for version in seen.standing
+    )
     return release if proposal.charter.HasField("release") and not holds else None
 
 

@@ -170,7 +170,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
         members: the peer ids of the running node and of those that it sees alive.
     """
     peers = read_all(sources, optional="all")
-    found = [Finding("bootstrap", it, "correct or remove it") for it in peers.problems]
+    found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.ways_in or peers.problems):
         advice = "name one with --bootstrap, unless this is the first node of a swarm"
@@ -201,7 +201,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
 
     trio.run(test_all)
     found += [results[addr] for addr in peers.addrs]
-    if not (has_joined or peers.ways_in) and all(it.advice for it in found):
+    if not (has_joined or peers.ways_in) and all(finding.advice for finding in found):
         advice = "see above, or name others with --bootstrap"
         found.append(Finding("bootstrap", "none of them can be joined", advice, fatal=True))
     return found
@@ -271,8 +271,8 @@ def _reach_of(capabilities: dict[str, Any]) -> str:
 
 def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
     """What the running node's test connections say about its ports and about relaying."""
-    tried = [it for it in checked.ports if it.tried]
-    closed = [it.port for it in tried if 2 * it.reached < it.tried]
+    tried = [port for port in checked.ports if port.tried]
+    closed = [port.port for port in tried if 2 * port.reached < port.tried]
     if closed and checked.public:
         detail = f"members cannot dial TCP {_ports(closed)} of this machine"
         advice = (
@@ -281,7 +281,7 @@ def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
         )
         yield Finding("firewall", detail, advice)
     elif tried and not closed:
-        yield Finding("firewall", f"members can dial TCP {_ports([it.port for it in tried])}")
+        yield Finding("firewall", f"members can dial TCP {_ports([port.port for port in tried])}")
     for route in checked.relays:
         if not route.works:
             detail = f"a test connection through {short(route.peer_id)} does not reach this machine"

@@ -75,10 +75,10 @@ async def apply(
             "makes a copy under a new one"
         )
     if by.newest.version < last.version:
-        since = [it for it in reversed(decisions) if it.version > by.newest.version]
-        needed = [it for it in since if it.before_id or it == last]
-        known = [lists.of(version_id(it.payload))[0].signed for it in needed]
-        data = [it.SerializeToString(deterministic=True) for it in known]
+        since = [version for version in reversed(decisions) if version.version > by.newest.version]
+        needed = [version for version in since if version.before_id or version == last]
+        known = [lists.of(version_id(version.payload))[0].signed for version in needed]
+        data = [signed.SerializeToString(deterministic=True) for signed in known]
         owners = log_pb2.AccessTerms.FromString(owners_terms(status.access).payload)
         data = [*by.lists[len(owners.charter) :], *data]
         await session.write_access(network, pass_on(user, status.access, data))

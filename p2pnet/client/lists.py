@@ -64,7 +64,7 @@ async def released(connection: Connection, named: str) -> records_pb2.Release | 
         return None
     known = await find_all(connection, lists, last) if step else [last]
     releases = [it.charter.release for it in known if it.charter and it.charter.HasField("release")]
-    steps = {str(it.step): it for it in reversed(releases)}
+    steps = {str(release.step): release for release in reversed(releases)}
     if found := steps.get(step or next(reversed(steps), "")):
         return found
     raise NotFoundError(

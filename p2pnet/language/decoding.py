@@ -63,8 +63,8 @@ class Spelling:
     def decoder(self, *, begins: bool = False) -> Decoder:
         """See `Tokenizer`."""
         led = any(
-            it["type"] == "Strip" or it.get("prepend_scheme") in ("first", "always")
-            for it in self._steps
+            step["type"] == "Strip" or step.get("prepend_scheme") in ("first", "always")
+            for step in self._steps
         )
         return _Stream(self, self._hidden, begins and led)
 

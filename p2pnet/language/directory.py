@@ -54,15 +54,17 @@ class Directory:
         self._files: dict[str, Any] = {}  # by tensor
         listed = listed_weights(path)
         found = sorted(path.glob("*.safetensors"))
-        if missing := sorted(listed - {it.name for it in found}):
+        if missing := sorted(listed - {file.name for file in found}):
             raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
         # Some have the same weights again, for other programs.
         listed = listed or {"model.safetensors"}
-        found = [it for it in found if it.name in listed] or [
-            it for it in found if not it.name.startswith(ELSEWHERE)
+        found = [file for file in found if file.name in listed] or [
+            file for file in found if not file.name.startswith(ELSEWHERE)
         ]
         if not found:
-            others = [it.name for it in path.iterdir() if it.suffix in (".bin", ".pt", ".pth")]
+            others = [
+                file.name for file in path.iterdir() if file.suffix in (".bin", ".pt", ".pth")
+            ]
             why = (
                 f"only {others[0]}, which could run code: save the model again with "
                 "`model.save_pretrained(DIRECTORY)`"
@@ -201,5 +203,5 @@ class Directory:
     def _name(self, tensor: str) -> str | None:
         bare = tensor.removeprefix("model.")
         old = bare.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta")
-        names = (tensor, *(prefix + it for it in (bare, old) for prefix in _PREFIXES))
+        names = (tensor, *(prefix + stem for stem in (bare, old) for prefix in _PREFIXES))
         return next((name for name in names if name in self._files), None)

@@ -16,7 +16,7 @@ _TURNED_IN_PART = ("phi3", "qwen3_5_text", "qwen3_5_moe_text")  # the others ign
 def _given(config: Config) -> Mapping[str, Any]:
     """What config.json says of positions: transformers 5 has all in `rope_parameters`."""
     given = config.mapping("rope_scaling") or config.mapping("rope_parameters")
-    if any(isinstance(it, dict) for it in given.values()):
+    if any(isinstance(entry, dict) for entry in given.values()):
         raise SpecError("positions that differ from layer to layer are not supported")
     return given
 

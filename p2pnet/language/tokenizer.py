@@ -229,7 +229,7 @@ class Published:
         hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
         self._encoder = Encoder(self._model)
         self._spelling = Spelling(self._model, self._added, hidden)
-        words = sorted((self._added[it] for it in special), key=len, reverse=True)
+        words = sorted((self._added[token] for token in special), key=len, reverse=True)
         self._special = re.compile("|".join(map(re.escape, words))) if words else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in ENCODERS

@@ -103,7 +103,9 @@ class Connectivity:
             answers = await self._dial_back.reached([port for port in ports if port in PORTS])
         for port in ports:
             tried = len(answers) if port in PORTS else 0
-            reply.ports.add(port=port, tried=tried, reached=sum(port in it for it in answers))
+            reply.ports.add(
+                port=port, tried=tried, reached=sum(port in answer for answer in answers)
+            )
         return reply
 
     def _outside_ports(self) -> Sequence[int]:
@@ -133,7 +135,9 @@ class Connectivity:
             advert, seen = gossip.advert_of(peer_id), network.seen_at(peer_id)
             if advert is None or advert.capabilities.reach == THROUGH:
                 continue
-            public = [it for it in advert.addrs if can_dial(it) and not is_private(parse(it).host)]
+            public = [
+                addr for addr in advert.addrs if can_dial(addr) and not is_private(parse(addr).host)
+            ]
             found += named(public[:1] or ([seen] if seen and peer_id in relays else []), peer_id)
         return tuple(found[:INVITATION_ADDRS])
 

@@ -84,7 +84,7 @@ class DialBack:
 
     def direct_members(self) -> list[str]:
         """Members that are connected without a relay: the others cannot see our address."""
-        members = {it.peer_id: it for it in self._gossip.members() if it.state.live}
+        members = {member.peer_id: member for member in self._gossip.members() if member.state.live}
         connected = [
             peer_id
             for peer_id in self._network.connected()
@@ -92,7 +92,8 @@ class DialBack:
         ]
         if all(is_loopback(parse(addr).host) for addr in self._network.addrs()):
             return connected
-        return [it for it in connected if not is_loopback(self._host(it))]  # through our relay
+        # Those on loopback have come through this node's relay.
+        return [peer for peer in connected if not is_loopback(self._host(peer))]
 
     def _via_relay(self, member: Member) -> bool:
         relayed = member.advert.addrs[: len(member.advert.capabilities.relays)]
@@ -103,11 +104,12 @@ class DialBack:
         """Connected members, of different IP groups if possible."""
         connected = self.direct_members()
         # Most others come by IPv4. Who sees us by IPv6 is asked if nobody else does.
-        connected = [it for it in connected if ":" not in self._host(it)] or connected
+        connected = [peer for peer in connected if ":" not in self._host(peer)] or connected
         # What those on the same local network reach says nothing about others.
-        connected = [it for it in connected if not in_our_networks(self._host(it))] or connected
+        outside = [peer for peer in connected if not in_our_networks(self._host(peer))]
+        connected = outside or connected
         self._rng.shuffle(connected)
-        by_group = {ip_group(it, self._network.seen_at(it)): it for it in connected}
+        by_group = {ip_group(peer, self._network.seen_at(peer)): peer for peer in connected}
         return list(dict.fromkeys((*by_group.values(), *connected)))[:JUDGES]
 
     def _host(self, peer_id: str) -> str:

@@ -188,7 +188,7 @@ class Reach:
 
     async def _judge(self, ports: Sequence[int]) -> str:
         """What most members say that try; UNKNOWN if there are none."""
-        answers = [set(ports) <= set(it) for it in await self._dial_back.reached(ports)]
+        answers = [set(ports) <= set(reached) for reached in await self._dial_back.reached(ports)]
         if not answers:
             return UNKNOWN
         return DIRECT if 2 * sum(answers) >= len(answers) else THROUGH
@@ -201,12 +201,16 @@ class Reach:
         """
         using = [way.relay for way in self.ways]
         now = trio.current_time()
-        others = [it for it in self._dial_back.direct_members() if self._closed.get(it, now) <= now]
+        others = [
+            peer for peer in self._dial_back.direct_members() if self._closed.get(peer, now) <= now
+        ]
         for peer_id in to_ask(using, others, self._rng):
             if peer_id in using or len(self.ways) < RELAYS:
                 await self._ask_relay(peer_id, is_new=peer_id not in using)
         tunnelled = [way.relay for way in self.ways if way.tunnelled]
-        spare = [it for it in others if it not in using and self._firewalled.get(it, now) <= now]
+        spare = [
+            peer for peer in others if peer not in using and self._firewalled.get(peer, now) <= now
+        ]
         if tunnelled and spare and [way.relay for way in self.ways] == using:
             await self._ask_relay(self._rng.choice(spare), is_new=True)
             if len(self.ways) > RELAYS:

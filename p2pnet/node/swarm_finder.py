@@ -92,7 +92,9 @@ class SwarmFinder:
     @property
     def _is_alone(self) -> bool:
         me = self._network.peer_id
-        return not any(it.state.live and it.peer_id != me for it in self._node.gossip.members())
+        return not any(
+            member.state.live and member.peer_id != me for member in self._node.gossip.members()
+        )
 
     async def _reread_sources(self) -> None:
         """Reads the sources again while alone: a list may have been unreachable, or outdated."""

@@ -213,7 +213,7 @@ class RotaryAttention(Joinable):
 def rotated(query: Tensor, key: Tensor, rope: Rope, caches: Caches | None) -> tuple[Tensor, Tensor]:
     """Both at their positions, [samples, heads, tokens, values]."""
     begin = (0,) if caches is None else caches.begin
-    cos, sin = (it.to(query.device) for it in _angles(rope, begin, query.shape[2]))
+    cos, sin = (angles.to(query.device) for angles in _angles(rope, begin, query.shape[2]))
     both = _turned(torch.cat([query, key], dim=1), cos, sin)
     return both[:, : query.shape[1]], both[:, query.shape[1] :]
 

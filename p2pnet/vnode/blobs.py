@@ -448,7 +448,8 @@ class BlobKeeper:
             )
         await self.check_claimant(request.network_id, caller.peer_id, request.claim)
         frozen = {ref.digest: None for ref in self.frozen_states(request.network_id).values()}
-        named, spare = [*request.digests, *frozen], [it for it in request.spare if it not in frozen]
+        named = [*request.digests, *frozen]
+        spare = [digest for digest in request.spare if digest not in frozen]
         for digest in self._ages.retain(request.network_id, named, self._swarm.now(), spare):
             await self._delete(digest)
         return vnode_pb2.RetainReply()

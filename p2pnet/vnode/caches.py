@@ -306,7 +306,9 @@ def product(
     if grouped and not query.is_cpu:
         # In float32, CUDA has `enable_gqa` only in the kernel that keeps all scores in memory.
         heads, grouped = query.shape[-3], False
-        key, value = (it.repeat_interleave(heads // it.shape[-3], dim=-3) for it in (key, value))
+        key, value = (
+            tensor.repeat_interleave(heads // tensor.shape[-3], dim=-3) for tensor in (key, value)
+        )
     return F.scaled_dot_product_attention(
         query, key, value, mask, dropout, is_causal, scale=scale or None, enable_gqa=grouped
     )

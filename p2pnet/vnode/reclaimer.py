@@ -140,7 +140,7 @@ class Reclaimer:
         """A cheap test, which spares most nodes the calls to all members."""
         owners = self._ages.owners()
         active = await ask_each(owners, self._is_active)
-        return bool(self._ages.without_owner()) or not all(active.get(it) for it in owners)
+        return bool(self._ages.without_owner()) or not all(active.get(owner) for owner in owners)
 
     async def _is_active(self, owner: str) -> bool:
         """Whether the DHT has a network or dataset, and no replica of its log says it is closed."""
@@ -274,4 +274,4 @@ def _load(file: Path) -> dict[str, Owner]:
     except LocalError as error:
         logger.warning("%s, which says whose the states here are, is ignored: %s", file, error)
         return {}
-    return {it.id: Owner(tuple(it.digests), it.uploader) for it in kept.owners}
+    return {owner.id: Owner(tuple(owner.digests), owner.uploader) for owner in kept.owners}

@@ -34,7 +34,7 @@ def head_of(
     found = []
     for vnode, slot in (
         (request.vnode, request.slot),
-        *((it.vnode, it.slot) for it in request.also),
+        *((receiver.vnode, receiver.slot) for receiver in request.also),
     ):
         if (place := _place_of(stages, vnode, slot, request.source)) is None:
             detail = f"{request.source} is not input {slot} of {vnode}, or both live on this host"

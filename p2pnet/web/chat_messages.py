@@ -53,7 +53,9 @@ class Message(Given):
         """As chat templates take it. Raises UsageError for pictures and sounds."""
         content = self.content or self.refusal
         if not isinstance(content, str):
-            other = next((it.type for it in content if it.type not in ("text", "refusal")), None)
+            other = next(
+                (part.type for part in content if part.type not in ("text", "refusal")), None
+            )
             if other:
                 raise UsageError(f"the model reads only text, not {other}")
             content = "".join(part.text or part.refusal for part in content)

@@ -188,17 +188,17 @@ class _TextLogprobs:
         found: dict[str, list[Any]] = {
             "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
         }  # fmt: skip
-        for it in chances:
-            text = self._show(it.token)
+        for chosen in chances:
+            text = self._show(chosen.token)
             top: dict[str, float] | None = None
-            if it.logprob is not None:  # the first token of a text follows nothing
+            if chosen.logprob is not None:  # the first token of a text follows nothing
                 top = {}
-                for token, logprob in (*it.top, (it.token, it.logprob)):
+                for token, logprob in (*chosen.top, (chosen.token, chosen.logprob)):
                     top.setdefault(self._show(token), logprob)
-            row = (text, it.logprob, top, self._length)
+            row = (text, chosen.logprob, top, self._length)
             for column, value in zip(found.values(), row, strict=True):
                 column.append(value)
-            self._length += len(self._decoder.feed(it.token))
+            self._length += len(self._decoder.feed(chosen.token))
         return found
 
     def _show(self, token: int) -> str:

@@ -31,7 +31,7 @@ class EmbeddingAsked(Given):
             raise UsageError("input must have a text, or several, and none that is empty")
         if len(given) > TEXTS_MAX:
             raise UsageError(f"input has {len(given)} texts: at most {TEXTS_MAX} at a time")
-        found = [it for it in given if isinstance(it, str)]
+        found = [text for text in given if isinstance(text, str)]
         if len(found) < len(given):
             # Programs send OpenAI's own, which mean something else to every other model.
             raise UsageError(

@@ -82,7 +82,11 @@ def shown(*flags: str) -> dict[str, tuple[Any, str]]:
 
 
 def test_every_flag_is_either_remembered_or_for_one_run() -> None:
-    keys = {it.opts[0][2:] for it in join_module.join.params if not getattr(it, "hidden", False)}
+    keys = {
+        param.opts[0][2:]
+        for param in join_module.join.params
+        if not getattr(param, "hidden", False)
+    }
     assert keys - FOR_ONE_RUN == set(remembered.KEYS)
 
 
@@ -91,7 +95,11 @@ def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path:
     assert "Remembered" not in said
     for _ in range(2):
         again, said = join()
-        differ = {it for it in NodeConfig.__slots__ if getattr(first, it) != getattr(again, it)}
+        differ = {
+            field
+            for field in NodeConfig.__slots__
+            if getattr(first, field) != getattr(again, field)
+        }
         assert differ == {"dedicated", "tickets"}  # the latter is a function
     assert f"Remembered from the last run: --bootstrap {PEER} --listen" in said
     assert f"--service {SERVICE}" in said

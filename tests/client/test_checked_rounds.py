@@ -128,7 +128,9 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
         monkeypatch.setattr(Trainer, slow_at, slow)
         network = await begun(swarm, check=check)
         before = await network.digest()
-        await swarm.until(lambda: any(it["step"] >= ROUND for it in swarm.emitted("committed")))
+        await swarm.until(
+            lambda: any(event["step"] >= ROUND for event in swarm.emitted("committed"))
+        )
         assert await network.digest() != before
 
 

@@ -103,7 +103,7 @@ def test_how_others_reach_this_node(mine: dict[str, Any], says: str, fatal: bool
 
 def test_members_without_a_relay_do_not_count_as_relayed() -> None:
     members = [member("me", ""), member("a", "relayed"), member("b", "relayed", "me")]
-    found = {it.check: it for it in of_swarm("me", members, announces=True)}
+    found = {finding.check: finding for finding in of_swarm("me", members, announces=True)}
     assert found["others"].detail == "1 relayed, 1 unreachable (no relay)"
     assert found["others"].advice
     assert "--announce" in found["reach"].detail
@@ -116,7 +116,7 @@ def test_failed_test_connections_get_advice(public: bool) -> None:
     checked.ports.add(port=4002, tried=3, reached=1)
     checked.relays.add(peer_id="relay", works=False)
     checked.relayed.add(peer_id="home", works=False)
-    found = {it.check: it.detail for it in of_reach(checked) if it.advice}
+    found = {finding.check: finding.detail for finding in of_reach(checked) if finding.advice}
     assert found.keys() - {"firewall"} == {"relay", "relaying"}
     assert ("port 4002" in found.get("firewall", "")) == public, "behind NAT that is normal"
 

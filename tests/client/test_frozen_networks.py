@@ -126,7 +126,7 @@ async def test_a_commit_that_an_earlier_version_accepted_changes_no_weights(
             earlier_version.setattr(restrictions, "_why_frozen", lambda entry, history: "")
             await take_over_and_commit(swarm, network, 1)
         swarm.kill(swarm["d"].peer_id)
-        await swarm.until(lambda: any(it["epoch"] > 2 for it in swarm.emitted("placed")))
+        await swarm.until(lambda: any(event["epoch"] > 2 for event in swarm.emitted("placed")))
         await assert_unchanged(network)
         swarm.add("idle")
         async with aclosing(network.serve(1)) as changes:

@@ -220,7 +220,9 @@ async def test_finished_network_gives_way_before_its_lease_ends(
 async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:
     """Trains until Ctrl-C comes, within the second epoch."""
     run = asyncio.create_task(network.train(data(), resume=True, **options))
-    await swarm.until(lambda: any(it["step"] >= 2 * ROUND for it in swarm.emitted("committed")))
+    await swarm.until(
+        lambda: any(event["step"] >= 2 * ROUND for event in swarm.emitted("committed"))
+    )
     run.cancel()
     await asyncio.gather(run, return_exceptions=True)
 

@@ -100,7 +100,11 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
         peer = swarm.add("b").peer_id
         await network.begin_job(data(), epochs=1000, batch_size=16)
         await swarm.until(lambda: trains(swarm, "b"))
-        asked = [it.request for it in swarm.letters if (it.method, it.to) == ("PNode/Round", peer)]
+        asked = [
+            letter.request
+            for letter in swarm.letters
+            if (letter.method, letter.to) == ("PNode/Round", peer)
+        ]
         unit = next(request.units[0] for request in reversed(asked) if request.units)
         request = RoundRequest(manifest=asked[-1].manifest, repeat=unit)
         request.after_step = swarm.emitted("round_over")[-1]["step"]
@@ -146,7 +150,9 @@ async def test_a_full_host_answers_without_kernels_and_says_so(
     monkeypatch.setattr("p2pnet.vnode.components.has_kernels", pytest.fail)
     async with MemorySwarm(tmp_path, "") as swarm:
         writer = await hosting_the_model(swarm, 0)
-        await asyncio.gather(*(check_answer(writer, it) for it in ("Ab ovo", "Ad mala", "Et")))
+        await asyncio.gather(
+            *(check_answer(writer, prompt) for prompt in ("Ab ovo", "Ad mala", "Et"))
+        )
         assert not swarm.emitted("refused")
         assert swarm["a"].host.usage.memory_bytes == size_of(LM)
     assert "lend 100.0 MiB more with --memory" in caplog.text

@@ -140,7 +140,7 @@ async def test_node_that_was_off_deletes_only_what_no_open_network_needs(
         await session.cancel(base, OWNER)
         assert stored(swarm["c"]) >= DIGESTS
         await switch_on(swarm, "c")
-        assert stored(swarm["c"]) & DIGESTS == {sha256(STATES[it]).hex() for it in "uv"}
+        assert stored(swarm["c"]) & DIGESTS == {sha256(STATES[vnode]).hex() for vnode in "uv"}
         await session.cancel(derived, OWNER)
         assert not stored(swarm["c"]) & DIGESTS
 

@@ -176,7 +176,9 @@ def test_pieces_of_four_bit_tensors_are_not_rounded_again(
     checkpoint = open_checkpoint(path)
     packed, whole = (
         States(graph, checkpoint, plan)
-        for graph, plan in (network_of(checkpoint, "lm", weights=it) for it in ("", "float32"))
+        for graph, plan in (
+            network_of(checkpoint, "lm", weights=weights) for weights in ("", "float32")
+        )
     )
     compared = 0
     for vnode, state in packed.items():

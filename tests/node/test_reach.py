@@ -66,8 +66,10 @@ class Members:
 
     def members(self) -> list[Any]:
         return [
-            SimpleNamespace(peer_id=it, state=SimpleNamespace(live=True), advert=self.advert(it))
-            for it in SEEN
+            SimpleNamespace(
+                peer_id=seen, state=SimpleNamespace(live=True), advert=self.advert(seen)
+            )
+            for seen in SEEN
         ]
 
     def advert(self, peer_id: str) -> Any:
