@@ -12,22 +12,21 @@ import hashlib
 import logging
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import cast
 
-from p2pnet.base.core import Tick, keep_latest
+from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import conductor_events as m
 from p2pnet.orchestrator.checked_rounds import CheckedRounds, Found, Made
 from p2pnet.orchestrator.committing import Commits
 from p2pnet.orchestrator.conductor_state import ConductorState, by_host
 from p2pnet.orchestrator.cuts import States
-from p2pnet.orchestrator.failures import RepeatedFailures
 from p2pnet.orchestrator.feeder import refused
 from p2pnet.orchestrator.ledger import Decide
+from p2pnet.orchestrator.trainers import Trainer, Trainers
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 from p2pnet.vnode import rounds
 
@@ -37,31 +36,11 @@ ASK_TIMEOUT_S = 20.0  # a peer waits a little for something to tell
 EVERY_S = 0.5
 WAITING_EVERY_S = 2.0  # once it has done its part
 IDLE_EVERY_S = 5.0
-REFUSED_S = 30.0  # until a peer that takes no part is asked again
 GATHER_S = 20.0  # after the first peer is ready, for others that get ready
 SILENT_S = 30.0
 RETRY_S = 5.0
 LOAD_TIMEOUT_S = 10.0
 SAID_MAX = 3  # peers, in a sentence
-FASTER_MAX = 4.0  # what a peer says of its speed, beside what is seen of it
-SPEEDS_MAX = 1024
-_UNABLE = (NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE)  # refusals of peers that will not train later
-
-
-@dataclass(slots=True)
-class _Trainer:
-    """A peer that trains, or could. Times are of the node's clock."""
-
-    at: float = 0.0  # when it is asked next
-    asked: bool = False
-    invited: bool = False  # it was asked to take part, and has not refused
-    ready: bool = False
-    kind: str = ""  # the fingerprint of how it rounds
-    heard_at: float = 0.0
-    states: States | None = None
-    why: str = ""  # it takes no part
-    code: int = 0  # of that refusal
-    has_failed: bool = False  # to train, since its last update
 
 
 class TrainingRounds:
@@ -81,15 +60,13 @@ class TrainingRounds:
         self._commits = commits
         self._decided = decided
         self._checks = checks
-        self._trainers: dict[str, _Trainer] = {}
-        self._speeds: dict[str, float] = {}  # samples a second, also of peers that are away
+        self._trainers = Trainers(network)
         self._round: rounds.Round | None = None
         self._base = b""
         self._after = self._steps = 0  # the commit that the round begins with, and its length
         self._made: dict[str, common_pb2.Signed] = {}  # units, by peer
         self._units: tuple[common_pb2.Signed, ...] = ()  # those that count, once it has ended
         self._job = b""
-        self._failures = RepeatedFailures()
         self._given_up = ""  # why the last round had no result
         self._gather_until: float | None = None
         self._waits_until = self._began = 0.0
@@ -130,7 +107,7 @@ class TrainingRounds:
         if self._round is None or not self._is_under_way:
             if self._given_up:
                 return f"the last round had no result: {self._given_up}"
-            why = next((it.why for it in self._trainers.values() if it.why), "")
+            why = next((it.why for it in self._trainers.by_peer.values() if it.why), "")
             if self._round is not None and not why:
                 return "the next round begins"
             return f"no peer trains it yet{why and ': '}{why}"
@@ -148,10 +125,10 @@ class TrainingRounds:
         """When `tick` must be called next, while the network is ready."""
         now = self._network.now
         if not self._wanted:
-            times = [self._trainers[peer].at for peer in self._still_repeat()]
+            times = [self._trainers.by_peer[peer].at for peer in self._still_repeat()]
             return min(times, default=None)
-        times = [it.at for it in self._trainers.values() if not it.asked]
-        if any(peer not in self._trainers for peer in self._network.hosts.alive):
+        times = [it.at for it in self._trainers.by_peer.values() if not it.asked]
+        if any(peer not in self._trainers.by_peer for peer in self._network.hosts.alive):
             times.append(now)
         if self._is_under_way:
             assert self._round is not None
@@ -166,13 +143,15 @@ class TrainingRounds:
         """Does what is due; the network is ready."""
         if not self._wanted:
             for peer in self._still_repeat():
-                if self._network.now >= self._trainers[peer].at:
-                    self._ask(peer, self._trainers[peer])
+                if self._network.now >= self._trainers.by_peer[peer].at:
+                    self._ask(peer, self._trainers.by_peer[peer])
             return
         network, now = self._network, self._network.now
         assert network.job is not None
         if network.job.signed.payload != self._job:
-            self._job_begins(network.job.signed.payload)
+            self._job, self._round = network.job.signed.payload, None
+            self._gather_until, self._given_up = None, ""
+            self._trainers.job_begins()
         if self._is_under_way and self._after != network.committed_step:
             self._round = None  # the network has gone back
         if self._is_under_way:
@@ -187,15 +166,15 @@ class TrainingRounds:
             return  # it is over, and will be committed
         if not self._is_under_way:
             self._begin()
-        for peer in [peer for peer in self._trainers if peer not in network.hosts.alive]:
-            del self._trainers[peer]
+        for peer in [peer for peer in self._trainers.by_peer if peer not in network.hosts.alive]:
+            del self._trainers.by_peer[peer]
         if self._checks is not None:
             since = min((int(it.step) for it in network.history.commits.commits), default=0)
-            for found in self._checks.without(self._kinds(), now, since):
+            for found in self._checks.without(self._trainers.verifiers(), now, since):
                 self._checked(found)
-        count = sum(it.ready or it.asked for it in self._trainers.values())
+        count = sum(it.ready or it.asked for it in self._trainers.by_peer.values())
         for peer in network.hosts.alive:
-            it = self._trainers.setdefault(peer, _Trainer(heard_at=now))
+            it = self._trainers.by_peer.setdefault(peer, Trainer(heard_at=now))
             if it.asked or now < it.at:
                 continue
             if network.hosts.may_host(peer, now) and (it.ready or count < rounds.TRAINERS_MAX):
@@ -213,7 +192,7 @@ class TrainingRounds:
             return
         host, now = event.asked.host, self._network.now
         asked = cast(pnode_pb2.RoundRequest, event.asked.request)
-        it = self._trainers.get(host)
+        it = self._trainers.by_peer.get(host)
         if it is None:
             return
         it.asked, is_now = False, asked.after_step == self._after and self._is_under_way
@@ -222,13 +201,11 @@ class TrainingRounds:
             if may_wait and now < it.heard_at + SILENT_S:
                 it.at = now + EVERY_S
             else:
-                it.at, it.ready, it.why = now + REFUSED_S, False, event.reason
-                it.invited, it.code = False, event.code
-                if event.code == BAD_REQUEST:
-                    self._training_failed(host, it, int(asked.after_step))
+                self._trainers.refused(host, event.code, event.reason, int(asked.after_step))
                 if is_now:
                     self._tell(rounds.Failed(host, event.reason))
-                self._end_if_hopeless()
+                if error := self._trainers.final_error():
+                    self._network.tell_feeder(refused(BAD_REQUEST, error))
             self.tick()
             return
         reply: pnode_pb2.RoundReply = event.reply
@@ -247,33 +224,6 @@ class TrainingRounds:
             it.at = now + IDLE_EVERY_S
         self.tick()
 
-    def _job_begins(self, job: bytes) -> None:
-        """All are asked anew: what was refused or failed before may succeed in this job."""
-        self._job, self._round, self._gather_until, self._given_up = job, None, None, ""
-        self._failures.forget()
-        for trainer in self._trainers.values():
-            trainer.at = trainer.heard_at = self._network.now
-            trainer.why, trainer.code, trainer.has_failed = "", 0, False
-
-    def _training_failed(self, peer: str, trainer: _Trainer, after_step: int) -> None:
-        """A peer cannot compute the round after a step. The first time it is retried at once."""
-        self._failures.failed(peer, after_step, trainer.why)
-        if not trainer.has_failed:
-            trainer.at, trainer.has_failed = self._network.now + EVERY_S, True
-
-    def _end_if_hopeless(self) -> None:
-        """Ends the job once nobody is still trying, and `RepeatedFailures` says so."""
-        network, step, here = self._network, self._network.committed_step, self._here()
-        for peer, trainer in here.items():
-            is_trying = trainer.ready or trainer.invited or trainer.code == BAD_REQUEST
-            if is_trying and not self._failures.keeps_failing(peer, step):
-                return
-        unable = {peer for peer, trainer in here.items() if trainer.code in _UNABLE}
-        known = (*network.hosts.alive, *self._speeds)  # who has trained before may come back
-        candidates = (p for p in known if p not in unable and p not in network.hosts.condemned)
-        if error := self._failures.final_error(step, candidates):
-            network.tell_feeder(refused(BAD_REQUEST, error))
-
     @property
     def _is_under_way(self) -> bool:
         return self._round is not None and self._round.phase is not rounds.Phase.OVER
@@ -286,8 +236,8 @@ class TrainingRounds:
             return
         if self._gather_until is None:
             self._gather_until = now + GATHER_S
-        late = [it for it in self._here().values() if not it.ready and not it.why]
-        unknown = len(self._trainers) < len(network.hosts.alive)
+        late = [it for it in self._trainers.present().values() if not it.ready and not it.why]
+        unknown = len(self._trainers.by_peer) < len(network.hosts.alive)
         if (late or unknown) and now < self._gather_until:
             return
         job = network.job
@@ -299,30 +249,25 @@ class TrainingRounds:
         self._units = ()
         self._made.clear()
         # Also who still gets ready: otherwise the quickest to get ready would be the majority.
-        willing = [peer for peer, trainer in self._here().items() if trainer.invited]
+        willing = [peer for peer, trainer in self._trainers.present().items() if trainer.invited]
         idle = [peer for peer in willing if peer not in shares]
         verified = self._checks is not None
         self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
         self._began = now
         for peer in self._round.peers:
-            self._trainers[peer].states, self._trainers[peer].at = None, now
+            self._trainers.by_peer[peer].states, self._trainers.by_peer[peer].at = None, now
         network.note("round_begun", step=self._after, steps=self._steps, hosts=sorted(shares))
-
-    def _here(self) -> dict[str, _Trainer]:
-        """Who trains, or could."""
-        hosts = self._network.hosts
-        return {
-            peer: it
-            for peer, it in self._trainers.items()
-            if peer in hosts.alive and peer not in hosts.condemned
-        }
 
     def _shares(self) -> dict[str, int]:
         """How many samples of a step each peer would take in a round that began now."""
         network = self._network
         assert network.job is not None
-        ready = [peer for peer, it in self._here().items() if it.ready and not self._repeats(peer)]
-        speeds = {peer: self._speeds.get(peer, 0.0) for peer in ready}
+        ready = [
+            peer
+            for peer, it in self._trainers.present().items()
+            if it.ready and not self._repeats(peer)
+        ]
+        speeds = {peer: self._trainers.speeds.get(peer, 0.0) for peer in ready}
         return rounds.divided(network.job.begin.batch_size, speeds, network.graph.micro_batches)
 
     @property
@@ -331,7 +276,7 @@ class TrainingRounds:
         job = self._network.job
         return job is not None and self._after + 2 * self._steps <= job.last_step
 
-    def _ask(self, peer: str, it: _Trainer) -> None:
+    def _ask(self, peer: str, it: Trainer) -> None:
         network = self._network
         part, takes_part = None, False
         if self._is_under_way and self._round is not None:
@@ -356,7 +301,7 @@ class TrainingRounds:
         network.out.append(m.AskHost(peer, request, ASK_TIMEOUT_S))
 
     def _take(
-        self, host: str, it: _Trainer, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
+        self, host: str, it: Trainer, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         """A peer of the present round has answered."""
         network = self._network
@@ -380,29 +325,16 @@ class TrainingRounds:
                 self._tell(rounds.Failed(host, "it shows something else than its part"))
                 return
             self._made[host], count = reply.unit, int(unit.samples * unit.steps)
-            it.has_failed = False
-            # Who says to be far faster than it was here would get the others' work, too.
-            elapsed_s = max(1e-3, network.now - self._began)
-            seconds = min(max(elapsed_s / FASTER_MAX, reply.seconds), elapsed_s)
-            keep_latest(self._speeds, host, count / seconds, SPEEDS_MAX)
+            seconds = self._trainers.trained(host, count, reply.seconds, network.now - self._began)
             made = Made(host, unit.update.digest, unit.fingerprint, reply.unit)
             waits = self._checks is not None and self._checks.made(
-                made, self._after, seconds, self._kinds()
+                made, self._after, seconds, self._trainers.verifiers()
             )
             self._tell(rounds.Finished(host, count, waits))
         elif host not in self._made:
             self._tell(rounds.Working(host, min(reply.steps, self._steps)))
 
     # Checks
-
-    def _kinds(self) -> dict[str, str]:
-        """Who could repeat what others have trained, and how they round."""
-        hosts, now = self._network.hosts, self._network.now
-        return {
-            peer: it.kind
-            for peer, it in self._trainers.items()
-            if it.invited and peer in hosts.alive and hosts.may_host(peer, now)
-        }
 
     def _repeats(self, peer: str) -> bool:
         """Whether a peer repeats what another has trained, or will."""
@@ -414,8 +346,8 @@ class TrainingRounds:
         if self._checks is None or not network.ready or self._commits.busy:
             return []
         busy = {it.by for it in self._checks.cases if network.now < it.until}
-        here = busy & self._trainers.keys() & set(network.hosts.alive)
-        return [peer for peer in sorted(here) if not self._trainers[peer].asked]
+        here = busy & self._trainers.by_peer.keys() & set(network.hosts.alive)
+        return [peer for peer in sorted(here) if not self._trainers.by_peer[peer].asked]
 
     def _has_repeated(
         self, host: str, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
@@ -435,7 +367,7 @@ class TrainingRounds:
             return
         made = Made(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
-            self._checked(self._checks.repeated(case, made, self._kinds()))
+            self._checked(self._checks.repeated(case, made, self._trainers.verifiers()))
 
     def _checked(self, found: Found) -> None:
         """Others have repeated what a peer has trained, in this round or the one before."""
@@ -462,8 +394,8 @@ class TrainingRounds:
                 case rounds.Fold(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
                     for peer in self._round.peers:
-                        if peer in self._trainers:
-                            self._trainers[peer].at = now
+                        if peer in self._trainers.by_peer:
+                            self._trainers.by_peer[peer].at = now
                 case rounds.Commit(holders):
                     self._commit(holders)
                 case rounds.GiveUp(why):
@@ -474,7 +406,7 @@ class TrainingRounds:
         network, done = self._network, self._round
         assert done is not None
         self._over("")
-        made = self._trainers[holders[0]].states
+        made = self._trainers.by_peer[holders[0]].states
         assert made is not None
         names = holders[:HOLDERS_MAX]
         new = {
