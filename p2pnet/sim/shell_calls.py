@@ -113,7 +113,8 @@ class Server(Program):
         machine, later = self.machine, Later()
         machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode() + _bytes(request))
         if isinstance(request, End):
-            if request.heard is None:  # else the request came twice
+            # Else the request came twice, or after its caller gave up: nothing would end its task.
+            if request.heard is None and request.open:
                 self.loop.enter(self._stream, peer_id, method, request)
             later.answer(b"")
         elif isinstance(request, Packet):

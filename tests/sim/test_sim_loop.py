@@ -6,8 +6,10 @@ import asyncio
 
 import pytest
 
+from p2pnet.sim import streams
 from p2pnet.sim.loop import ProcessLoop
 from p2pnet.sim.machine import Machine
+from p2pnet.sim.shell_calls import Server
 from p2pnet.sim.world import World
 
 
@@ -75,3 +77,15 @@ def test_what_nobody_catches_is_noted() -> None:
     loop.enter(loop.call_soon, fail)
     assert len(errors) == 1
     assert "ValueError: a bug" in errors[0]
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+def test_a_stream_that_broke_before_it_was_served_starts_no_task(is_open: bool) -> None:
+    world, errors = World(), list[str]()
+    caller, server = world.machine(), Server(world.machine())
+    server.loop = ProcessLoop(server.machine, errors)
+    _, end = streams.pair(caller, server.machine)
+    if not is_open:
+        end.reset("hung up")
+    server.serve(caller.peer_id, ("Blob/Put", end, 1.0))
+    assert (end.heard is not None) == is_open
