@@ -72,11 +72,9 @@ class Year:
         output = output.replace(".csv", ".npz")
         earlier = self.swarm.cli("export", charter, "--output", output, "--step", "44", node=cleo)
         assert "has released no step 44, but step 45" in earlier.sentence()
-        for verb, why in (
-            (("generate", charter, "--prompt", "Hi"), "digits-45 is not a language model"),
-            (("chat", charter, "--message", "Hi"), "the model has no chat template"),
-        ):
-            assert why in self.swarm.cli(*verb, node=cleo).sentence()
+        for verb, flag in (("generate", "--prompt"), ("chat", "--message")):
+            refused = self.swarm.cli(verb, charter, flag, "Hi", node=cleo)
+            assert "digits-45 is not a language model" in refused.sentence()
         here = ("--json", "--data-dir", str(cleo.data_dir))
         serving = self.swarm.process("serve", charter, "--copies", "1", *here)
         assert len(json.loads(serving.next_line() or "")["peers"]) == 1
