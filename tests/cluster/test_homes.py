@@ -106,12 +106,15 @@ def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None
         try:
             public = [internet.public() for _ in range(3)]
             private = [internet.home(), internet.home(), strange := internet.home(symmetric=True)]
-            private.append(internet.beside(private[0]))
             homes.bootstrap = homes.join(public[0])["addrs"][0]
             for host in (*public[1:], *private):
                 homes.join(host)
             expected = dict.fromkeys(public, "direct") | dict.fromkeys(private, "relayed")
-            until(lambda: homes.reach(private[0]) == expected, START_S, "all know their reach")
+            until(lambda: homes.reach(public[0]) == expected, START_S, "all know their reach")
+            # Only now: who dials a neighbour that has no relay yet needs no better way to it.
+            homes.join(neighbour := internet.beside(private[0]))
+            expected[neighbour] = "relayed"
+            until(lambda: homes.reach(neighbour) == expected, START_S, "the last knows its reach")
             assert homes.cli(private[0], "submit", str(spec)).rc == 0
             options = ("--epochs", str(EPOCHS), "--batch-size", str(BATCH), "--seed", str(SEED))
             training = Process(
@@ -128,6 +131,9 @@ def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None
             homes.processes[public[2]].signal(signal.SIGKILL)
             lines = [json.loads(training.next_line() or "") for _ in range(EPOCHS)]
             assert lines[-1]["model_digest"] == model_digest(plainly_trained(STEPS))
+            # Who has called whom so far depends on the placement. This one involves every node.
+            everywhere = ("--name", "everywhere", "--hosts-min", str(len(expected) - 1))
+            assert homes.cli(neighbour, "submit", str(spec), *everywhere).rc == 0
             kinds = {"local", "called back", "punched"}
             until(lambda: {how for _, _, how in homes.ways()} == kinds, START_S, "no relays")
             for one, other, how in homes.ways():
