@@ -339,16 +339,20 @@ class PNode:
             for peer_id in self.network.connected():
                 if not self.closed.admits(peer_id):  # it was, but is no member any more
                     await self.network.drop(peer_id)
-            host, said = self.roles.host, self.advert.capabilities
-            now = replace(
-                said,
-                memory_used_bytes=host.usage.memory_bytes,
-                vnodes=host.usage.vnodes,
-                serving=host.serving,
-                fingerprint=host.fingerprint,
-            )
-            if now != said:
-                self.advert.change(now)
+            self.advertise_usage()
+
+    def advertise_usage(self) -> None:
+        """Tells the members what this node hosts now; on the trio thread."""
+        host, said = self.roles.host, self.advert.capabilities
+        now = replace(
+            said,
+            memory_used_bytes=host.usage.memory_bytes,
+            vnodes=host.usage.vnodes,
+            serving=host.serving,
+            fingerprint=host.fingerprint,
+        )
+        if now != said:
+            self.advert.change(now)
 
     def _addrs_changed(self, before: Sequence[str]) -> None:
         addrs = self.network.own_addrs()
