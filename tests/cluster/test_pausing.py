@@ -58,7 +58,7 @@ def test_training_does_not_notice_that_hosts_pause(
                 assert swarm.cli("resume", node=first).rc == 0
                 until(lambda: not paused(swarm), START_S, "others see its end")
                 seen = {row["peer_id"]: row for row in swarm.nodes[0].client.members()}
-                assert seen[first.peer_id]["capabilities"]["vnodes"] == 0
+                assert seen[first.peer_id]["capabilities"]["memory_used_bytes"] == 0
                 second = next(node for node in hosting() if node is not first)
                 pausing = pool.submit(pause, second)
             network.train_step(x, y)
