@@ -60,9 +60,10 @@ def test_of_many_creators_one_wins(s3: S3Server) -> None:
     bucket = open_bucket("s3://states")
     bucket.create("first", b"")  # the probe, for which creators would wait one by one
     with ThreadPoolExecutor(8) as pool:
-        for key in "abcd":
-            won = list(pool.map(bucket.create, key * 8, (b"%d" % n for n in range(8))))
-            assert won.count(True) == 1
+        # No other test has a folder of these names: SeaweedFS removes emptied folders later.
+        for key in ("race1", "race2", "race3", "race4"):
+            won = list(pool.map(bucket.create, [key] * 8, (b"%d" % n for n in range(8))))
+            assert won.count(True) == 1, key
             assert s3.objects[key] == b"%d" % won.index(True)
 
 
