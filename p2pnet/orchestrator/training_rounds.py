@@ -115,6 +115,8 @@ class TrainingRounds:
         left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
         working = [part.steps for part in parts.values() if not part.update and not part.why]
         said = "what they have trained is put together"
+        if any(part.unsure and not part.why for part in parts.values()):
+            said = "their updates are being verified"
         if working:
             said = f"the slowest has done {min(working)} of {self._steps} steps"
         count = len(parts) - len(left_out)
