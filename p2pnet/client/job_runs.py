@@ -45,7 +45,7 @@ async def begin_or_resume(
         and last.after_step + last.steps == noted["after_step"] + epochs * in_epoch
     )
     if is_interrupted and (not status.job.HasField("end") or status.job.end.state == DONE):
-        say(f"an earlier command has begun the same run of {network.name}: following it")
+        say(f"the same run of {network.name} was interrupted or is under way: following its job")
         return epochs - int(last.epochs)
     epochs_done = done // in_epoch if is_interrupted and 0 < done < epochs * in_epoch else 0
     if epochs_done:
