@@ -22,7 +22,7 @@ from p2pnet.graph.statements import may_compare
 from p2pnet.orchestrator.results_seen import Judge
 from p2pnet.v1 import common_pb2
 
-PATIENCE, GRACE_S = 4.0, 60.0  # for who repeats a unit: times what that took its peer, and more
+PATIENCE, GRACE_S = 8.0, 60.0  # for who repeats a unit: times what that took its peer, and more
 OTHER_RESULT = "another peer gets something else"
 NOT_REPRODUCED = "a peer that rounds differently cannot reproduce it"
 
@@ -133,8 +133,9 @@ class CheckedRounds:
         return min((case.until for case in self.cases), default=math.inf)
 
     def asked(self, by: str, now: float) -> Case | None:
-        """What a peer is to repeat now, if anything."""
-        case = next((it for it in self.cases if it.by == by), None)
+        """What a peer is to repeat now, if anything: disputes first, then the oldest."""
+        assigned = (case for case in self.cases if case.by == by)
+        case = max(assigned, key=lambda case: case.is_contested, default=None)
         if case is not None:
             case.until = min(case.until, now + PATIENCE * case.takes_s + GRACE_S)
         return case

@@ -115,3 +115,12 @@ def test_an_author_that_claims_to_be_fast_gets_no_second_draw() -> None:
     for verifier in ("b", ME, ME):
         assert core.asked(verifier, 0.0) is not None
         assert core.without(peers, core.deadline()) == []
+
+
+def test_disputes_are_settled_before_other_work() -> None:
+    core = checks()
+    core.made(made("a", b"1"), 0, 10, {"a": USUAL, ME: OTHER})
+    core.made(made("b", b"1"), 0, 10, {"b": OTHER, "a": USUAL})
+    _, disputed = core.cases
+    core.repeated(disputed, made("a", b"2"), PEERS)
+    assert core.asked(ME, 0.0) is disputed
