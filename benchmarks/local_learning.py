@@ -21,7 +21,7 @@ from torch.nn import functional as F
 from torch.utils.flop_counter import FlopCounterMode
 
 from p2pnet.data.datasets import batches, open_data
-from p2pnet.vnode.components import init_seed
+from p2pnet.vnode.layers.components import init_seed
 
 Batches = Iterator[tuple[Tensor, Tensor]]
 BATCH, SEQUENCES = 32, 16

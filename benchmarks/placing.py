@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, TensorSpec
-from p2pnet.orchestrator.costs import HostView, predict
-from p2pnet.orchestrator.placement import place
+from p2pnet.orchestrator.placement.cost_model import HostView, predict
+from p2pnet.orchestrator.placement.placer import place
 
 SIZES = ((100, 20), (1_000, 100), (10_000, 1_000))  # VNodes, PNodes
 _SEED = 7

@@ -2,8 +2,8 @@
 
 Plain torch on one thread, no network: a transformer learns the text of Python's library. One peer
 trains it alone; four share each step; four train apart, each on its own quarter of the text, and
-share what has changed as `p2pnet.vnode.updates` does, as torchft's `DiLoCo` with the same settings,
-or as hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
+share what has changed as `p2pnet.features.diloco.outer_step` does, as torchft's `DiLoCo` with the
+same settings, or as hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from p2pnet.features.diloco.outer_step import GRAIN, beta_of, momentum_of, share_of
 from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
-from p2pnet.vnode.updates import GRAIN, beta_of, momentum_of, share_of
 
 ALONE, IN_STEP, APART = "alone", "in-step", "apart"
 TORCHFT, HIVEMIND = "torchft", "hivemind"  # whose peers keep their optimizers from round to round

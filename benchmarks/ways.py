@@ -25,13 +25,13 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Hops, HopsServer
 from p2pnet.net.bridge import AsyncioThread
-from p2pnet.net.channel import socket_uri
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.libp2p import open_network
-from p2pnet.net.meeting import Meetings
-from p2pnet.net.relay import Pace, Relay, Relayed
-from p2pnet.net.server import Caller, RpcServer
+from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.relay import Pace, Relay, Relayed
+from p2pnet.net.rpc.channel import socket_uri
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, RpcServer
 from p2pnet.v1 import vnode_pb2
 
 LOOPBACK = "127.0.0.1"

@@ -12,15 +12,15 @@ import numpy as np
 from talkative import config, tokenizer_files
 from tokenizers import Tokenizer as Model
 
-from p2pnet.client.generation import Piece, Writer
 from p2pnet.errors import UnreachableError
+from p2pnet.features.language.generation.generator import Piece, Writer
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.models.families import design
+from p2pnet.features.language.text.channels import GEMMA_MARKS, MARKS
+from p2pnet.features.language.text.tokenizer import Published
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.language.channels import GEMMA_MARKS, MARKS
-from p2pnet.language.families import design
-from p2pnet.language.sampling import Sampling
-from p2pnet.language.tokenizer import Published
 
 CONTEXT = 4096
 VOCABULARY = 272

@@ -8,11 +8,11 @@ from typing import Any
 from memory_wire import keypair_of
 
 from p2pnet.base import keys
-from p2pnet.dht.manifest import network_id_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.history import History
-from p2pnet.log.keepers import prove, vote
 from p2pnet.log.new_entries import new_cancellation, new_claim, new_closing, new_commit
+from p2pnet.log.replication.quorum import prove, vote
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 OWNER = "owner"

@@ -8,12 +8,12 @@ from typing import Any
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht import governing
-from p2pnet.dht.charter import Changes
-from p2pnet.dht.governing import Governed, Stage
-from p2pnet.dht.lists import Lists
-from p2pnet.dht.proposals import open_any, version_id
-from p2pnet.dht.service import Service
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.records import charter_actions
+from p2pnet.records.charter import Changes
+from p2pnet.records.charter_actions import Governed, Stage
+from p2pnet.records.proposals import open_any, version_id
+from p2pnet.records.service import Service
 from p2pnet.v1.records_pb2 import SignedService
 
 START_MS = 1_800_000_000_000
@@ -30,7 +30,7 @@ def begun(
 ) -> SignedService:
     """The first list of a charter, signed by as many as must."""
     keys = [keypair_of(name) for name in names]
-    signed = governing.begin("club", key_of(*names), threshold, keys[0], now_ms, **more)
+    signed = charter_actions.begin("club", key_of(*names), threshold, keys[0], now_ms, **more)
     for key in keys[1:threshold]:
         signed = Governed(Lists(), "").sign(signed, key, now_ms)
     return signed
@@ -68,7 +68,7 @@ class Person:
 
     def objects(self, proposal: str, why: str) -> None:
         """As `p2pnet object`."""
-        self.lists.add(governing.oppose(self.sees.find(proposal).signed, self.key, why))
+        self.lists.add(charter_actions.oppose(self.sees.find(proposal).signed, self.key, why))
 
     def stage(self, proposal: str, now_ms: int) -> Stage:
         """What has become of a proposal on the board."""

@@ -14,11 +14,11 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 
 from p2pnet.base import keys
-from p2pnet.dht.manifest import network_id_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array, Buffer, digest_of, encode
 from p2pnet.log.entries import placement_of
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
 BOSS = "boss"  # orchestrates, and is granted to

@@ -1,7 +1,7 @@
 """A swarm in virtual time, as tests see it: nodes by name, calls that they can meddle with.
 
-Nodes are those of the simulator (`p2pnet.sim.shell_node`), which compute with torch here and
-have real files. A test is one more process of their world: see `virtual_time`. The DHT is a
+Nodes are those of the simulator (`p2pnet.features.sim.nodes.pnode`), which compute with torch here
+and have real files. A test is one more process of their world: see `virtual_time`. The DHT is a
 dict, and everybody sees the same members.
 """
 
@@ -22,18 +22,18 @@ from virtual_time import InlineCompute
 
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
-from p2pnet.dht.records import OpenRecord, merge, open_record
 from p2pnet.errors import UnreachableError
+from p2pnet.features.sim.environment.event_loop import running
+from p2pnet.features.sim.nodes.membership_model import ToldView
+from p2pnet.features.sim.nodes.pnode import MEMORY_BYTES, Folder, ShellNode
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.net.channel import method_of
-from p2pnet.net.server import Method
-from p2pnet.sim.loop import running
-from p2pnet.sim.shell_node import MEMORY_BYTES, Folder, ShellNode
-from p2pnet.sim.views import ToldView
+from p2pnet.net.rpc.channel import method_of
+from p2pnet.net.rpc.server import Method
+from p2pnet.records.record import OpenRecord, merge, open_record
 from p2pnet.v1 import Asks, common_pb2, gossip_pb2, log_pb2, orchestrator_pb2
 
 M = TypeVar("M", bound=Message)

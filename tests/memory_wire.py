@@ -1,7 +1,7 @@
 """Calls between machines of a simulated world, with which a test can meddle.
 
-What carries them is `p2pnet.sim.shell_calls`. Faults go between: hooks that every call passes,
-delays, copies.
+What carries them is `p2pnet.features.sim.nodes.rpc`. Faults go between: hooks that every call
+passes, delays, copies.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from google.protobuf.message import Message
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import P2PNetError, UnreachableError
+from p2pnet.features.sim.environment.event_loop import running
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.nodes.pnode import contact_of
+from p2pnet.features.sim.nodes.rpc import Dialer, MessageStream
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
-from p2pnet.net.dialer import PeerContact
-from p2pnet.net.server import Caller
-from p2pnet.sim.loop import running
-from p2pnet.sim.machine import Machine
-from p2pnet.sim.shell_calls import Dialer, MessageStream
-from p2pnet.sim.shell_node import contact_of
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.net.rpc.server import Caller
 
 __all__ = ["contact_of"]
 

@@ -14,13 +14,13 @@ from memory_wire import keypair_of
 
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_events import StepResult
-from p2pnet.client.training_shell import TrainingRun
-from p2pnet.dht.manifest import Terms
+from p2pnet.client.training.feeder_events import StepResult
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.orchestrator.runs import units_of
+from p2pnet.orchestrator.placement.partitioning import units_of
+from p2pnet.records.manifest import Terms
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.vnode.state import model_digest
 
@@ -168,7 +168,7 @@ def _modules(weights: dict[str, Array] | None = None) -> Any:
     import torch
     from torch import nn
 
-    from p2pnet.vnode.components import init_seed
+    from p2pnet.vnode.layers.components import init_seed
 
     model = nn.ModuleDict()
     for node in SMALL["nodes"]:

@@ -20,10 +20,10 @@ from manual import (
 )
 
 from p2pnet.cli import cli
-from p2pnet.cli.config_file import read_config
-from p2pnet.cli.join import join
+from p2pnet.cli.node.config_file import read_config
+from p2pnet.cli.node.join import join
+from p2pnet.features.sim.scenarios import SCENARIOS
 from p2pnet.graph.spec import load_spec
-from p2pnet.sim.scenarios import SCENARIOS
 
 # What the excerpts of specs leave out.
 REST = {

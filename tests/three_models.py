@@ -19,7 +19,7 @@ from p2pnet.client.from_torch.models import spec_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.components import draw_seed
+from p2pnet.vnode.layers.components import draw_seed
 
 SEED = 7
 MODELS = ("mlp", "resnet", "transformer")

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 import p2pnet
 from benchmarks.peers import talk
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
-from p2pnet.language.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import Published
 from tests.talkative import config, tokenizer_files
 
 RATE, WARM, STEPS = 1e-2, 2, 6  # of SGD; steps before the time is taken, and after

@@ -14,9 +14,9 @@ from benchmarks.peers import bulk, talk
 from p2pnet.base.keys import KeyPair
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import Hops, HopsServer
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import make_certificate
-from p2pnet.net.server import Caller, RpcServer
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, RpcServer
 from p2pnet.v1 import vnode_pb2
 
 _TIMEOUT_S = 30.0

@@ -23,7 +23,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Type
 
 from benchmarks.peers import talk
-from p2pnet.language.checkpoint import open_checkpoint
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 
 SERVER = "llama-server"
 _START_S = 60.0

@@ -20,13 +20,13 @@ import numpy as np
 import p2pnet
 from benchmarks.peers import talk, timing
 from p2pnet.client import Network
-from p2pnet.client.generation import Writer
-from p2pnet.client.guessing import Guess, Guesser
-from p2pnet.client.passes import STANDBY
-from p2pnet.client.serving import Serving
-from p2pnet.graph.groups import regrouped
+from p2pnet.client.inference.routing import STANDBY
+from p2pnet.client.inference.serving import Serving
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.generation.speculative_decoding import Guess, Guesser
+from p2pnet.graph.colocation import regrouped
 from p2pnet.graph.spec import load_spec
-from p2pnet.language.sampling import Sampling
 from p2pnet.v1 import control_pb2
 
 _WRITE_S = 200.0

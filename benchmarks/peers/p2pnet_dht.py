@@ -13,10 +13,10 @@ from benchmarks.peers import talk
 from p2pnet.base import clock, keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import name_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import NETWORK, OpenRecord, make_record
 from p2pnet.net.libp2p import open_network
+from p2pnet.records.keyspace import name_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import NETWORK, OpenRecord, make_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 TIMEOUT_S = 30.0

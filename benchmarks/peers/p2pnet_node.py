@@ -14,5 +14,5 @@ if __name__ == "__main__":
     advertised = (f"127.0.0.1:{sys.argv.pop(1)}",)
     sys.argv.insert(1, "join")
     # There is no option for this.
-    with patch("p2pnet.node.own_advert.grpc_targets", lambda addrs, grpc: advertised):
+    with patch("p2pnet.node.local_record.grpc_targets", lambda addrs, grpc: advertised):
         main()

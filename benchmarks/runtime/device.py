@@ -17,8 +17,8 @@ from benchmarks.runtime.lines import Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import Swarm
 from benchmarks.systems import ROOT
 from p2pnet.base.units import CPU
+from p2pnet.features.verification.comparison import TOLERANCE
 from p2pnet.node.hardware import find_devices
-from p2pnet.vnode.comparison import TOLERANCE
 
 _RUN_S = 500.0  # a deadline that only a bug meets
 _TEXTS, _PICTURES = 8, 64

@@ -9,7 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
-from p2pnet.web.metrics import Seen, write
+from p2pnet.features.dashboard.metrics import Seen, write
 
 LENT = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")

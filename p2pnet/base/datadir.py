@@ -256,7 +256,7 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-SEALED = b"p2pnet\0"  # how files with a kind and a version begin: see `p2pnet.base.sealed`
+SEALED = b"p2pnet\0"  # how files with a kind and a version begin: see `p2pnet.base.versioned_files`
 _VERSION_AT = len(SEALED) + 4
 
 

@@ -28,7 +28,6 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import record_key
 from p2pnet.errors import CancelledByUs, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
@@ -37,6 +36,7 @@ from p2pnet.gossip.snapshot import KNOWN_MAX, Known, recalled
 from p2pnet.gossip.statements import OpenAdvert
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import ConnectionChange, Network, PeerInfo
+from p2pnet.records.keyspace import record_key
 
 MEMBERS_KEY = record_key("/p2pnet/members")
 ENOUGH_PROVIDERS = 16  # with this many live providers, others need not provide the key

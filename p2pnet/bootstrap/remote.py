@@ -14,7 +14,7 @@ from concurrent.futures import Future, wait
 from typing import TypeVar
 
 from p2pnet.base import clock
-from p2pnet.base.texts import printable
+from p2pnet.base.text import printable
 from p2pnet.base.waits import waiting
 from p2pnet.errors import UnreachableError
 from p2pnet.net.multiaddr import can_dial, parse

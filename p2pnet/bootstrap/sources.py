@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from p2pnet.base.keys import peer_id_bytes
-from p2pnet.base.texts import decode_text
+from p2pnet.base.text import decode_text
 from p2pnet.bootstrap import introduction, remote
 from p2pnet.errors import MalformedError, UnreachableError, UsageError
 from p2pnet.net.multiaddr import encode, parse

@@ -12,49 +12,21 @@ from functools import partial
 import click
 
 from p2pnet import __version__
-from p2pnet.cli.api import api
-from p2pnet.cli.ask import drain, leave, list_networks, members, status, whereis
-from p2pnet.cli.autostart import service_file
-from p2pnet.cli.charter import charter, fork, object_, proposals, propose, sign
-from p2pnet.cli.config import config
-from p2pnet.cli.dashboard import dashboard
-from p2pnet.cli.data import data
-from p2pnet.cli.demo import demo
-from p2pnet.cli.dht import dht
-from p2pnet.cli.doctor import doctor
-from p2pnet.cli.evaluate import evaluate
-from p2pnet.cli.events import events, trace
-from p2pnet.cli.explain import explain
-from p2pnet.cli.gateway import gateway
-from p2pnet.cli.generate import generate
-from p2pnet.cli.hosts import credits, quarantine
-from p2pnet.cli.infer import infer
-from p2pnet.cli.jobs import attach, jobs, stop
-from p2pnet.cli.join import join
-from p2pnet.cli.language import chat, import_model
 from p2pnet.cli.log import TextLines, dated, plain, print_error
-from p2pnet.cli.networks import access, cancel, export, revert, submit
 from p2pnet.cli.options import Debug, Verbs
-from p2pnet.cli.pause import pause, resume
-from p2pnet.cli.plan import plan
-from p2pnet.cli.purge import purge
-from p2pnet.cli.serve import serve
-from p2pnet.cli.service import service
-from p2pnet.cli.sim import sim
-from p2pnet.cli.state import state
 from p2pnet.cli.terminal import accept_any_locale
-from p2pnet.cli.ticket import ticket
-from p2pnet.cli.top import top
-from p2pnet.cli.training import audit, train
-from p2pnet.cli.trust import trust
 from p2pnet.errors import P2PNetError
+from p2pnet.wiring import Slot
 
 # Nobody waits for these to end, so they do not report each of their waits.
 _SERVERS = ("join", "gateway", "api", "dashboard", "top", "demo", "sim")
+COMMANDS: Slot[click.Command] = Slot("command")
 
 
 @click.group(
-    cls=Verbs, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100}
+    cls=Verbs,
+    commands=COMMANDS,
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(__version__, prog_name="p2pnet")
 @click.option("--debug", is_flag=True, help="Log everything and show tracebacks.")
@@ -76,64 +48,6 @@ def cli(context: click.Context, debug: bool) -> None:
     if not debug:  # libraries' warnings do not help volunteers
         for library in ("libp2p", "multiaddr", "async_service", "anyio", "grpc"):
             logging.getLogger(library).setLevel(logging.CRITICAL)
-
-
-for command in (
-    join,
-    members,
-    list_networks,
-    plan,
-    submit,
-    whereis,
-    status,
-    dashboard,
-    top,
-    explain,
-    events,
-    trace,
-    train,
-    evaluate,
-    infer,
-    generate,
-    import_model,
-    chat,
-    api,
-    serve,
-    export,
-    audit,
-    jobs,
-    attach,
-    stop,
-    data,
-    state,
-    revert,
-    access,
-    ticket,
-    credits,
-    quarantine,
-    trust,
-    charter,
-    propose,
-    proposals,
-    sign,
-    object_,
-    fork,
-    cancel,
-    doctor,
-    pause,
-    resume,
-    drain,
-    leave,
-    purge,
-    config,
-    service_file,
-    service,
-    dht,
-    gateway,
-    sim,
-    demo,
-):
-    cli.add_command(command)
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from p2pnet.base.texts import counted
+from p2pnet.base.text import counted
 from p2pnet.base.units import format_size
 from p2pnet.cli.options import Asked, Verbs, client_options
 
@@ -36,7 +36,7 @@ def register(name: str, ref: str, asked: Asked) -> None:
     At most 16 GiB. Your machine reads files and URLs, and sends peers what is in them.
     JSON: the dataset.
     """
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.training.data_sources import TrainingData
 
     found = TrainingData(ref)  # reports an invalid file before connecting
     with asked.connect() as client:
@@ -64,7 +64,7 @@ def list_(asked: Asked) -> None:
 @client_options
 def show(name: str, asked: Asked) -> None:
     """Show a dataset and who keeps it, or what other data has, named as for `train --data`."""
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.training.data_sources import TrainingData
 
     row = TrainingData(name).about()
     if row is None:

@@ -27,7 +27,7 @@ def find_peer(peer_id: str, asked: Asked) -> None:
 
     Exits with 1 if it is unknown. JSON: {"peer_id", "addrs"}.
     """
-    from p2pnet.client import dht as ask
+    from p2pnet.client.inspection import dht as ask
 
     with asked.connect() as client:
         found = client.run(ask.find_peer(client.session, peer_id))
@@ -49,7 +49,7 @@ def get(key: str, asked: Asked) -> None:
     allocation: network_id, vnode, host, addrs, claimant, role, lease_s, owner
     service: as of `p2pnet service show`
     """
-    from p2pnet.client import dht as ask
+    from p2pnet.client.inspection import dht as ask
 
     with asked.connect() as client:
         records = client.run(ask.get(client.session, key))
@@ -76,7 +76,7 @@ def providers(key: str, asked: Asked) -> None:
 
     Exits with 1 if the network is unknown. JSON: a list of {"peer_id", "addrs"}, perhaps empty.
     """
-    from p2pnet.client import dht as ask
+    from p2pnet.client.inspection import dht as ask
 
     with asked.connect() as client:
         peers = client.run(ask.providers(client.session, key))
@@ -92,7 +92,7 @@ def stats(asked: Asked) -> None:
     JSON: peers, holders, records, record_bytes, records_refused, round_trip_s, requests_sent and
     others.
     """
-    from p2pnet.client import dht as ask
+    from p2pnet.client.inspection import dht as ask
 
     with asked.connect() as client:
         counts = client.run(ask.stats(client.session))

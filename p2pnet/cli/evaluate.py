@@ -38,7 +38,7 @@ def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
     classes: their names; empty if they are numbers
     confusion: with --confusion, a row for each class, with how often it was taken for each
     """
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.training.data_sources import TrainingData
 
     data = TrainingData(ref)
     with asked.connect() as client:

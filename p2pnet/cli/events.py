@@ -32,7 +32,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     before new ones. --network also takes one that has ended.
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.client import trace as ask
+    from p2pnet.client.inspection import trace as ask
 
     try:
         after = ask.since_of(since, wall_ms())
@@ -79,8 +79,8 @@ def trace(name: str, output: Path | None, asked: Asked) -> None:
     """
     from p2pnet.base.datadir import write_whole
     from p2pnet.base.keys import short
-    from p2pnet.client import trace as ask
-    from p2pnet.node.timeline import chrome_trace
+    from p2pnet.client.inspection import trace as ask
+    from p2pnet.client.inspection.timeline import chrome_trace
 
     with asked.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))

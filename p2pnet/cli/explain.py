@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from p2pnet.base.texts import printable
+from p2pnet.base.text import printable
 from p2pnet.cli.options import Asked, client_options
 from p2pnet.cli.output import print_json
 
@@ -39,7 +39,7 @@ def explain(name: str, asked: Asked) -> None:
     `now` is {"host", "epoch", "expires_in_s", "committed_step", "state_digest"}; what is unknown is
     null.
     """
-    from p2pnet.client.explain import explain as ask
+    from p2pnet.client.inspection.explain import explain as ask
 
     with asked.connect() as client:
         shown = client.run(ask(client.session, name))

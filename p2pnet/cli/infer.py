@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.base.texts import cell
+from p2pnet.base.text import cell
 from p2pnet.cli.options import (
     Asked,
     NewFile,
@@ -30,8 +30,8 @@ from p2pnet.errors import UnreachableError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client.api import Network
-    from p2pnet.client.inference import Missing
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.inference.batched import Missing
+    from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.graph.compiled import CompiledGraph
     from p2pnet.hops.tensors import Array
 
@@ -71,8 +71,8 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
     """
     import numpy as np
 
-    from p2pnet.client.batches import named
-    from p2pnet.client.inference import Missing
+    from p2pnet.client.inference.batched import Missing
+    from p2pnet.client.training.batches import named
     from p2pnet.data.fitting import fit_input
 
     as_table = output.suffix.lower() in TABLES
@@ -147,10 +147,10 @@ def _read(sources: tuple[str, ...]) -> Any:
 
 
 def _one(ref: str) -> Array | TrainingData:
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.data.arrays import SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
-    from p2pnet.data.pictures import has_pictures
+    from p2pnet.data.images import has_pictures
 
     suffix = name_in(ref).suffix.lower()
     is_other = suffix not in SUFFIXES and os.path.isfile(ref) and not has_pictures(ref)
@@ -164,7 +164,7 @@ def _one(ref: str) -> Array | TrainingData:
 
 def _fetched(x: Any, network: Network, name: str = "") -> Any:
     """Arrays, of which some were training data."""
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.training.data_sources import TrainingData
 
     if isinstance(x, dict):
         return {name: _fetched(it, network, name) for name, it in x.items()}
@@ -172,7 +172,7 @@ def _fetched(x: Any, network: Network, name: str = "") -> Any:
 
 
 def _classifies(graph: CompiledGraph) -> bool:
-    from p2pnet.client.training_shell import CLASSIFIES
+    from p2pnet.client.training.feeder_shell import CLASSIFIES
 
     return graph.loss.type in CLASSIFIES
 

@@ -46,7 +46,7 @@ def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
 def scores_of(job: dict[str, Any]) -> Iterator[str]:
     """What a job's scores say, a line each."""
     from p2pnet.client.callbacks import score_line
-    from p2pnet.client.training_jobs import export_of
+    from p2pnet.client.training.jobs import export_of
 
     if not job["scores"]:
         return
@@ -72,7 +72,7 @@ def attach(name: str, log: Path | None, asked: Asked) -> None:
     """
     from p2pnet.cli.training import Progress
     from p2pnet.client.callbacks import log_to
-    from p2pnet.client.followed_jobs import follow
+    from p2pnet.client.training.followed_jobs import follow
 
     logs = [log_to(log)] if log else []
     with asked.connect() as client:

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 
 import click
 
-from p2pnet.base.texts import printable
+from p2pnet.base.text import printable
 from p2pnet.cli.options import Debug, F
 from p2pnet.cli.output import finite
 
@@ -53,8 +53,8 @@ def begin_log(level: str | None, form: str | None) -> Callable[[str, str], None]
 
 def log_event(event: str, line: str) -> None:
     """Logs an event of the node, which is a line of JSON."""
-    from p2pnet.client.sentences import ROUTINE, TROUBLE, sentence
-    from p2pnet.node.timeline import parse_happening
+    from p2pnet.client.inspection.event_messages import ROUTINE, TROUBLE, sentence
+    from p2pnet.client.inspection.timeline import parse_happening
 
     ours = logging.getLogger("p2pnet")
     rank = (event not in ROUTINE) + (event in TROUBLE)

@@ -98,7 +98,7 @@ def submit(
 
     JSON: {"network_id", "name", "vnodes", "orchestrator", "micro_batches", "batch_max"}.
     """
-    from p2pnet.client.open_settings import explain
+    from p2pnet.client.auto_settings import explain
     from p2pnet.graph.spec import load_spec, with_access
 
     access = access_of(may_train, may_infer, may_export)
@@ -174,8 +174,8 @@ def access(
 
 
 def _what_next(graph: CompiledGraph) -> str:
-    from p2pnet.client.training_data import reads_tokens
-    from p2pnet.graph.catalogue import GIVEN_GRADIENT
+    from p2pnet.client.training.data_sources import reads_tokens
+    from p2pnet.graph.catalogue.components import GIVEN_GRADIENT
     from p2pnet.graph.draft import TRAIN
 
     if graph.experts == TRAIN:
@@ -259,8 +259,8 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
     an adapter's directory leaves out.
     """
     from p2pnet.client.network import ONNX, check_weights_path
-    from p2pnet.client.release_checks import signed_digest
-    from p2pnet.client.release_keys import signature_of
+    from p2pnet.features.governance.release_checks import signed_digest
+    from p2pnet.features.governance.release_keys import signature_of
     from p2pnet.vnode.state import model_digest
 
     if not output.is_dir():

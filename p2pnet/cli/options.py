@@ -224,7 +224,7 @@ def release_option(command: F) -> F:
 
     @wraps(command)
     def ask(name: str, step: int | None, **given: Any) -> Any:
-        from p2pnet.dht.manifest import is_network_id
+        from p2pnet.records.manifest import is_network_id
 
         if step and not is_network_id(name):
             raise UsageError("--step chooses a release, so name the model by its charter's id")
@@ -268,7 +268,7 @@ class Asked:
     @contextmanager
     def connect(self) -> Iterator[Client]:
         """A client, to be used in a `with` statement."""
-        from p2pnet.client.node_health import advising_restart
+        from p2pnet.client.inspection.node_health import advising_restart
 
         with connect(self.data_dir, self.bootstrap) as client, advising_restart(client):
             yield client

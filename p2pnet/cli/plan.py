@@ -61,8 +61,8 @@ def plan(spec: Path, batch_size: int, dataset: str | None, asked: Asked) -> None
     "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: `peers_missing` more
     peers with `peer_bytes` free each would do.
     """
-    from p2pnet.client.open_settings import OPEN, choose, explain
-    from p2pnet.graph.groups import regrouped
+    from p2pnet.client.auto_settings import OPEN, choose, explain
+    from p2pnet.graph.colocation import regrouped
     from p2pnet.graph.spec import load_spec
 
     def load(chosen: Mapping[str, int]) -> CompiledGraph:
@@ -85,7 +85,7 @@ def _measured_s(graph: CompiledGraph, batch_size: int) -> float:
     """What a step takes here, with one thread, as nodes have by default."""
     import asyncio
 
-    from p2pnet.vnode.apart import measured_s
+    from p2pnet.features.diloco.inner_loop import measured_s
     from p2pnet.vnode.executor import ComputeThread
 
     with closing(ComputeThread()) as compute:

@@ -11,7 +11,7 @@ _AUTO = "auto"
 
 
 def _copies(text: str) -> int:
-    from p2pnet.client.serving import COPIES_MAX
+    from p2pnet.client.inference.serving import COPIES_MAX
 
     if text == _AUTO:
         return 0

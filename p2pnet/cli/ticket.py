@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.datadir import read_whole
-from p2pnet.base.texts import decode_text
+from p2pnet.base.text import decode_text
 from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import (
     AnyPath,
@@ -24,7 +24,7 @@ from p2pnet.cli.output import print_result
 from p2pnet.errors import MalformedError, UsageError
 
 if TYPE_CHECKING:
-    from p2pnet.graph.tickets import Ticket
+    from p2pnet.log.tickets import Ticket
 
 FILE_BYTES_MAX = 1 << 16
 
@@ -110,7 +110,7 @@ def list_(data_dir: Path, as_json: bool) -> None:
 
 
 def _row(found: Ticket) -> dict[str, Any]:
-    from p2pnet.client.describe import fields
+    from p2pnet.client.inspection.describe import fields
 
     return fields(found, "network_id peer_id uses until_ms") | {"uses": list(found.uses)}
 

@@ -27,8 +27,8 @@ from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client import Network
-    from p2pnet.client.audit import Audit
-    from p2pnet.client.training_jobs import TrainingOptions
+    from p2pnet.client.training.jobs import TrainingOptions
+    from p2pnet.features.verification.audit import Audit
 
 
 def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
@@ -135,8 +135,8 @@ def train(
     {"event": "done", "steps", "model_digest"}: model_digest is null if you may not have
         the weights; with --adapter also "network", the adapter's name
     """
-    from p2pnet.client.training_data import TrainingData
-    from p2pnet.client.training_jobs import terms_of
+    from p2pnet.client.training.data_sources import TrainingData
+    from p2pnet.client.training.jobs import terms_of
     from p2pnet.graph.adapters import parse_adaptation
 
     options["validation"] = TrainingData(unseen) if unseen else None
@@ -237,8 +237,8 @@ def audit(
         the VNode after it
     why: why it is not known exactly, or that the network was trained with other batches
     """
-    from p2pnet.client.describe import fields
-    from p2pnet.client.training_data import TrainingData
+    from p2pnet.client.inspection.describe import fields
+    from p2pnet.client.training.data_sources import TrainingData
 
     data = TrainingData(ref)
     with asked.connect() as client:

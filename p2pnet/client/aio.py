@@ -16,28 +16,25 @@ from typing import TYPE_CHECKING, Any, Self, TypedDict, Unpack
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import (
-    checkpoints,
-    governed_networks,
-    kept_datasets,
-    names,
-    tickets,
-    training_jobs,
-)
-from p2pnet.client.charter_calls import CharterCalls
-from p2pnet.client.describe import member_json
+from p2pnet.client import datasets as kept_datasets
+from p2pnet.client import names, tickets
+from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
+from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import limited
-from p2pnet.client.open_settings import OPEN, choose
 from p2pnet.client.session import Session, name_taken
-from p2pnet.client.small_model import find_guesser
-from p2pnet.client.training_data import Data, opened
-from p2pnet.dht.manifest import Terms
+from p2pnet.client.training import jobs as training_jobs
+from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.errors import LocalError, UsageError
+from p2pnet.features.governance import governed_networks
+from p2pnet.features.governance.charter_calls import CharterCalls
+from p2pnet.features.language import import_export
+from p2pnet.features.language.generation.draft_model import find_guesser
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
+from p2pnet.records.manifest import Terms
 
 if TYPE_CHECKING:
     from torch import nn
@@ -232,8 +229,8 @@ class AsyncClient(CharterCalls):
             SpecError: the network is invalid; says where.
             UsageError: its name is taken, or the swarm is too small for it.
         """
+        from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import check_id
-        from p2pnet.graph.groups import is_same, regrouped
         from p2pnet.graph.spec import load_spec, with_access
 
         if charter:
@@ -333,15 +330,15 @@ class AsyncClient(CharterCalls):
             SpecError: the model is not supported; says why, before anything is sent.
             UsageError: the files cannot be read, the name is taken, or the swarm is too small.
         """
+        from p2pnet.features.language.checkpoints.checkpoint import TEMPLATE, open_checkpoint
+        from p2pnet.features.language.text.tokenizer import Published
         from p2pnet.graph.spec import with_access
-        from p2pnet.language.checkpoint import TEMPLATE, open_checkpoint
-        from p2pnet.language.tokenizer import Published
 
         checkpoint = await asyncio.to_thread(open_checkpoint, Path(path))
-        graph, plan = checkpoints.network_of(checkpoint, name, context, weights, train, optimizer)
-        states = checkpoints.States(graph, checkpoint, plan)
+        graph, plan = import_export.network_of(checkpoint, name, context, weights, train, optimizer)
+        states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
-        files = checkpoints.with_guesser(files, guesser)
+        files = import_export.with_guesser(files, guesser)
         tokenizer = await asyncio.to_thread(Published, files)
         tokenizer.check()
         if guesser:
@@ -355,13 +352,13 @@ class AsyncClient(CharterCalls):
 
         graph = with_access(graph, access or {})
         if (taken := await limited(self.session.look_up(name))) is not None:
-            if await checkpoints.is_import(
+            if await import_export.is_import(
                 self.session, taken, graph, files
-            ) and await checkpoints.has_states(self.session, taken, states, kept):
+            ) and await import_export.has_states(self.session, taken, states, kept):
                 return AsyncNetwork(self, taken, tokenizer)
             raise name_taken(taken)
         owner = self.owner()
-        dataset, upload = await checkpoints.prepare_files(self.session, owner, files)
+        dataset, upload = await import_export.prepare_files(self.session, owner, files)
         graph = replace(graph, tokenizer=dataset)
         info = await self.session.submit(
             graph, owner, states, orchestrator, stored=kept, after_upload=upload

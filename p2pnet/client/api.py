@@ -39,13 +39,13 @@ from typing import (
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.aio import AsyncClient, SubmitOptions
-from p2pnet.client.audit import Audit
 from p2pnet.client.callbacks import Callback, Functions
-from p2pnet.client.epochs import EpochBatches, epochs_of
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import CALL_TIMEOUT_S
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.epochs import EpochBatches, epochs_of
 from p2pnet.errors import CancelledByUs, UnreachableError
+from p2pnet.features.verification.audit import Audit
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
 

@@ -7,17 +7,19 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
-from p2pnet.client import checkpoints, generation, inference
-from p2pnet.client.epochs import all_samples
-from p2pnet.client.evaluation import Errors, evaluate, score_json
-from p2pnet.client.inference import Chunk, Missing
+from p2pnet.client.inference import batched
+from p2pnet.client.inference.batched import Chunk, Missing
+from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
 from p2pnet.client.open_network import OpenNetwork
-from p2pnet.client.serving import COPIES_MAX, Serving, serve
-from p2pnet.client.small_model import SmallModel, in_own_node
+from p2pnet.client.training.epochs import all_samples
+from p2pnet.client.training.evaluation import Errors, evaluate, score_json
 from p2pnet.errors import UsageError
+from p2pnet.features.language import import_export
+from p2pnet.features.language.generation import generator
+from p2pnet.features.language.generation.draft_model import SmallModel, in_own_node
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.draft import TRAIN
-from p2pnet.language.sampling import Sampling
-from p2pnet.language.tokenizer import Tokenizer
 
 
 class AskedNetwork(OpenNetwork):
@@ -32,7 +34,7 @@ class AskedNetwork(OpenNetwork):
         """
         await self.finish()
         passes = await self._open_passes()
-        items = inference.infer(passes, await self._inputs(x))
+        items = batched.infer(passes, await self._inputs(x))
         async with aclosing(items):
             async for item in items:
                 yield item
@@ -82,7 +84,7 @@ class AskedNetwork(OpenNetwork):
         await self.finish()
         writer = await self._new_writer()
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
-        begin = writer.tokenizer.encode(prompt or generation.BEGINNING)
+        begin = writer.tokenizer.encode(prompt or generator.BEGINNING)
         async with aclosing(writer.text(begin, sampling, endless=True)) as pieces:
             async for piece in pieces:
                 yield piece
@@ -105,7 +107,7 @@ class AskedNetwork(OpenNetwork):
             messages: what the user says, or the whole conversation so far:
                 `[{"role": "user", "content": "Hello"}, ...]`.
             tokens: the longest answer.
-            temperature, top_p, top_k: see `p2pnet.language.sampling.Sampling`; by default as the
+            temperature, top_p, top_k: see `Sampling`; by default as the
                 model's makers advise, or 0.7, 1 and 0.
             stop, seed: see there.
             tools: functions that the model may ask for, as in OpenAI's API.
@@ -134,24 +136,24 @@ class AskedNetwork(OpenNetwork):
     async def tokenizer(self) -> Tokenizer:
         """What the network's texts are made of; raises NotFoundError if it is lost."""
         if self._tokenizer is None:
-            self._tokenizer = await checkpoints.tokenizer_of(
+            self._tokenizer = await import_export.tokenizer_of(
                 self._client.session, await self.graph()
             )
         return self._tokenizer
 
-    async def writer(self) -> generation.Writer:
+    async def writer(self) -> generator.Writer:
         """What writes the answers; it goes on where texts begin alike. See `chat`."""
         if self._writer is None:
             self._writer = await self._new_writer(together=True)
         return self._writer
 
-    async def _new_writer(self, *, together: bool = False) -> generation.Writer:
+    async def _new_writer(self, *, together: bool = False) -> generator.Writer:
         tokenizer = await self.tokenizer()
         if self._small is None and tokenizer.guesser:
             load = in_own_node(self._client.session, tokenizer.guesser, tokenizer)
             self._small = SmallModel(tokenizer.guesser, load)
         passes = await self._open_passes()
-        return generation.Writer(passes, tokenizer, together=together, small=self._small)
+        return generator.Writer(passes, tokenizer, together=together, small=self._small)
 
     async def serve(self, copies: int = 0) -> AsyncGenerator[Serving, None]:
         """Has other peers answer inference too, with the last commit, while it is iterated.

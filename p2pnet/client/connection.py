@@ -18,10 +18,10 @@ from p2pnet.base.waits import waiting
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
-from p2pnet.net.channel import Stream, method_of, unix_channel
-from p2pnet.net.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.channel import Stream, method_of, unix_channel
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.storage.transfers import Transfers
 from p2pnet.v1 import Asks, control_pb2, gossip_pb2, records_pb2, vnode_pb2
-from p2pnet.vnode.transfers import Transfers
 
 logger = logging.getLogger(__name__)
 

@@ -68,8 +68,8 @@ def _introduced(
     """
     import trio
 
-    from p2pnet.bootstrap.hivemind import look_up
     from p2pnet.dht.wire import KAD_PROTOCOL
+    from p2pnet.features.hivemind.bootstrap import look_up
 
     addrs: list[str] = []
     failed: list[RemoteError] = []

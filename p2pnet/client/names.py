@@ -12,14 +12,14 @@ import logging
 import numpy as np
 
 from p2pnet.base.keys import KeyPair, peer_id_of
-from p2pnet.client import kept_datasets
+from p2pnet.client import datasets
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import Names, numbering
-from p2pnet.dht.dataset_statements import OpenDataset
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
-from p2pnet.graph.access import TRAIN
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.records.access import TRAIN
+from p2pnet.records.datasets import OpenDataset
 
 VERSIONS_MAX = 16  # of what is known of one network, that are given up
 _PREFIX = "names-of-"
@@ -33,7 +33,7 @@ async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> 
     Raises:
         UnreachableError: who keeps it cannot be reached now.
     """
-    found = await kept_datasets.all_named(session, _name(network.network_id))
+    found = await datasets.all_named(session, _name(network.network_id))
     newest: dict[bytes, tuple[OpenDataset, list[str]]] = {}
     for dataset, holders in found.values():
         known_at = _made_at(newest.get(dataset.about.owner))
@@ -52,7 +52,7 @@ async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> 
     known = Names()
     for it in sorted(newest, key=lambda it: (it != owner, _made_at(newest[it]), it)):
         if not (known.classes and known.columns):
-            known = _merged(known, (await kept_datasets.download(session, *newest[it])).names)
+            known = _merged(known, (await datasets.download(session, *newest[it])).names)
     return known
 
 
@@ -112,9 +112,7 @@ def _merged(known: Names, more: Names) -> Names:
 async def keep(session: Session, network_id: str, key: KeyPair, names: Names) -> None:
     """Has peers keep what is known of a network; raises as `kept_datasets.register`."""
     y = np.arange(max(1, len(names.classes)))
-    await kept_datasets.register(
-        session, key, _name(network_id), 0 * y, y, "names", names, anew=True
-    )
+    await datasets.register(session, key, _name(network_id), 0 * y, y, "names", names, anew=True)
 
 
 async def forget(session: Session, network_id: str, key: KeyPair) -> None:
@@ -124,10 +122,10 @@ async def forget(session: Session, network_id: str, key: KeyPair) -> None:
     """
     try:
         for _ in range(VERSIONS_MAX):
-            found = await kept_datasets.all_named(session, _name(network_id))
+            found = await datasets.all_named(session, _name(network_id))
             ours = [it for it, (known, _) in found.items() if known.about.owner == key.public_key]
             for dataset_id in ours:
-                await kept_datasets.drop(session, key, dataset_id)
+                await datasets.drop(session, key, dataset_id)
             if not ours:
                 break
     except P2PNetError as error:

@@ -12,18 +12,21 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.client import checkpoints, inference, kept_datasets, release_checks, release_keys
-from p2pnet.client.adapters import AdapterFile, adapt, write_adapter
+from p2pnet.client import datasets
 from p2pnet.client.asked_network import AskedNetwork
-from p2pnet.client.charters import find_charter
+from p2pnet.client.inference import batched
+from p2pnet.client.inference.routing import Passes
 from p2pnet.client.open_network import STEP_TIMEOUT_S, limited
 from p2pnet.client.owned_network import OwnedNetwork
-from p2pnet.client.passes import Passes
-from p2pnet.client.releases import copy_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.trained_network import TrainedNetwork
-from p2pnet.client.training_data import Data
+from p2pnet.client.training.data_sources import Data
 from p2pnet.errors import ForgedError, RemoteError, ResourceError, UsageError
+from p2pnet.features.governance import release_checks, release_keys
+from p2pnet.features.governance.charters import find_charter
+from p2pnet.features.governance.releases import copy_of
+from p2pnet.features.language import import_export
+from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -113,7 +116,7 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         """
         await self.finish()
         passes = await self._open_passes()
-        asked = inference.infer_all(passes, await self._inputs(x))
+        asked = batched.infer_all(passes, await self._inputs(x))
         outcome = await limited(asked, STEP_TIMEOUT_S)
         if outcome.missing:
             first = outcome.missing[0]
@@ -147,12 +150,12 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         """
         session, owner, graph = self._client.session, self._client.owner(), await self.graph()
         dataset_id, _ = await (await self._named(data)).kept(session, owner, graph)
-        dataset, holders = await limited(kept_datasets.existing(session, dataset_id))
+        dataset, holders = await limited(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
             return dataset_id
-        found = await kept_datasets.download(session, dataset, holders)
+        found = await datasets.download(session, dataset, holders)
         name, source = f"{self.name[:50]}-{dataset_id[:8]}", dataset.about.source
-        named = kept_datasets.register(session, owner, name, found.x, found.y, source, found.names)
+        named = datasets.register(session, owner, name, found.x, found.y, source, found.names)
         return (await named).dataset_id
 
     async def weights(self, step: int | None = None) -> dict[str, Array]:
@@ -228,17 +231,17 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         return weights
 
     async def _export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:
-        checkpoints.check_directory(directory)  # before anything is fetched
+        import_export.check_directory(directory)  # before anything is fetched
         graph = await self.graph()
-        files = await checkpoints.files_of(self._client.session, graph)
-        checkpoints.check_imported(graph, files)
+        files = await import_export.files_of(self._client.session, graph)
+        import_export.check_imported(graph, files)
         if adapters := [node.id for node in adapters_of(graph).values()]:
             states = await self._verified_states(step)
             weights = await self._fetch({vnode: states[vnode] for vnode in adapters})
             await asyncio.to_thread(write_adapter, directory, graph, weights, files)
         else:
             weights = await self.weights(step)
-            await asyncio.to_thread(checkpoints.write_checkpoint, directory, weights, files)
+            await asyncio.to_thread(import_export.write_checkpoint, directory, weights, files)
         return weights
 
     async def _export_onnx(self, path: Path, step: int | None) -> dict[str, Array]:
@@ -282,8 +285,8 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         how, file, files = Adaptation(rank, alpha, lr, name, rounds), None, {}
         if path:
             file = await asyncio.to_thread(AdapterFile, Path(path))
-            files = await checkpoints.files_of(client.session, graph)
-            checkpoints.check_imported(graph, files)
+            files = await import_export.files_of(client.session, graph)
+            import_export.check_imported(graph, files)
             how = replace(how, rank=file.rank, alpha=file.alpha)
 
         def learned(adapted: CompiledGraph) -> Mapping[str, bytes]:

@@ -17,10 +17,8 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.client.connection import Connection, Patience, ReplyT, raise_refusal
-from p2pnet.client.kept_logs import KeptLog, kept_logs, read_kept_log, status_of
-from p2pnet.client.lists import released
-from p2pnet.client.orchestrator_link import is_another
-from p2pnet.dht.manifest import grants, open_manifest
+from p2pnet.client.replicated_logs import KeptLog, kept_logs, read_kept_log, status_of
+from p2pnet.client.training.orchestrator_link import is_another
 from p2pnet.errors import (
     ForgedError,
     NotFoundError,
@@ -30,12 +28,14 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.graph.access import Access
+from p2pnet.features.governance.lists import released
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import REASON_CHARS_MAX, access_in
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_access, new_cancellation
+from p2pnet.records.access import Access
+from p2pnet.records.manifest import grants, open_manifest
 from p2pnet.v1 import Asks, common_pb2, control_pb2, log_pb2, orchestrator_pb2, records_pb2
 
 logger = logging.getLogger(__name__)

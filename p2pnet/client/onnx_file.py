@@ -15,10 +15,10 @@ from torch import Tensor, nn
 from p2pnet.base.datadir import write_whole
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.graph.catalogue import neighbour_of
+from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.modules import MODULES, Embedding
+from p2pnet.vnode.layers.modules import MODULES, Embedding
 
 _BYTES_MAX = 2_000_000_000  # of one file, as protobuf has it
 

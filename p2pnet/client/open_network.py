@@ -9,21 +9,22 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import generation, names
-from p2pnet.client.batches import as_array, named, table_of
-from p2pnet.client.describe import where_json
-from p2pnet.client.parts import PartCalls
-from p2pnet.client.passes import Passes
+from p2pnet.client import names
+from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.inspection.describe import where_json
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_data import Data, TrainingData, opened
-from p2pnet.client.training_events import StepResult
-from p2pnet.client.training_shell import QueuedBatch, TrainingRun
+from p2pnet.client.training.batches import as_array, named, table_of
+from p2pnet.client.training.data_sources import Data, TrainingData, opened
+from p2pnet.client.training.feeder_events import StepResult
+from p2pnet.client.training.feeder_shell import QueuedBatch, TrainingRun
 from p2pnet.data.fitting import fit_input
 from p2pnet.data.labels import NAMELESS, Names, listed, ordered
 from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.features.language.generation import generator
+from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.language.tokenizer import Tokenizer
 from p2pnet.v1 import orchestrator_pb2
 
 T = TypeVar("T")
@@ -57,7 +58,7 @@ class OpenNetwork:
         self._graph: CompiledGraph | None = None
         self._passes: Passes | None = None
         self._tokenizer = tokenizer  # None: not fetched yet
-        self._writer: generation.Writer | None = None
+        self._writer: generator.Writer | None = None
         self._parts: PartCalls | None = None
         self.recoveries: list[str] = []
         """The reasons for recoveries while this object trained the network."""

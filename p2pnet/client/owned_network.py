@@ -7,14 +7,15 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import is_peer_id
-from p2pnet.client import commits, names, tickets
-from p2pnet.client.explain import read_log
+from p2pnet.client import names, tickets
+from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.networks import check_owner
 from p2pnet.client.open_network import OpenNetwork, limited
-from p2pnet.client.verdicts import credits, lies, quarantined
+from p2pnet.client.training import commits
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.graph.access import TICKET_MS_MAX
-from p2pnet.graph.tickets import new_ticket
+from p2pnet.features.verification.verdicts import credits, lies, quarantined
+from p2pnet.log.tickets import new_ticket
+from p2pnet.records.access import TICKET_MS_MAX
 
 TICKET_S_MAX = TICKET_MS_MAX // 1000
 

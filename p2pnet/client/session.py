@@ -20,15 +20,17 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.base.tasks import ask_each
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.kept_logs import ASKED_MAX, kept_logs
 from p2pnet.client.networks import NetworkInfo, Networks
-from p2pnet.client.orchestrator_link import is_another
-from p2pnet.data.blobs import is_state_there, open_state
-from p2pnet.dht.manifest import Terms, network_id_of, new_manifest
+from p2pnet.client.replicated_logs import ASKED_MAX, kept_logs
+from p2pnet.client.training.orchestrator_link import is_another
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
-from p2pnet.graph.access import ANYONE
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.log.keepers import first_keepers
+from p2pnet.log.replication.quorum import first_keepers
+from p2pnet.records.access import ANYONE
+from p2pnet.records.manifest import Terms, network_id_of, new_manifest
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
+from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
 from p2pnet.v1 import (
     common_pb2,
     control_pb2,
@@ -38,8 +40,6 @@ from p2pnet.v1 import (
     pnode_pb2,
     vnode_pb2,
 )
-from p2pnet.vnode.blobs import BLOBS_BYTES_MAX
-from p2pnet.vnode.transfers import CHUNK_BYTES, transfer_s
 
 __all__ = ["ASKED_MAX", "NetworkInfo", "Session", "ask_each"]
 

@@ -1,6 +1,6 @@
 """Tickets that this user has from owners of networks, as files in the data dir.
 
-Every connection to a peer shows them; see `p2pnet.graph.tickets`.
+Every connection to a peer shows them; see `p2pnet.log.tickets`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import sha256
 from p2pnet.errors import LocalError, NewerError, RemoteError, ResourceError, UsageError
-from p2pnet.graph.tickets import Ticket, open_ticket
+from p2pnet.log.tickets import Ticket, open_ticket
 from p2pnet.net import identity
-from p2pnet.net.caller_proof import TICKETS_MAX
+from p2pnet.net.rpc.authentication import TICKETS_MAX
 from p2pnet.v1 import common_pb2
 
 FOLDER = "tickets"

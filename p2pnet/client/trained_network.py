@@ -9,13 +9,16 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
-from p2pnet.client import training_jobs
-from p2pnet.client.audit import Audit, audit
-from p2pnet.client.audit_rounds import audit_rounds
-from p2pnet.client.batches import StepBatch, as_array, checked, named
 from p2pnet.client.callbacks import Callback, Functions, all_callbacks, run_callbacks
 from p2pnet.client.connection import Patience
-from p2pnet.client.epochs import (
+from p2pnet.client.inference.routing import NotReached
+from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.networks import access_of
+from p2pnet.client.open_network import STEP_TIMEOUT_S, OpenNetwork, limited
+from p2pnet.client.training import jobs
+from p2pnet.client.training.batches import StepBatch, as_array, checked, named
+from p2pnet.client.training.data_sources import Data
+from p2pnet.client.training.epochs import (
     Batches,
     EpochBatches,
     Epochs,
@@ -24,17 +27,14 @@ from p2pnet.client.epochs import (
     is_data,
     is_dataset,
 )
-from p2pnet.client.followed_jobs import follow
-from p2pnet.client.job_runs import begin_or_resume
-from p2pnet.client.networks import access_of
-from p2pnet.client.open_network import STEP_TIMEOUT_S, OpenNetwork, limited
-from p2pnet.client.parts import PartCalls
-from p2pnet.client.passes import NotReached
-from p2pnet.client.runs import Note, Run
-from p2pnet.client.training_data import Data
-from p2pnet.client.training_jobs import JobOptions, TrainingOptions
-from p2pnet.client.training_shell import QueuedBatch, async_batches
+from p2pnet.client.training.feeder_shell import QueuedBatch, async_batches
+from p2pnet.client.training.followed_jobs import follow
+from p2pnet.client.training.job_runs import begin_or_resume
+from p2pnet.client.training.jobs import JobOptions, TrainingOptions
+from p2pnet.client.training.runs import Note, Run
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
+from p2pnet.features.diloco.audit import audit_rounds
+from p2pnet.features.verification.audit import Audit, audit
 from p2pnet.graph.draft import TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
@@ -104,7 +104,7 @@ class TrainedNetwork(OpenNetwork):
         """
         self._on_notice = on_notice
         # Reports invalid ones first.
-        terms = training_jobs.terms_of(epochs=epochs, lr=lr, **options)
+        terms = jobs.terms_of(epochs=epochs, lr=lr, **options)
         heard = [Functions(on_step, on_epoch), *callbacks], log, progress
         graph = await self.graph()
         if graph.rounds or access_of(await self.status(), graph).datasets:
@@ -160,7 +160,7 @@ class TrainedNetwork(OpenNetwork):
         await self.finish()
         session, owner, graph = self._client.session, self._client.owner(), await self.graph()
         if batch_size is None:
-            terms.batch_size = training_jobs.usual_batch(graph)
+            terms.batch_size = jobs.usual_batch(graph)
         terms.dataset, samples = await (await self._named(data)).kept(session, owner, graph)
         if validation is not None:
             named_data = await self._named(validation, held_out=True)
@@ -217,20 +217,20 @@ class TrainedNetwork(OpenNetwork):
             SpecError: the schedule is invalid.
             UsageError: the data does not fit, somebody else trains the network, or you may not.
         """
-        terms = training_jobs.terms_of(**options)
+        terms = jobs.terms_of(**options)
         validation = options.get("validation", options.get("validate"))
         samples = await self._keep_data(terms, data, validation, options.get("batch_size"))
         self._note.forget()
         session, owner = self._client.session, self._client.owner()
-        return await limited(training_jobs.begin(session, self.info, owner, terms, samples))
+        return await limited(jobs.begin(session, self.info, owner, terms, samples))
 
     async def job(self) -> dict[str, Any] | None:
         """The last training job, as `p2pnet jobs --json` prints it; None if there was none."""
-        return training_jobs.job_json(await self.status())
+        return jobs.job_json(await self.status())
 
     async def stop_job(self) -> None:
         """Ends the training job; only for who began it, and the network's owner."""
-        await limited(training_jobs.stop(self._client.session, self.info, self._client.owner()))
+        await limited(jobs.stop(self._client.session, self.info, self._client.owner()))
 
     async def audit(
         self,

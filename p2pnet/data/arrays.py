@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from p2pnet.data import tables
-from p2pnet.data.choice import ALL, LABELS, Choice
+from p2pnet.data.column_selection import ALL, LABELS, Choice
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.errors import UsageError

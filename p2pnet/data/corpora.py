@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.base.texts import decode_text
+from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]

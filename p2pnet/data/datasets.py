@@ -18,15 +18,15 @@ from typing import Any
 
 import numpy as np
 
-from p2pnet.base.texts import counted
+from p2pnet.base.text import counted
 from p2pnet.data.arrays import BY_ROWS, SUFFIXES, Samples, read_samples
-from p2pnet.data.blobs import path_of
-from p2pnet.data.choice import Choice
+from p2pnet.data.column_selection import Choice
 from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
 from p2pnet.data.labels import Names, numbering, ordered, places, renumbered
 from p2pnet.data.references import files_of, is_pattern, parse_reference
 from p2pnet.data.references import rows_of as rows_of
 from p2pnet.errors import UsageError
+from p2pnet.storage.blob_store import path_of
 
 Array = np.ndarray[Any, np.dtype[Any]]
 

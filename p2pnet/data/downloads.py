@@ -1,6 +1,6 @@
 """Fetches files from the web and from object stores, for the user who names them.
 
-Nodes never do: what a job needs, its user gives to peers (`p2pnet.client.kept_datasets`).
+Nodes never do: what a job needs, its user gives to peers (`p2pnet.client.datasets`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.waits import Wait, waiting
-from p2pnet.data.objects import open_bucket
 from p2pnet.errors import ResourceError, UsageError
+from p2pnet.storage.object_store import open_bucket
 
 PINNED = "#sha256="
 URLS = ("http://", "https://", "s3://")

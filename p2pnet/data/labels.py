@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from p2pnet.base.texts import printable
+from p2pnet.base.text import printable
 from p2pnet.errors import UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]

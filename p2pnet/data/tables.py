@@ -18,8 +18,8 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
-from p2pnet.base.texts import decode_text
-from p2pnet.data.choice import (
+from p2pnet.base.text import decode_text
+from p2pnet.data.column_selection import (
     LABELS,
     Choice,
     ColumnsError,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.dht.records import OpenRecord
 from p2pnet.dht.wire import Message
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.record import OpenRecord
 
 # --- operations requested by users; each ends in one OperationDone -----------
 

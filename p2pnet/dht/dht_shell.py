@@ -20,14 +20,11 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, parse_canonical, peer_id_bytes
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire
-from p2pnet.dht.carrier_shell import Carrier
-from p2pnet.dht.core import Kademlia
-from p2pnet.dht.lists_shell import ListKeeper
+from p2pnet.dht.admission_shell import Newcomers
+from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.dht.newcomers_shell import Newcomers
-from p2pnet.dht.numbering import Numbering
-from p2pnet.dht.records import PAYLOAD_BYTES_MAX, OpenRecord, open_record
 from p2pnet.dht.snapshot import Held
+from p2pnet.dht.transport_shell import Carrier
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import (
     CancelledByUs,
@@ -40,8 +37,11 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
+from p2pnet.features.governance.list_store_shell import ListKeeper
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
+from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, open_record
+from p2pnet.records.sequence_numbers import Numbering
 from p2pnet.v1 import common_pb2, records_pb2
 
 if TYPE_CHECKING:

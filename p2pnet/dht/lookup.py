@@ -21,11 +21,11 @@ import enum
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from p2pnet.dht.keyspace import peer_position, position
-from p2pnet.dht.routing import UNKNOWN_GROUP, group_limit
+from p2pnet.dht.routing_table import UNKNOWN_GROUP, group_limit
 from p2pnet.dht.wire import ADDRS_MAX
 from p2pnet.net.multiaddr import GroupOf
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import peer_position, position
 
 ALPHA = 5  # parallel requests of a wide lookup
 PATHS = 8

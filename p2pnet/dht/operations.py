@@ -18,15 +18,15 @@ from itertools import zip_longest
 
 from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht.dht_events import Failed, Nodes, Providers, Records, ReplyArrived, Result
-from p2pnet.dht.holder import REPLICAS, Holder
-from p2pnet.dht.keyspace import peer_position, position
 from p2pnet.dht.lookup import ALPHA, QUORUM, Lookup
-from p2pnet.dht.records import OpenRecord, merge, serialise_set
-from p2pnet.dht.routing import HEDGE_S_MAX, K
+from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.routing_table import HEDGE_S_MAX, K
 from p2pnet.dht.store import PROVIDERS_MAX
 from p2pnet.dht.wire import ADDRS_MAX, Kind, Message
 from p2pnet.errors import MalformedError
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import peer_position, position
+from p2pnet.records.record import OpenRecord, merge, serialise_set
 
 
 @dataclass(frozen=True, slots=True)

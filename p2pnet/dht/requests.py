@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
-from p2pnet.dht.holder import Holder
 from p2pnet.dht.operations import Search
-from p2pnet.dht.routing import TIMEOUT_S_MAX
+from p2pnet.dht.request_handler import Holder
+from p2pnet.dht.routing_table import TIMEOUT_S_MAX
 from p2pnet.dht.wire import Kind
 from p2pnet.net.network import PeerInfo
 

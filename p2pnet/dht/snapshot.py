@@ -12,10 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from p2pnet.base.keys import PEER_ID_CHARS_MAX, parse_canonical, peer_id_bytes
-from p2pnet.base.sealed import seal, unseal_message
-from p2pnet.dht.proposals import open_any
-from p2pnet.dht.records import PAYLOAD_BYTES_MAX, SERVICE, OpenRecord, open_record
-from p2pnet.dht.service import parse_signed
+from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.dht.store import (
     ADDR_CHARS_MAX,
     ADDRS_MAX,
@@ -30,6 +27,9 @@ from p2pnet.dht.store import (
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.proposals import open_any
+from p2pnet.records.record import PAYLOAD_BYTES_MAX, SERVICE, OpenRecord, open_record
+from p2pnet.records.service import parse_signed
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import kept_pb2 as pb
 
@@ -45,8 +45,9 @@ _COUNTER_MAX = (1 << 63) - 1
 class Held:
     """The content of a store at one time: records, marks, and provider hints.
 
-    Each record has the source that it is charged to; those nearest to us come first. `lists` are
-    in records that have expired since, but hold on themselves (`p2pnet.dht.lists`).
+    Each record has the source that it is charged to; those nearest to us come first. `lists` are in
+    records that have expired since, but hold on themselves
+    (`p2pnet.features.governance.list_store`).
     """
 
     records: Sequence[tuple[OpenRecord, str]] = ()

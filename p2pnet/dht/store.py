@@ -14,9 +14,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Generic, TypeVar
 
-from p2pnet.dht.keyspace import position
-from p2pnet.dht.records import AUTHORS_MAX, OpenRecord, merge
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import position
+from p2pnet.records.record import AUTHORS_MAX, OpenRecord, merge
 
 # A bounded table with fair eviction
 #

@@ -14,10 +14,10 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
 
+from p2pnet.gossip.accusations import Judge, Mutes, Watchers
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
-from p2pnet.gossip.roster import Entry, Roster
+from p2pnet.gossip.member_ring import Entry, Roster
 from p2pnet.gossip.statements import OpenAccusation, OpenAdvert
-from p2pnet.gossip.verdicts import Judge, Mutes, Watchers
 from p2pnet.net.multiaddr import GroupOf
 
 

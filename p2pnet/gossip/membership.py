@@ -18,15 +18,15 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.gossip import gossip_events as ev
-from p2pnet.gossip.coordinates import Coordinate, Coordinates
-from p2pnet.gossip.detector import Detector
+from p2pnet.gossip.dissemination import Accuser, Inquiries, News, Pending, Purpose, Shared, Syncing
+from p2pnet.gossip.failure_detector import Detector
+from p2pnet.gossip.local_member import Presence
+from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, Packer, read_message
-from p2pnet.gossip.presence import Presence
 from p2pnet.gossip.receiving import Intake
-from p2pnet.gossip.roster import Roster
-from p2pnet.gossip.sending import Accuser, Inquiries, News, Pending, Purpose, Shared, Syncing
 from p2pnet.gossip.statements import OpenAccusation, Versions
+from p2pnet.gossip.vivaldi import Coordinate, Coordinates
 from p2pnet.net.multiaddr import GroupOf, ip_group
 
 

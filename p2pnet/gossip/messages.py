@@ -9,11 +9,11 @@ from dataclasses import dataclass
 
 from p2pnet.base.keys import parse_message
 from p2pnet.errors import MalformedError
-from p2pnet.gossip.coordinates import Coordinate, read_coordinate, write_coordinate
 from p2pnet.gossip.gossip_events import GossipConfig, State
+from p2pnet.gossip.member_ring import DEPTH_MAX, DIGEST_BYTES, Entry, depth_for
 from p2pnet.gossip.member_states import MemberStates
-from p2pnet.gossip.roster import DEPTH_MAX, DIGEST_BYTES, Entry, depth_for
 from p2pnet.gossip.statements import OpenAccusation, OpenAdvert, Versions, read_versions
+from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.net.varint import frame
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import gossip_pb2 as pb

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from p2pnet.base.keys import peer_id_of
-from p2pnet.gossip.coordinates import Coordinates
-from p2pnet.gossip.detector import Detector
+from p2pnet.gossip.dissemination import News, Sender, Shared
+from p2pnet.gossip.failure_detector import Detector
 from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
+from p2pnet.gossip.local_member import Presence
 from p2pnet.gossip.messages import Kinds, Message, read_request, write_message
-from p2pnet.gossip.presence import Presence
-from p2pnet.gossip.sending import News, Sender, Shared
 from p2pnet.gossip.statements import (
     OpenAccusation,
     OpenAdvert,
@@ -17,6 +16,7 @@ from p2pnet.gossip.statements import (
     open_advert,
     raw_of,
 )
+from p2pnet.gossip.vivaldi import Coordinates
 
 
 class Intake(Sender):

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 
-from p2pnet.base.sealed import seal, unseal_message
+from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import ADVERT_BYTES_MAX, OpenAdvert, open_advert

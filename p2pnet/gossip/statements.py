@@ -16,7 +16,7 @@ from typing import Any
 from p2pnet.base import keys
 from p2pnet.base.keys import MessageT, parse_message
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.gossip.coordinates import Coordinate, read_coordinate, write_coordinate
+from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.v1 import common_pb2, gossip_pb2
 from p2pnet.v1 import gossip_pb2 as pb
 
@@ -41,14 +41,14 @@ class Capabilities:
     `devices` are all it has; it computes on `device`, with `threads` torch threads per operation
     ("" and 0: unknown). `matmul_gflops` is measured that way, in fp32; 0.0 until known.
     `neighbours` are the other networks that its gateway reaches. `copies`: it shares steps with
-    other copies of its VNodes; earlier versions do not. `serving`: ids of the networks here that
-    it answers for as a whole. `fingerprint`: of how it rounds; "" until it computes.
-    `credentials`: see `p2pnet.dht.credentials`. `reach`, `relays`: see `p2pnet.node.reach`.
-    `meets`: although relayed, it can meet others that are; see `p2pnet.net.meeting`.
-    `guards`: it gives states only to whom their owner lets have them; earlier versions do not ask.
+    other copies of its VNodes; earlier versions do not. `serving`: ids of the networks here that it
+    answers for as a whole. `fingerprint`: of how it rounds; "" until it computes. `credentials`:
+    see `p2pnet.records.credentials`. `reach`, `relays`: see `p2pnet.node.reachability`. `meets`:
+    although relayed, it can meet others that are; see `p2pnet.net.nat.hole_punching`. `guards`: it
+    gives states only to whom their owner lets have them; earlier versions do not ask.
     `relayed_bytes_per_s`: what its relays lend; 0: not said. `up`, `down`, `near`: its line to
-    other places, and within its own; 0: not measured.
-    `paused`: its owner needs the machine. `resumes`: how often it has hosted again after a pause.
+    other places, and within its own; 0: not measured. `paused`: its owner needs the machine.
+    `resumes`: how often it has hosted again after a pause.
     """
 
     cpus: float = 0.0

@@ -1,6 +1,6 @@
 """A network that adapts another one: the same weights, frozen, and low-rank changes of them.
 
-Every linear layer but the last gets an `Adapter` beside it; see `p2pnet.vnode.adapters`.
+Every linear layer but the last gets an `Adapter` beside it; see `p2pnet.vnode.layers.lora`.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ import dataclasses
 from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, neighbour_of
+from p2pnet.graph.catalogue.components import ADAPTER, COMPONENTS, neighbour_of
+from p2pnet.graph.catalogue.shapes import matrices
 from p2pnet.graph.compiled import CompiledGraph, Node, Optimizer
 from p2pnet.graph.compiler import changed, draft_of
 from p2pnet.graph.draft import CHAIN, FORWARD, TRAIN, Draft, Settings, usual_warmup
-from p2pnet.graph.shapes import matrices
 
 RANK_MAX = 1024
 BATCH_MAX = 8  # samples, if the adapted network was not made for training

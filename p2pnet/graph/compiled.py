@@ -16,8 +16,16 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from p2pnet.base.keys import sha256
-from p2pnet.graph.catalogue import ADAPTER, COMPONENTS, LOCAL_HEAD, SOFT_CAP, Shape, neighbour_of
-from p2pnet.graph.config import Config
+from p2pnet.graph.catalogue.components import (
+    ADAPTER,
+    COMPONENTS,
+    LOCAL_HEAD,
+    SOFT_CAP,
+    Shape,
+    neighbour_of,
+)
+from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.draft import (
     CHAIN,
     DTYPE,
@@ -31,7 +39,6 @@ from p2pnet.graph.draft import (
     Settings,
     TensorSpec,
 )
-from p2pnet.graph.learning import IGNORED
 
 FORMAT_VERSION = 1
 

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 from p2pnet.errors import MalformedError, NewerError, SpecError
-from p2pnet.graph.catalogue import (
+from p2pnet.graph.catalogue.components import (
     ADAPTER,
     COMPONENTS,
     GIVEN_GRADIENT,
@@ -28,8 +28,10 @@ from p2pnet.graph.catalogue import (
     neighbour_of,
     show,
 )
+from p2pnet.graph.catalogue.config import Config, fill
+from p2pnet.graph.catalogue.functions import CONSTANTS_MAX
+from p2pnet.graph.catalogue.shapes import as_shape
 from p2pnet.graph.compiled import FORMAT_VERSION, LATER_SETTINGS, CompiledGraph, Node, Optimizer
-from p2pnet.graph.config import Config, fill
 from p2pnet.graph.draft import (
     DTYPE,
     DTYPE_BYTES,
@@ -46,8 +48,6 @@ from p2pnet.graph.draft import (
     check_tensor,
     in_order,
 )
-from p2pnet.graph.functions import CONSTANTS_MAX
-from p2pnet.graph.shapes import as_shape
 
 JSON_BYTES_MAX = 4 << 20
 _USUAL = Settings()

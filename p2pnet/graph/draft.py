@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.access import ANYONE, Access, check_authorities
-from p2pnet.graph.catalogue import LOCAL_HEAD, Shape, show
-from p2pnet.graph.config import DIMS_MAX, LENGTH_MAX
+from p2pnet.graph.catalogue.components import LOCAL_HEAD, Shape, show
+from p2pnet.graph.catalogue.config import DIMS_MAX, LENGTH_MAX
+from p2pnet.records.access import ANYONE, Access, check_authorities
 
 NODES_MAX = 10_000
 INPUTS_MAX = 64
@@ -103,7 +103,7 @@ class Settings:
         experts: what callers may do with the network and its parts: nothing ("closed"), get
             outputs ("forward"), also gradients of the inputs ("gradients"), or train it with
             gradients of its output ("train").
-        may_train, may_infer, may_export: who may do that; see `p2pnet.graph.access`.
+        may_train, may_infer, may_export: who may do that; see `p2pnet.records.access`.
         trainable: false: the weights stay as they are, so hosts need memory for nothing else.
         context: the longest sequence that the network takes in parts (see `Sessions`), each as
             long as its inputs at most; 0: as long as its inputs.

@@ -11,7 +11,9 @@ _CAPTURED_BYTES = 16 << 20
 
 
 def uses_kernels(graph: CompiledGraph) -> bool:
-    """Whether a CPU computes the network with `p2pnet.kernels`, if it has memory for them."""
+    """Whether a CPU computes the network with `p2pnet.features.language.kernels`, if it has memory
+    for them.
+    """
     return not graph.trainable and (graph.context > 0 or graph.weights != "float32")
 
 

@@ -35,10 +35,10 @@ from pydantic import (
     ValidationError,
 )
 
-from p2pnet.base.texts import decode_text
+from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError
-from p2pnet.graph.access import Access
-from p2pnet.graph.catalogue import LOCAL_HEAD
+from p2pnet.graph.catalogue.components import LOCAL_HEAD
+from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import (
@@ -54,7 +54,7 @@ from p2pnet.graph.draft import (
     TensorSpec,
     usual_warmup,
 )
-from p2pnet.graph.shapes import HEAD_POOL
+from p2pnet.records.access import Access
 
 # Kinds of heads: one or two layers after a LayerNorm, for images also after pooling to 2 x 2.
 # docs/local_learning.md has measurements of these and others.

@@ -18,7 +18,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 
-from p2pnet.graph.catalogue import neighbour_of
+from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph, GraphPart
 from p2pnet.graph.draft import TARGET
 

@@ -25,9 +25,9 @@ from p2pnet.hops.frames import (
     Room,
 )
 from p2pnet.hops.protocol import UNKNOWN_BYTES_MAX, Answerer, Asked, Asker, GivenUp
-from p2pnet.net.channel import Stream
-from p2pnet.net.dialer import Dialer, PeerContact
-from p2pnet.net.server import Caller, Method, RawRequests, refusal_for
+from p2pnet.net.rpc.channel import Stream
+from p2pnet.net.rpc.dialer import Dialer, PeerContact
+from p2pnet.net.rpc.server import Caller, Method, RawRequests, refusal_for
 from p2pnet.v1 import vnode_pb2
 
 logger = logging.getLogger(__name__)

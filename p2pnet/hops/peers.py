@@ -13,12 +13,12 @@ from typing import Any, Protocol, TypeVar
 from google.protobuf.message import Message
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.keyspace import vnode_key
-from p2pnet.dht.records import OpenRecord
 from p2pnet.errors import MalformedError
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.net.multiaddr import parse
+from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.record import OpenRecord
 from p2pnet.v1 import Asks, common_pb2, records_pb2, vnode_pb2
 
 ReplyT = TypeVar("ReplyT", bound=Message)

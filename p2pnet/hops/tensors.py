@@ -44,7 +44,7 @@ import zstandard
 
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.graph.statements import DIGEST_BYTES
+from p2pnet.graph.attestations import DIGEST_BYTES
 from p2pnet.hops.frames import Buffer
 from p2pnet.v1 import common_pb2
 from p2pnet.v1 import common_pb2 as pb

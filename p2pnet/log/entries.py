@@ -15,11 +15,11 @@ from google.protobuf.message import DecodeError
 
 from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
-from p2pnet.base.sealed import unusable
-from p2pnet.dht.manifest import check_keepers, check_network_id
+from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
-from p2pnet.graph.access import ANYONE, Access
 from p2pnet.log.governed import check_passed_on, governed
+from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.manifest import check_keepers, check_network_id
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 ENTRY_BYTES_MAX = 4 << 20

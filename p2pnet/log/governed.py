@@ -1,9 +1,9 @@
 """Terms for a network's users that governors decide, once its owner has left that to them. Pure.
 
-The owner's terms then name the lists of a charter (`p2pnet.dht.charter`). From there on anybody may
-write its newer lists into the log, as enough governors have signed them. The owner can still take
-back tickets, pardon hosts and return to earlier commits, and ends the network only if the charter
-does not list it.
+The owner's terms then name the lists of a charter (`p2pnet.records.charter`). From there on anybody
+may write its newer lists into the log, as enough governors have signed them. The owner can still
+take back tickets, pardon hosts and return to earlier commits, and ends the network only if the
+charter does not list it.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from functools import lru_cache
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.charter import access_of
-from p2pnet.dht.service import Newest, Service, Verdict, open_service, parse_signed
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.graph.access import ANYONE
+from p2pnet.records.access import ANYONE
+from p2pnet.records.charter import access_of
+from p2pnet.records.service import Newest, Service, Verdict, open_service, parse_signed
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.log_pb2 import AccessTerms
 

@@ -45,11 +45,10 @@ from typing import Self
 
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256
-from p2pnet.dht.manifest import check_network_id, grants, network_id_of, open_manifest
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import KEEP_MIN
-from p2pnet.log import checkpoints
+from p2pnet.log import compaction
 from p2pnet.log.credits import credits
 from p2pnet.log.entries import (
     open_access,
@@ -60,8 +59,9 @@ from p2pnet.log.entries import (
 )
 from p2pnet.log.frozen import States, frozen_states, matches_pin, with_frozen
 from p2pnet.log.governed import why_not_closed, why_void
-from p2pnet.log.job_statements import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
-from p2pnet.log.kept_commits import KeptCommits, kept_by_spec
+from p2pnet.log.jobs import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
+from p2pnet.log.retained_commits import KeptCommits, kept_by_spec
+from p2pnet.records.manifest import check_network_id, grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 JOURNALS_MAX = 100
@@ -281,7 +281,7 @@ class History:
     def is_long(self) -> bool:
         """Whether it is time for a checkpoint."""
         size_bytes = self.size_bytes - self.entries[0].ByteSize() if self.entries else 0
-        return len(self.entries) > checkpoints.ENTRIES_MAX or size_bytes > checkpoints.BYTES_MAX
+        return len(self.entries) > compaction.ENTRIES_MAX or size_bytes > compaction.BYTES_MAX
 
     def lacks_entries_before(self, entry: log_pb2.LogEntry) -> bool:
         """Whether it is a checkpoint that tells more than is known of the entries before it."""
@@ -301,7 +301,7 @@ class History:
             if slot not in self._void
         ]
         entries = [entry for _, entry in told]
-        kept = checkpoints.still_needed(
+        kept = compaction.still_needed(
             [(signed, entry) for signed, entry in told if not entry.HasField("checkpoint")],
             commits=self.restorable,
             access=self.access,

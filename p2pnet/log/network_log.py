@@ -14,11 +14,11 @@ from google.protobuf.message import Message
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, RemoteError, UnreachableError
 from p2pnet.hops.peers import Peers
-from p2pnet.log import proposer as writing
-from p2pnet.log import reader as reading
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, open_charter
-from p2pnet.log.keepers import remember
+from p2pnet.log.replication import proposer as writing
+from p2pnet.log.replication import reader as reading
+from p2pnet.log.replication.quorum import remember
 from p2pnet.v1 import common_pb2, log_pb2
 
 

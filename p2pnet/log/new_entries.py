@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.manifest import open_manifest
-from p2pnet.graph.access import ANYONE, Access
 from p2pnet.log.entries import ENTRY_BYTES_MAX, REASON_CHARS_MAX
 from p2pnet.log.history import History
-from p2pnet.log.job_statements import job_entry
+from p2pnet.log.jobs import job_entry
+from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.manifest import open_manifest
 from p2pnet.v1 import common_pb2, log_pb2
 
 
@@ -73,7 +73,7 @@ def new_commit(
 
     Args:
         feeder: the peer id of who has trained the network.
-        losses, journal: see `p2pnet.orchestrator.journal`. Keepers of earlier versions refuse a
+        losses, journal: see `verification.journal`. Keepers of earlier versions refuse a
             commit with one of these three.
         result: loss, correct and samples of the cut's last step.
     """

@@ -9,11 +9,11 @@ read. Weights that such an entry gave a frozen network are never used: see `Hist
 from __future__ import annotations
 
 from p2pnet.errors import ForgedError
-from p2pnet.graph.access import Access
 from p2pnet.log.entries import access_in
 from p2pnet.log.frozen import is_frozen, with_frozen
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.job_statements import DONE, begun
+from p2pnet.log.jobs import DONE, begun
+from p2pnet.records.access import Access
 from p2pnet.v1 import common_pb2, log_pb2
 
 

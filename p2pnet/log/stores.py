@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pnet.base.datadir import create_whole, sync_folder
-from p2pnet.dht.manifest import check_network_id, is_network_id
 from p2pnet.errors import LocalError, ResourceError, UnreachableError
 from p2pnet.log.entries import SLOT_MAX, STORED_BYTES_MAX, name_of, open_stored, parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.log.restrictions import check_new_entry
+from p2pnet.records.manifest import check_network_id, is_network_id
 from p2pnet.v1 import common_pb2
 
 logger = logging.getLogger(__name__)
@@ -31,10 +31,10 @@ def open_store(state_url: str) -> StoredLogs:
     """The store of logs below a state URL; raises UsageError if this node cannot use it."""
     # Imported here, as few nodes need an object store's client.
     if state_url.startswith("s3://"):
-        from p2pnet.data.objects import open_bucket
+        from p2pnet.storage.object_store import open_bucket
 
         return StoredLogs(open_bucket(state_url))
-    from p2pnet.data.blobs import path_of
+    from p2pnet.storage.blob_store import path_of
 
     return StoredLogs(Folder(path_of(state_url)))
 

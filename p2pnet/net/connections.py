@@ -17,9 +17,9 @@ import trio
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import UnreachableError
-from p2pnet.net.crowd import group_of
+from p2pnet.net.connection_limits import group_of
 from p2pnet.net.multiaddr import parse
-from p2pnet.net.muxed import MuxedConnection
+from p2pnet.net.muxed_connection import MuxedConnection
 from p2pnet.net.network import ConnectionChange
 from p2pnet.net.streams import Pool
 

@@ -23,9 +23,9 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, parse_message, public_key_of, short
 from p2pnet.errors import MalformedError, RefusedError, RemoteError, UnreachableError
 from p2pnet.net import multiaddr
+from p2pnet.net.allowlist import Admits, Refuses, anybody
 from p2pnet.net.connections import Connection, Identity
-from p2pnet.net.member_list import Admits, Refuses, anybody
-from p2pnet.net.muxed import MuxedConnection, SecureChannel
+from p2pnet.net.muxed_connection import MuxedConnection, SecureChannel
 from p2pnet.net.network import Handler, copy_of_us
 from p2pnet.net.streams import ByteStream, Conversation, agreed, proposal, propose, refusal, settle
 from p2pnet.net.swarm import Swarm

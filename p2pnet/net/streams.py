@@ -14,7 +14,7 @@ from typing import Protocol
 
 import trio
 
-from p2pnet.base.texts import printable
+from p2pnet.base.text import printable
 from p2pnet.errors import MalformedError, RefusedError, UnreachableError
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Handler
 from p2pnet.net.varint import Unframer, frame

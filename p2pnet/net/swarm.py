@@ -28,14 +28,15 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.net import multiaddr, tunnel
+from p2pnet.net import multiaddr
+from p2pnet.net.connection_limits import group_of
 from p2pnet.net.connections import Connection, Connections, watch_for_death
-from p2pnet.net.crowd import group_of
 from p2pnet.net.interfaces import is_offline, reachable_addrs
+from p2pnet.net.listener import Newcomers
 from p2pnet.net.multiaddr import ip_group
-from p2pnet.net.muxed import MuxedConnection
+from p2pnet.net.muxed_connection import MuxedConnection
+from p2pnet.net.nat import tunnel
 from p2pnet.net.network import MESSAGE_BYTES_MAX, NEXT_DIAL_S, ConnectionChange, Handler
-from p2pnet.net.newcomers import Newcomers
 from p2pnet.net.streams import ByteStream, NotSpokenError, StreamHandler, answer, answering
 
 _log = logging.getLogger(__name__)

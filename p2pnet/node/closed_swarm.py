@@ -1,7 +1,7 @@
 """Who may connect to a node: anybody, or listed peers and whom an authority vouches for.
 
-An authority's credential is the same as for `trust` (`p2pnet.dht.credentials`). A peer shows its
-own in the handshake; programs that prove a member's key count as that member. Thread-safe.
+An authority's credential is the same as for `trust` (`p2pnet.records.credentials`). A peer shows
+its own in the handshake; programs that prove a member's key count as that member. Thread-safe.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.dht.credentials import CREDENTIALS_MAX, open_credential
 from p2pnet.errors import RemoteError, UsageError
-from p2pnet.net.member_list import MemberList, Refuses
+from p2pnet.net.allowlist import MemberList, Refuses
+from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential
 
 logger = logging.getLogger(__name__)
 

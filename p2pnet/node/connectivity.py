@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 import trio
 
 from p2pnet.net.interfaces import reachable_addrs
-from p2pnet.net.meeting import Meetings
 from p2pnet.net.multiaddr import can_dial, is_private, named, parse
-from p2pnet.net.pcp import PcpClient
-from p2pnet.net.port_mapping import Router
-from p2pnet.net.relay import Pace, Relay, Relayed
-from p2pnet.net.tunnel import LIBP2P
+from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.pcp import PcpClient
+from p2pnet.net.nat.port_mapping import Router
+from p2pnet.net.nat.relay import Pace, Relay, Relayed
+from p2pnet.net.nat.tunnel import LIBP2P
 from p2pnet.node.dial_back import PORTS, DialBack, serve_dialling
-from p2pnet.node.doors import Doors
-from p2pnet.node.reach import DIRECT, THROUGH, Reach
+from p2pnet.node.port_forwarding import Doors
+from p2pnet.node.reachability import DIRECT, THROUGH, Reach
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 if TYPE_CHECKING:

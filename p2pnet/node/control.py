@@ -17,10 +17,6 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.units import format_size
 from p2pnet.bootstrap.introduction import make_introduction
-from p2pnet.dht.keyspace import cid_of, name_key, network_key, vnode_key
-from p2pnet.dht.manifest import check_network_id
-from p2pnet.dht.records import OpenRecord
-from p2pnet.dht.service_file import to_json
 from p2pnet.errors import (
     CancelledByUs,
     MalformedError,
@@ -30,6 +26,7 @@ from p2pnet.errors import (
     ResourceError,
     UnreachableError,
 )
+from p2pnet.features.governance.service_file import to_json
 from p2pnet.gossip.gossip_events import State
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import BATCH_MAX
@@ -37,9 +34,12 @@ from p2pnet.hops.peers import MemberView
 from p2pnet.log.network_log import open_log
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
-from p2pnet.net.server import Caller, Method, served
+from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.node.peers import view_of
-from p2pnet.orchestrator.planning import plan_json
+from p2pnet.orchestrator.placement.planner import plan_json
+from p2pnet.records.keyspace import cid_of, name_key, network_key, vnode_key
+from p2pnet.records.manifest import check_network_id
+from p2pnet.records.record import OpenRecord
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 from p2pnet.v1 import control_pb2 as pb
 

@@ -12,7 +12,7 @@ from p2pnet.errors import P2PNetError
 from p2pnet.hops.peers import Peers
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.v1 import orchestrator_pb2
-from p2pnet.vnode.host_shell import Host
+from p2pnet.vnode.hosting.host_shell import Host
 
 logger = logging.getLogger(__name__)
 

@@ -27,10 +27,16 @@ from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.core import keep_latest
 from p2pnet.base.hlc import Timestamp, parse_timestamp
+from p2pnet.client.inspection.timeline import (
+    CLOCK_READ,
+    Happening,
+    mentioned,
+    parse_happening,
+    read_clock,
+)
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.net.server import Caller, Method, served
-from p2pnet.node.timeline import CLOCK_READ, Happening, mentioned, parse_happening, read_clock
+from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.v1 import control_pb2, pnode_pb2
 
 logger = logging.getLogger(__name__)

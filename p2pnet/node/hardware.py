@@ -1,6 +1,6 @@
 """Finds out what this machine can lend: CPUs, memory, GPUs and their speed.
 
-numpy and torch run in separate processes (`p2pnet.node.measure`).
+numpy and torch run in separate processes (`p2pnet.node.measure_flops`).
 """
 
 from __future__ import annotations
@@ -134,11 +134,11 @@ async def measure_matmul_gflops(
 
 
 async def _measure(timeout_s: float, environment: Mapping[str, str], *device: str) -> Any:
-    """What `p2pnet.node.measure` prints; raises TooSlowError, and what a process may."""
+    """What `p2pnet.node.measure_flops` prints; raises TooSlowError, and what a process may."""
     with trio.fail_after(timeout_s):
         done = await trio.run_process(
             # -P: do not import from the current directory.
-            [sys.executable, "-P", "-m", "p2pnet.node.measure", *device],
+            [sys.executable, "-P", "-m", "p2pnet.node.measure_flops", *device],
             capture_stdout=True,
             capture_stderr=True,
             env={**os.environ, **environment},

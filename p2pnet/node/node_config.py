@@ -10,12 +10,12 @@ from typing import Any
 
 from p2pnet.base.units import AUTO, Hours
 from p2pnet.bootstrap.sources import WayIn
-from p2pnet.dht.service_file import Pin
 from p2pnet.dht.wire import KAD_PROTOCOL
-from p2pnet.log.job_statements import OpenJob
-from p2pnet.net.member_list import MemberList
-from p2pnet.vnode.blobs import BLOBS_BYTES_MAX
-from p2pnet.vnode.breakpoints import Breakpoints
+from p2pnet.features.governance.service_file import Pin
+from p2pnet.log.jobs import OpenJob
+from p2pnet.net.allowlist import MemberList
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 
 @dataclass(frozen=True, slots=True)

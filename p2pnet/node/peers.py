@@ -17,20 +17,20 @@ from google.protobuf.message import Message
 from p2pnet.base import clock
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, short
-from p2pnet.dht.credentials import authorities_of
-from p2pnet.dht.records import OpenRecord
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.statements import open_advert
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
 from p2pnet.hops.peers import MemberView
-from p2pnet.net.channel import Stream, method_of
-from p2pnet.net.dialer import PeerContact
 from p2pnet.net.multiaddr import ip_group
-from p2pnet.net.server import Caller, Method
+from p2pnet.net.rpc.channel import Stream, method_of
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.net.rpc.server import Caller, Method
+from p2pnet.records.credentials import authorities_of
+from p2pnet.records.record import OpenRecord
+from p2pnet.storage.transfers import Transfers
 from p2pnet.v1 import Asks, common_pb2, vnode_pb2
-from p2pnet.vnode.transfers import Transfers
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode

@@ -35,39 +35,39 @@ from p2pnet.base import clock
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.units import CPU, Device
-from p2pnet.dht.credentials import revocations_id
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.service_file import Pin
 from p2pnet.errors import P2PNetError
+from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.service_policy import Scope
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net import identity
-from p2pnet.net.bandwidth import Bandwidth
 from p2pnet.net.bridge import Bridge, open_bridge
-from p2pnet.net.dialer import TcpDialer
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import named, parse
-from p2pnet.net.server import RpcServer
+from p2pnet.net.rpc.bandwidth_limit import Bandwidth
+from p2pnet.net.rpc.dialer import TcpDialer
+from p2pnet.net.rpc.server import RpcServer
+from p2pnet.node.bandwidth_probe import keep_measured
 from p2pnet.node.closed_swarm import ClosedSwarm
 from p2pnet.node.connectivity import Connectivity
+from p2pnet.node.contribution_shell import LendingShell
 from p2pnet.node.control import Control
+from p2pnet.node.daily_totals import Today
+from p2pnet.node.direct_routes import NodeWays
+from p2pnet.node.discovery import SwarmFinder
 from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import what_to_lend
 from p2pnet.node.health import Health
-from p2pnet.node.lending_shell import LendingShell
-from p2pnet.node.line import keep_measured
-from p2pnet.node.machine import NICENESS_MAX
+from p2pnet.node.local_record import OwnAdvert, hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
 from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
-from p2pnet.node.own_advert import OwnAdvert, hosts_of
 from p2pnet.node.peers import NodePeers
-from p2pnet.node.restart import Ports
+from p2pnet.node.persistence import Ports
 from p2pnet.node.roles import Roles
-from p2pnet.node.service import Scope
-from p2pnet.node.swarm_finder import SwarmFinder
-from p2pnet.node.today import Today
-from p2pnet.node.ways import NodeWays
+from p2pnet.node.system_load import NICENESS_MAX
+from p2pnet.records.credentials import revocations_id
 from p2pnet.vnode.executor import ComputeThread
 
 logger = logging.getLogger(__name__)

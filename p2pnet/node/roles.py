@@ -6,19 +6,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from p2pnet.data.blobs import BlobStore
-from p2pnet.log.job_statements import OpenJob
-from p2pnet.log.keeper_shell import KeeperService
-from p2pnet.net.server import Method
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.log.jobs import OpenJob
+from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.net.rpc.server import Method
+from p2pnet.node.bandwidth_probe import LineService
 from p2pnet.node.event_bus import Tracing
-from p2pnet.node.line import LineService
+from p2pnet.orchestrator.leader_takeover import sightings_of
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
-from p2pnet.orchestrator.succession import sightings_of
-from p2pnet.vnode.blobs import BlobKeeper
-from p2pnet.vnode.breakpoints import Breakpoints
-from p2pnet.vnode.dataset_keeper import DatasetKeeper
-from p2pnet.vnode.gateway_calls import AttachedGateways
-from p2pnet.vnode.host_shell import Host
+from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.dataset_service import DatasetKeeper
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.host_shell import Host
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode

@@ -13,11 +13,11 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.keys import ACCEPTANCE, short, verify
 from p2pnet.errors import MalformedError, RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.lanes import Copies, others
+from p2pnet.graph.shards import Copies, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
 from p2pnet.log.history import History
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_state import ConductorState, by_host, locations
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState, by_host, locations
 from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
 

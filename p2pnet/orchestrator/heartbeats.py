@@ -11,8 +11,8 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.hops.refusals import CLOSED, STALE_EPOCH, UNKNOWN_EPOCH
 from p2pnet.hops.traffic import EDGES_MAX
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_state import ConductorState, by_host
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState, by_host
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 LEASE_S = 60

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pnet.base.core import keep_latest
 from p2pnet.hops.peers import MemberView
-from p2pnet.orchestrator import conductor_events as m
+from p2pnet.orchestrator import controller_events as m
 
 HEARTBEATS_MISSED_MAX = 2
 SHUNNED_S = 15.0  # a failed host gets no VNodes for this long; doubles each time

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from p2pnet.errors import RemoteError
-from p2pnet.log import checkpoints
+from p2pnet.log import compaction
 from p2pnet.log.history import check_entry
 from p2pnet.log.new_entries import new_checkpoint, new_verdict
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_state import ConductorState
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState
 from p2pnet.v1 import common_pb2, log_pb2
 
 PATIENCE_S = 60.0  # how long the lease holds while the log takes no writes
@@ -81,7 +81,7 @@ class LogAccess:
         network, history = self._network, self._network.history
         if not history.is_long or history.next_slot < self._shorten_at:
             return None
-        self._shorten_at = history.next_slot + checkpoints.ENTRIES_MAX // 2  # if it fails
+        self._shorten_at = history.next_slot + compaction.ENTRIES_MAX // 2  # if it fails
         if any(peer in network.hosts.earlier for peer in (*history.keepers, *network.needed)):
             return None
         return new_checkpoint(history, network.key)

@@ -11,14 +11,14 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError
-from p2pnet.graph.access import EXPORT, TRAIN
-from p2pnet.graph.tickets import ticketed
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_EPOCH
-from p2pnet.net.server import Caller, Method, refusal_for, served
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_shell import ConductedNetwork
-from p2pnet.orchestrator.conductor_state import ConductorState
+from p2pnet.log.tickets import ticketed
+from p2pnet.net.rpc.server import Caller, Method, refusal_for, served
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_shell import ConductedNetwork
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.records.access import EXPORT, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 

@@ -17,9 +17,12 @@ from random import SystemRandom
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import sha256, short
-from p2pnet.dht.manifest import grants, network_id_of, open_manifest
-from p2pnet.dht.service import Serves, anything
 from p2pnet.errors import P2PNetError, RefusedError
+from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.verification.host_records import KeptRecords
+from p2pnet.features.verification.registered_hosts import Registered
+from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.verifier import Checks
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.peers import Peers
@@ -34,23 +37,20 @@ from p2pnet.hops.refusals import (
     UNKNOWN_NETWORK,
 )
 from p2pnet.log.history import History
-from p2pnet.log.job_statements import OpenJob
+from p2pnet.log.jobs import OpenJob
 from p2pnet.log.network_log import Log, open_log
-from p2pnet.log.used_states import clean
-from p2pnet.net.server import Caller, Method, served
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.checked_rounds import CheckedRounds
-from p2pnet.orchestrator.checks import Checks
-from p2pnet.orchestrator.conductor import Conductor
-from p2pnet.orchestrator.conductor_shell import ConductedNetwork, Planner, Publisher, ask_host
-from p2pnet.orchestrator.conductor_state import ConductorState
+from p2pnet.log.referenced_states import clean
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller import Conductor
+from p2pnet.orchestrator.controller_shell import ConductedNetwork, Planner, Publisher, ask_host
+from p2pnet.orchestrator.controller_state import ConductorState
 from p2pnet.orchestrator.heartbeats import LEASE_S
-from p2pnet.orchestrator.host_records import KeptRecords
+from p2pnet.orchestrator.leader_takeover import Known, closed_by_owner, of_manifest
+from p2pnet.orchestrator.leader_takeover_shell import SuccessionShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
-from p2pnet.orchestrator.registered import Registered
-from p2pnet.orchestrator.results_seen import Judge, Records
-from p2pnet.orchestrator.succession import Known, closed_by_owner, of_manifest
-from p2pnet.orchestrator.succession_shell import SuccessionShell
+from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.records.service import Serves, anything
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 

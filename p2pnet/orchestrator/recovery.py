@@ -9,15 +9,15 @@ from collections.abc import Callable, Mapping
 
 from p2pnet.errors import RemoteError
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.lanes import Copies, others
+from p2pnet.graph.shards import Copies, others
 from p2pnet.hops.refusals import FAILED
 from p2pnet.log.entries import REASON_CHARS_MAX, placement_of
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.new_entries import new_claim
-from p2pnet.orchestrator import conductor_events as m
+from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.allocation import PendingPlacement
-from p2pnet.orchestrator.conductor_state import ConductorState, Phase
-from p2pnet.orchestrator.training import Training
+from p2pnet.orchestrator.controller_state import ConductorState, Phase
+from p2pnet.orchestrator.training.synchronous import Training
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
 WAIT_S = 5.0  # before trying again without enough hosts or log keepers

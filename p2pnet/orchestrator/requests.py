@@ -8,16 +8,16 @@ from __future__ import annotations
 from typing import TypeVar
 
 from p2pnet.errors import RefusedError, RemoteError
-from p2pnet.graph.access import TRAIN
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NOT_GRANTED
-from p2pnet.log.job_statements import open_job
+from p2pnet.log.jobs import open_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
 from p2pnet.log.restrictions import check_new_entry
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_state import ConductorState
-from p2pnet.orchestrator.feeder import why_busy
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState
 from p2pnet.orchestrator.log_access import Entry
-from p2pnet.orchestrator.training import Training
+from p2pnet.orchestrator.training.feeder_state import why_busy
+from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.records.access import TRAIN
 from p2pnet.v1 import common_pb2
 
 CUT_S = 30.0

@@ -2,7 +2,7 @@
 
 The last bits of a sum depend on torch's version, the instruction set, the device, and the number of
 threads. Machines with equal fingerprints check each other bit by bit, others within a tolerance
-(DESIGN D14, `p2pnet.vnode.comparison`).
+(DESIGN D14, `p2pnet.features.verification.comparison`).
 
 The first half of a fingerprint is of optimizer steps and random numbers. They have no sums, and so
 are the same on nearly all machines: copies of a VNode that apply the same gradients stay equal to
@@ -21,8 +21,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from p2pnet.graph.statements import STEPS_CHARS
-from p2pnet.vnode.optimizers import Optimizer
+from p2pnet.graph.attestations import STEPS_CHARS
+from p2pnet.vnode.training.optimizers import Optimizer
 
 _SIZES = ((3, 5, 7), (33, 65, 17), (64, 256, 256), (1, 1024, 96))  # of matrices, some of odd sizes
 

@@ -17,8 +17,8 @@ from swarm import LOOPBACK, START_S, Node, Process, Swarm, loaded, until
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.libp2p import open_network
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.v1 import kad_pb2, pnode_pb2
 
 HONEST = KeyPair.from_seed(b"honest".ljust(32))

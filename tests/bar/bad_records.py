@@ -9,9 +9,9 @@ from functools import lru_cache
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.keyspace import name_key, record_key, vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import ALLOCATION, BODY_BYTES_MAX, NETWORK, REPLAY_MS, TTL_S_MAX
+from p2pnet.records.keyspace import name_key, record_key, vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import ALLOCATION, BODY_BYTES_MAX, NETWORK, REPLAY_MS, TTL_S_MAX
 from p2pnet.v1 import common_pb2, records_pb2
 
 WALL_MS = 1_800_000_000_000

@@ -11,13 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.draft import TARGET
-from p2pnet.graph.lanes import Lineup
-from p2pnet.graph.spec import load_spec
-from p2pnet.graph.statements import gradient_name, output_name, result_name, sum_name
-from p2pnet.orchestrator.attempts import Statement
-from p2pnet.orchestrator.checks import (
+from p2pnet.features.verification.attempts import Statement
+from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.verifier import (
     Approve,
     Checks,
     Disputed,
@@ -25,7 +21,11 @@ from p2pnet.orchestrator.checks import (
     Repeat,
     Unchecked,
 )
-from p2pnet.orchestrator.results_seen import Judge, Records
+from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.shards import Lineup
+from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2
 
 Stated = dict[str, dict[str, bytes]]  # by host and name

@@ -25,9 +25,9 @@ from fuzz.mutations import mutated
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import P2PNetError
 from p2pnet.hops.frames import first_frame
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.multiaddr import parse
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.streams import propose
 from p2pnet.net.varint import encode_varint, frame
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, pnode_pb2, vnode_pb2

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from p2pnet.sim.scenarios.pauses import SCENARIO
+from p2pnet.features.sim.scenarios.pauses import SCENARIO
 
 if TYPE_CHECKING:
     from scale import Scale

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from p2pnet.dht.holder import Holder
-from p2pnet.sim.scenario import Report
-from p2pnet.sim.scenarios.churn import SCENARIO
+from p2pnet.dht.request_handler import Holder
+from p2pnet.features.sim.scenario import Report
+from p2pnet.features.sim.scenarios.churn import SCENARIO
 
 Figure = Callable[[str], None]
 
@@ -41,7 +41,7 @@ def test_r05_mutant_that_never_hears_of_new_neighbours(
     where: Mapping[str, float], monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     """Whoever believes no hints, and takes in nobody whom it meets, soon knows only the dead."""
-    monkeypatch.setattr("p2pnet.dht.core.Kademlia.wants", lambda self, peer_id: False)
+    monkeypatch.setattr("p2pnet.dht.kademlia.Kademlia.wants", lambda self, peer_id: False)
     monkeypatch.setattr(Holder, "hints", lambda self, peers, now: [])
     report = SCENARIO.play(30, SEED, {**SHORT, **where})
     figure(report.text())

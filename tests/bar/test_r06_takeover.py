@@ -16,13 +16,13 @@ import pytest
 from many_seeds import failed, play, total, values
 from scale import parts
 
-from p2pnet.orchestrator.succession_shell import SuccessionShell
-from p2pnet.sim import homes
-from p2pnet.sim.scenario import quantile
-from p2pnet.sim.scenarios.takeover import SCENARIO
-from p2pnet.vnode.hosting import Hosting
-from p2pnet.vnode.loading import LoadedVNodes
-from p2pnet.vnode.tenancy_events import End
+from p2pnet.features.sim.environment import nat
+from p2pnet.features.sim.scenario import quantile
+from p2pnet.features.sim.scenarios.takeover import SCENARIO
+from p2pnet.orchestrator.leader_takeover_shell import SuccessionShell
+from p2pnet.vnode.hosting.hosted_vnodes import Hosting
+from p2pnet.vnode.hosting.loading import LoadedVNodes
+from p2pnet.vnode.hosting.tenancy_events import End
 
 SHORT = ["--option", "steps=2", "--nodes", "5"]
 AT_HOME = ["--option", "homes=0.7", "--nodes", "6"]
@@ -55,8 +55,8 @@ def test_r06_at_home(scale: Any, figure: Callable[[str], None]) -> None:
 
 
 def test_r06_mutant_that_keeps_a_dead_relay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(homes, "RELAYS", 1)
-    monkeypatch.setattr(homes, "to_ask", lambda using, others, rng: list(using))
+    monkeypatch.setattr(nat, "RELAYS", 1)
+    monkeypatch.setattr(nat, "to_ask", lambda using, others, rng: list(using))
     report = SCENARIO.play(6, 11, {"steps": 2.0, "point": 12.0, "homes": 0.7})
     assert any("not done" in failure for failure in report.failures)
 

@@ -13,9 +13,9 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.log.keeper import Keeper
-from p2pnet.log.proposer import Proposer
-from p2pnet.sim.scenarios.log import SCENARIO as LOG
+from p2pnet.features.sim.scenarios.log import SCENARIO as LOG
+from p2pnet.log.replication.proposer import Proposer
+from p2pnet.log.replication.replica import Keeper
 from p2pnet.v1 import log_pb2
 
 MUTANT_SEEDS_MAX = 60

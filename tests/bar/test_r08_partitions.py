@@ -16,9 +16,9 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.log import keeper, proposer, reader
-from p2pnet.log import keepers as proof
-from p2pnet.sim.scenarios.partition import SCENARIO
+from p2pnet.features.sim.scenarios.partition import SCENARIO
+from p2pnet.log.replication import proposer, reader, replica
+from p2pnet.log.replication import quorum as proof
 
 KINDS = ("two halves", "one alone", "a ring", "a deaf half", "two hosts apart")
 SHORT = ["--nodes", "16", "--option", "apart_s=30", "--option", "steps=30"]
@@ -38,7 +38,7 @@ def test_r08(kind: int, seeds: range, scale: Any, figure: Callable[[str], None])
 
 
 def test_r08_mutant_for_whom_one_keeper_is_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (proof, proposer, reader, keeper):
+    for module in (proof, proposer, reader, replica):
         if hasattr(module, "majority"):
             monkeypatch.setattr(module, "majority", lambda keepers: 1)
     failures: list[str] = []

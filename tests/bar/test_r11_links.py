@@ -27,12 +27,12 @@ import trio
 from dht.dht_samples import CLAIMANT, WALL_MS, allocation_record, keypair, manifest
 from fault_proxy import PERFECT, Proxy, Quality
 
-from p2pnet.dht import routing
+from p2pnet.dht import routing_table
 from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
-from p2pnet.dht.keyspace import vnode_key
-from p2pnet.dht.manifest import network_id_of
 from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import open_network
+from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.manifest import network_id_of
 
 pytestmark = pytest.mark.alone
 
@@ -275,7 +275,7 @@ def test_r11_mutant_without_measured_time_outs(
     patience, name = MUTANTS[mutant]
     (profile,) = (profile for profile in PROFILES if profile.name == name)
     for method in ("patience_s", "timeout_s", "hedge_s"):
-        monkeypatch.setattr(routing.RoundTrips, method, patience, raising=False)
+        monkeypatch.setattr(routing_table.RoundTrips, method, patience, raising=False)
     # Whoever waits for ever has been caught by then.
     found = measure([replace(profile, timeout_s=6.0)], rounds=1, seed=1)
     with pytest.raises(AssertionError, match=profile.name):

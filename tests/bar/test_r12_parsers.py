@@ -85,7 +85,7 @@ class NeverRaisedError(Exception):
 # At which target it has to show that a guard is taken out, and which.
 MUTANTS = {
     "kad-dht message": "p2pnet.base.keys.DecodeError",
-    "DHT request": "p2pnet.dht.core.MalformedError",
+    "DHT request": "p2pnet.dht.kademlia.MalformedError",
     "record set": "p2pnet.base.keys.DecodeError",
     "record": "p2pnet.base.keys.DecodeError",
     "manifest": "p2pnet.base.keys.InvalidSignature",
@@ -97,8 +97,8 @@ MUTANTS = {
     "gossip request": "p2pnet.base.keys.DecodeError",
     "advert": "p2pnet.base.keys.DecodeError",
     "gossip answer": "p2pnet.gossip.membership.RemoteError",
-    "answer to a reader": "p2pnet.log.reader.RemoteError",
-    "answer to a proposer": "p2pnet.log.proposer.RemoteError",
+    "answer to a reader": "p2pnet.log.replication.reader.RemoteError",
+    "answer to a proposer": "p2pnet.log.replication.proposer.RemoteError",
     "entry in a store": "p2pnet.log.entries.DecodeError",
     "timestamp": "p2pnet.base.clock.MalformedError",
     "hop at a host": "p2pnet.base.keys.DecodeError",
@@ -117,7 +117,7 @@ def test_r12_mutant_without_a_guard(monkeypatch: pytest.MonkeyPatch, name: str) 
 
 
 LIMITS = {
-    "p2pnet.dht.records.AUTHORS_MAX": "20,000 records",
+    "p2pnet.records.record.AUTHORS_MAX": "20,000 records",
     "p2pnet.net.streams._PROPOSALS_MAX": "proposals without an end",
     "p2pnet.gossip.messages.STATEMENTS_MAX": "100,000 statements",
     "p2pnet.gossip.statements.ADDRS_MAX": "an advert with 2,000 addresses",

@@ -33,11 +33,11 @@ SETTLES_S = 20.0  # thousands that come at the same moment have to be accepted f
 
 # What takes a defence out, and where that has to show.
 MUTANTS = {
-    "idle_at_libp2p": "import p2pnet.net.newcomers as it; "
+    "idle_at_libp2p": "import p2pnet.net.listener as it; "
     "it.surplus = lambda groups, room: [len(groups) - 1]",
-    "idle_at_grpc": "import p2pnet.net.doorkeeper as it; it.surplus = lambda groups, room: []",
+    "idle_at_grpc": "import p2pnet.net.rpc.connection_gate as gate; gate.surplus = lambda *_: []",
 }
-NO_TURNS = "import p2pnet.net.turns as it; it.BURST = 1 << 40"
+NO_TURNS = "import p2pnet.net.rpc.throttle as it; it.BURST = 1 << 40"
 
 
 def judge_idle(

@@ -38,14 +38,16 @@ from memory_network import MemoryFabric
 from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.dht import dht_events as ev
-from p2pnet.dht import manifest, records, wire
-from p2pnet.dht.core import Kademlia
+from p2pnet.dht import wire
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.holder import SenderRates
-from p2pnet.dht.records import OpenRecord, open_record
+from p2pnet.dht.kademlia import Kademlia
+from p2pnet.dht.request_handler import SenderRates
 from p2pnet.dht.store import RecordStore
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import MalformedError, UnreachableError
+from p2pnet.records import manifest
+from p2pnet.records import record as records
+from p2pnet.records.record import OpenRecord, open_record
 
 if TYPE_CHECKING:
     from scale import Scale

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from p2pnet.dht import lookup, routing
-from p2pnet.sim.scenario import Report
-from p2pnet.sim.scenarios.eclipse import SCENARIO
+from p2pnet.dht import lookup, routing_table
+from p2pnet.features.sim.scenario import Report
+from p2pnet.features.sim.scenarios.eclipse import SCENARIO
 
 Figure = Callable[[str], None]
 
@@ -34,7 +34,7 @@ def test_r19(scale: Any, figure: Figure) -> None:
 def test_r19_mutant_whose_table_takes_any_number_of_a_group(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
-    monkeypatch.setattr(routing, "GROUP_TABLE_MAX", 1000)
+    monkeypatch.setattr(routing_table, "GROUP_TABLE_MAX", 1000)
     failures = play(150, 5, figure).failures
     assert any("crowds a table" in failure for failure in failures)
     assert any("honest" in failure for failure in failures)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from p2pnet.gossip.verdicts import Judge
-from p2pnet.sim.scenarios.accusers import SCENARIO
+from p2pnet.features.sim.scenarios.accusers import SCENARIO
+from p2pnet.gossip.accusations import Judge
 
 if TYPE_CHECKING:
     from scale import Scale

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING
 import pytest
 from checked_hosts import CUT_EVERY, Behaviour, CheckedNetwork, Outcome
 
+from p2pnet.features.verification import verifier
+from p2pnet.features.verification.attempts import Order, Statement
+from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.verifier import Approve, Checks
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.orchestrator import checks
-from p2pnet.orchestrator.attempts import Order, Statement
-from p2pnet.orchestrator.checks import Approve, Checks
-from p2pnet.orchestrator.results_seen import Judge, Records
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -103,7 +103,7 @@ def test_r21_mutant_without_comparing_commits_lies() -> None:
 def test_r21_mutant_that_does_not_ask_what_a_host_got_condemns_honest_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(checks, "Order", Blaming)
+    monkeypatch.setattr(verifier, "Order", Blaming)
     with pytest.raises(AssertionError):
         judge_all(played("all", SHORT, always))
 

@@ -26,8 +26,8 @@ from unlike_machines import MACHINES
 from unlike_steps import Computed, computed, differing
 from virtual_time import InlineCompute
 
+from p2pnet.features.verification import comparison
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import comparison
 
 if TYPE_CHECKING:
     from scale import Scale

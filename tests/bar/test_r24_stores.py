@@ -25,13 +25,13 @@ from small_network import CUT_EVERY, batch, plain, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.training_shell import TrainingRun
-from p2pnet.data import objects
-from p2pnet.log.keeper_shell import KeeperService
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.log.network_log import LogOnPeers
+from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.storage import object_store
+from p2pnet.storage.blob_service import BlobKeeper
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply
-from p2pnet.vnode.blobs import BlobKeeper
 from p2pnet.vnode.state import model_digest
 
 if TYPE_CHECKING:
@@ -139,9 +139,9 @@ async def trained(
 
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(objects, "RETRIES_MAX", 0)
+    monkeypatch.setattr(object_store, "RETRIES_MAX", 0)
     for name in ("TIMEOUT_S", "PART_TIMEOUT_S"):
-        monkeypatch.setattr(objects, name, 0.3)
+        monkeypatch.setattr(object_store, name, 0.3)
     with serving(monkeypatch, "states") as server:
         yield server
 

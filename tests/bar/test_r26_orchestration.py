@@ -16,16 +16,16 @@ import pytest
 from many_seeds import failed, play, total
 from scale import parts
 
-from p2pnet.client.training import Results
-from p2pnet.client.training_events import Deliver, StepResult
+from p2pnet.client.training.feeder import Results
+from p2pnet.client.training.feeder_events import Deliver, StepResult
 from p2pnet.errors import RemoteError
-from p2pnet.log import checkpoints
+from p2pnet.features.sim.scenarios.orchestration import SCENARIO
+from p2pnet.log import compaction
 from p2pnet.log.history import History, check_entry
-from p2pnet.orchestrator.ledger import StepLedger
-from p2pnet.sim.scenarios.orchestration import SCENARIO
+from p2pnet.orchestrator.training.step_ledger import StepLedger
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.tenancy_events import ReadLog
-from p2pnet.vnode.tenancy_shell import Logs
+from p2pnet.vnode.hosting.tenancy_events import ReadLog
+from p2pnet.vnode.hosting.tenancy_shell import Logs
 
 REPLAYED = 6  # of each part, at most half of it
 SHORT = ["--nodes", "5", "--option", "storm_s=5", "--option", "steps=8"]
@@ -54,7 +54,7 @@ def test_r26_orchestration(seeds: range, scale: Any, figure: Callable[[str], Non
 
 @pytest.mark.parametrize("seeds", parts(20, as_written=200), ids=str)
 def test_r26_where_logs_forget_all_the_time(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoints, "ENTRIES_MAX", 4)
+    monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
     options = {"storm_s": 4.0, "steps": 12.0}
     for seed in seeds:
         assert not SCENARIO.play(5, seed, options).failures, f"seed {seed}"

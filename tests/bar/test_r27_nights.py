@@ -13,10 +13,10 @@ import pytest
 from many_seeds import failed, play, total, values
 from scale import cases, parts
 
+from p2pnet.features.sim import swarm_builder
+from p2pnet.features.sim.scenario import quantile
+from p2pnet.features.sim.scenarios.nights import READY_S, SCENARIO
 from p2pnet.gossip import snapshot
-from p2pnet.sim import grow
-from p2pnet.sim.scenario import quantile
-from p2pnet.sim.scenarios.nights import READY_S, SCENARIO
 
 OFF_S = 10, 180, 5 * 24 * 3600
 
@@ -57,6 +57,6 @@ def test_r27_mutant_that_forgets_whom_it_knew(monkeypatch: pytest.MonkeyPatch) -
     def nobody(*_: object) -> Sequence[snapshot.Known]:
         return []
 
-    monkeypatch.setattr(grow, "choose", nobody)
+    monkeypatch.setattr(swarm_builder, "choose", nobody)
     failures = SCENARIO.play(5, 0, {"nights": 1.0}).failures
     assert any("members" in failure for failure in failures)

@@ -19,12 +19,12 @@ import pytest
 from community import DAY_MS, START_MS, Person, begun, key_of, meet
 from memory_wire import keypair_of
 
-from p2pnet.dht import lists
-from p2pnet.dht.charter import Changes
-from p2pnet.dht.governing import Governed
-from p2pnet.dht.proposals import joined
-from p2pnet.dht.service import Service, sign
 from p2pnet.errors import P2PNetError, UsageError
+from p2pnet.features.governance import list_store
+from p2pnet.records.charter import Changes
+from p2pnet.records.charter_actions import Governed
+from p2pnet.records.proposals import joined
+from p2pnet.records.service import Service, sign
 from p2pnet.v1.records_pb2 import SignedService
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Year:
             signed = first.sees.propose(first.key, change, self.now_ms, why=f"vote {number}")
         except UsageError:  # it is so already
             return
-        signed = Governed(lists.Lists(), "").sign(signed, liar, self.now_ms)  # and forgets it
+        signed = Governed(list_store.Lists(), "").sign(signed, liar, self.now_ms)  # and forgets it
         first.lists.add(signed)
         for person in governors[1:]:
             person.lists.add(signed)
@@ -137,7 +137,7 @@ def test_r29_decisions(scale: Scale, figure: Callable[[str], None]) -> None:
 
 
 def test_r29_mutant_that_forgets_what_contradicts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lists, "CLASHES_MAX", 0)
+    monkeypatch.setattr(list_store, "CLASHES_MAX", 0)
     assert any("does not see" in it for it in played(range(15), 3)[0])
 
 

@@ -21,18 +21,18 @@ import torch
 from three_models import batches, graph_of
 from virtual_time import InlineCompute
 
+from p2pnet.features.verification.comparison import Task, do_repeat, given_for
+from p2pnet.features.verification.comparison_shell import Comparison
+from p2pnet.graph.attestations import DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.lanes import Lineup
-from p2pnet.graph.statements import DIGEST_BYTES, pack_result, result_name, sum_name
+from p2pnet.graph.shards import Lineup
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.comparison import Task, do_repeat, given_for
-from p2pnet.vnode.comparison_shell import Comparison
-from p2pnet.vnode.exchange import Exchange
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.statements import Statements
+from p2pnet.vnode.training.all_reduce import Exchange
+from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 Spoil = Callable[[Array], Array]
 

@@ -11,9 +11,9 @@ import pytest
 from p2pnet.base.clock import Causality
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import NotFoundError, RefusedError
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import make_certificate
-from p2pnet.net.server import Caller, RpcServer, method_for
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, RpcServer, method_for
 from p2pnet.v1 import common_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("asyncio")

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from p2pnet.base.sealed import HEAD_BYTES, seal, unseal, unusable
+from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
 from p2pnet.errors import LocalError, NewerError
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.base.texts import decode_text
+from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError
 
 TEXT = "Die Straße\nist naß, das Café ist zu.\n"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from p2pnet.base.timetable import Timetable
+from p2pnet.base.deadlines import Timetable
 
 
 def test_it_finds_what_looking_at_every_key_finds() -> None:

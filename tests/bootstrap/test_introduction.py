@@ -22,7 +22,7 @@ from p2pnet.bootstrap.introduction import (
     usable,
 )
 from p2pnet.errors import ForgedError, MalformedError, RemoteError, UsageError
-from p2pnet.gateway.lookup import FOUND_MAX, introductions
+from p2pnet.features.hivemind.swarm.lookup import FOUND_MAX, introductions
 from p2pnet.v1 import common_pb2, control_pb2
 
 NOW_MS = 1_800_000_000_000

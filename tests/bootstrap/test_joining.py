@@ -18,10 +18,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.bootstrap.joining import Joining, LookUp, Rendezvous
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.holder import REPLICAS
-from p2pnet.dht.keyspace import record_key, vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import ALLOCATION, make_record, open_record
+from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.snapshot import Held
 from p2pnet.errors import UnreachableError
 from p2pnet.gossip import snapshot
@@ -30,6 +27,9 @@ from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known
 from p2pnet.gossip.statements import Capabilities, build_advert
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import record_key, vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import ALLOCATION, make_record, open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio", limit_s=7200)

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pnet.cli import cli
-from p2pnet.cli.join import join
+from p2pnet.cli.node.join import join
 from p2pnet.errors import UsageError
 
 ODD = ['a node\'s "home"', "100% $HOME", "back\\slash;"]

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from p2pnet.cli import cli
-from p2pnet.cli.config_file import read_config
-from p2pnet.cli.join import join
+from p2pnet.cli.node.config_file import read_config
+from p2pnet.cli.node.join import join
 from p2pnet.errors import UsageError
 
 FILE = """# A laptop

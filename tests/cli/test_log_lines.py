@@ -36,7 +36,7 @@ def told(capsys: Stderr, level: str | None, form: str | None) -> str:
     events.emit("decided", network="n", step=3, loss=float("nan"))
     events.emit("member_failed", peer=FORGED)
     events.emit("rolled_back", network="n", step=2, reason=FORGED)
-    logger = logging.getLogger("p2pnet.net.lan")
+    logger = logging.getLogger("p2pnet.net.mdns")
     logger.info("not so important: %s", FORGED)
     try:
         raise ValueError(FORGED)
@@ -52,10 +52,13 @@ def told(capsys: Stderr, level: str | None, form: str | None) -> str:
 @pytest.mark.parametrize(
     ("level", "names"),
     [
-        ("debug", ["decided", "member_failed", "rolled_back", "p2pnet.net.lan", "p2pnet.net.lan"]),
-        (None, ["member_failed", "rolled_back", "p2pnet.net.lan", "p2pnet.net.lan"]),
-        ("warning", ["rolled_back", "p2pnet.net.lan"]),
-        ("error", ["p2pnet.net.lan"]),
+        (
+            "debug",
+            ["decided", "member_failed", "rolled_back", "p2pnet.net.mdns", "p2pnet.net.mdns"],
+        ),
+        (None, ["member_failed", "rolled_back", "p2pnet.net.mdns", "p2pnet.net.mdns"]),
+        ("warning", ["rolled_back", "p2pnet.net.mdns"]),
+        ("error", ["p2pnet.net.mdns"]),
     ],
 )
 def test_json_has_an_object_a_line(capsys: Stderr, level: str | None, names: list[str]) -> None:
@@ -68,7 +71,7 @@ def test_json_has_an_object_a_line(capsys: Stderr, level: str | None, names: lis
     by_name = {line["name"]: line for line in lines}
     assert by_name["p2pnet"]["text"] == "the port is taken"
     assert (by_name["p2pnet"]["level"], by_name["p2pnet"]["fields"]) == ("error", {})
-    assert "ValueError: gone" in by_name["p2pnet.net.lan"]["traceback"]
+    assert "ValueError: gone" in by_name["p2pnet.net.mdns"]["traceback"]
     if "rolled_back" in names:
         rolled_back = by_name["rolled_back"]
         assert rolled_back["level"] == "warning"

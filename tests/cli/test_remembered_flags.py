@@ -14,11 +14,12 @@ import trio
 from click.testing import CliRunner, Result
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.leftovers import left_in
-from p2pnet.cli import cli, remembered
-from p2pnet.cli.join_output import JoinOutput
+from p2pnet.base.owned_files import left_in
+from p2pnet.cli import cli
+from p2pnet.cli.node import saved_flags
+from p2pnet.cli.node.join_output import JoinOutput
 from p2pnet.errors import P2PNetError
-from p2pnet.node import machine
+from p2pnet.node import system_load
 from p2pnet.node.node_config import NodeConfig, NodeInfo
 from p2pnet.vnode import executor
 
@@ -37,7 +38,9 @@ FOR_ONE_RUN = {
     "json", "allow-origin",
 }  # fmt: skip
 
-join_module = importlib.import_module("p2pnet.cli.join")  # the package has the command by that name
+join_module = importlib.import_module(
+    "p2pnet.cli.node.join"
+)  # the package has the command by that name
 Join = Callable[..., tuple[NodeConfig, str]]
 
 
@@ -66,7 +69,7 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     monkeypatch.setattr(join_module, "_run", run)
     # These would change the process that runs the tests.
     monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
-    monkeypatch.setattr(machine, "let_others_go_first", lambda: None)
+    monkeypatch.setattr(system_load, "let_others_go_first", lambda: None)
     monkeypatch.setattr(executor, "share_heap", lambda: None)
 
     def join(*flags: str) -> tuple[NodeConfig, str]:
@@ -87,7 +90,7 @@ def test_every_flag_is_either_remembered_or_for_one_run() -> None:
         for param in join_module.join.params
         if not getattr(param, "hidden", False)
     }
-    assert keys - FOR_ONE_RUN == set(remembered.KEYS)
+    assert keys - FOR_ONE_RUN == set(saved_flags.KEYS)
 
 
 def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path: Path) -> None:
@@ -105,7 +108,7 @@ def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path:
     assert f"--service {SERVICE}" in said
     assert shown()["memory"] == ("1GiB", "remembered")
     (tmp_path / "identity").write_bytes(bytes(32))
-    assert tmp_path / remembered.NAME in left_in(tmp_path), "`purge` deletes it"
+    assert tmp_path / saved_flags.NAME in left_in(tmp_path), "`purge` deletes it"
 
 
 def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None:
@@ -130,7 +133,7 @@ def test_the_file_goes_before_the_last_run_which_is_said(
     assert config.memory_bytes == 3 << 30
     assert f"memory in {file} replaces --memory 1GiB of the last run" in caplog.text
     file.unlink()
-    assert remembered.read(tmp_path) == {}
+    assert saved_flags.read(tmp_path) == {}
 
 
 def test_paths_and_variables_hold_in_another_shell(
@@ -167,7 +170,7 @@ def test_the_peers_of_a_pipe_are_remembered_in_its_place(join: Join) -> None:
 def test_a_node_does_not_start_without_restrictions_that_it_cannot_read(
     join: Join, tmp_path: Path, content: str
 ) -> None:
-    (tmp_path / remembered.NAME).write_text(content)
+    (tmp_path / saved_flags.NAME).write_text(content)
     with pytest.raises(P2PNetError, match="together with --forget all"):
         join()
     join("--forget", "all")

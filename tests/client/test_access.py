@@ -13,12 +13,12 @@ from memory_wire import keypair_of
 from small_network import CUT_EVERY, batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.client import inference
-from p2pnet.client.passes import Passes
+from p2pnet.client.inference import batched
+from p2pnet.client.inference.routing import Passes
 from p2pnet.errors import RefusedError, UsageError
-from p2pnet.graph.tickets import new_ticket
 from p2pnet.hops.tensors import encode
 from p2pnet.log.entries import parse_entry
+from p2pnet.log.tickets import new_ticket
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -32,7 +32,7 @@ NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
 async def output(session: Any, network: Any) -> Any:
     x, _ = batch(1)
     passes = Passes(session, network, small_graph(access=ACCESS))
-    return (await inference.infer_all(passes, {"x": x})).output
+    return (await batched.infer_all(passes, {"x": x})).output
 
 
 async def test_the_owner_trains_and_friends_ask(tmp_path: Path) -> None:

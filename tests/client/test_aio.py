@@ -16,7 +16,7 @@ from small_network import SMALL, batch, plain, plain_output
 from torch import nn
 
 import p2pnet
-from p2pnet.client.inference import Chunk
+from p2pnet.client.inference.batched import Chunk
 from p2pnet.errors import LocalError, NotFoundError, UsageError
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

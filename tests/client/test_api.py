@@ -13,10 +13,10 @@ from small_network import small_graph
 
 from p2pnet.client.api import Client, Network
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.runs import Run
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training_events import StepResult
-from p2pnet.client.training_shell import QueuedBatch
+from p2pnet.client.training.feeder_events import StepResult
+from p2pnet.client.training.feeder_shell import QueuedBatch
+from p2pnet.client.training.runs import Run
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread

@@ -15,14 +15,14 @@ from scale import first
 from small_network import CUT_EVERY, batch, small_graph, submit, train
 from virtual_time import InlineCompute
 
-from p2pnet.client import audit
-from p2pnet.client.audit import Audit
-from p2pnet.client.batches import StepBatch
-from p2pnet.client.demo.lying_hosts import LIES, lying
+from p2pnet.client.training.batches import StepBatch
 from p2pnet.errors import UsageError
-from p2pnet.log import checkpoints
-from p2pnet.orchestrator.checks import Checks
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.features.demo.faulty_hosts import LIES, lying
+from p2pnet.features.verification import audit
+from p2pnet.features.verification.audit import Audit
+from p2pnet.features.verification.verifier import Checks
+from p2pnet.log import compaction
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -259,7 +259,7 @@ async def test_other_machines_round_and_are_not_accused(
 async def test_a_log_that_has_forgotten_commits_can_be_audited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkpoints, "ENTRIES_MAX", 4)
+    monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)

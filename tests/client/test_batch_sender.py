@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from small_network import batch, small_graph
 
-from p2pnet.client import batch_sender as module
-from p2pnet.client.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchSender
-from p2pnet.client.batches import StepBatch
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training_events import Batch, FeedFailed, FeedStep, SendDecision
+from p2pnet.client.training import batch_sender as module
+from p2pnet.client.training.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchSender
+from p2pnet.client.training.batches import StepBatch
+from p2pnet.client.training.feeder_events import Batch, FeedFailed, FeedStep, SendDecision
 from p2pnet.errors import LocalError, UnreachableError, UsageError
-from p2pnet.graph.lanes import Lineup
+from p2pnet.graph.shards import Lineup
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

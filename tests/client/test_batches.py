@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from small_network import batch, small_graph
 
-from p2pnet.client.batches import StepBatch, checked, named, split
+from p2pnet.client.training.batches import StepBatch, checked, named, split
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph

@@ -17,15 +17,15 @@ from memory_wire import contact_of, keypair_of
 from small_network import small_graph, train
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.client import kept_datasets
-from p2pnet.dht.dataset_statements import sign_drop
-from p2pnet.dht.manifest import Terms
+from p2pnet.client import datasets
 from p2pnet.errors import RemoteError
-from p2pnet.graph.access import USES, Access
-from p2pnet.graph.tickets import new_ticket
 from p2pnet.log.history import History
-from p2pnet.log.job_statements import sign_job
+from p2pnet.log.jobs import sign_job
 from p2pnet.log.new_entries import new_access, new_cancellation, new_claim, new_commit
+from p2pnet.log.tickets import new_ticket
+from p2pnet.records.access import USES, Access
+from p2pnet.records.datasets import sign_drop
+from p2pnet.records.manifest import Terms
 from p2pnet.v1 import common_pb2, data_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -252,7 +252,7 @@ async def test_every_wrong_caller_is_refused(tmp_path: Path) -> None:
         )
         await train(owner, network, STEPS)
         x, y = np.zeros((4, 6), np.float32), np.zeros(4, np.int64)
-        data = await kept_datasets.register(owner, keypair_of("owner"), "data", x, y, "")
+        data = await datasets.register(owner, keypair_of("owner"), "data", x, y, "")
         history = await swarm.log_of(network.network_id)
         assert history.commit is not None
         digest = history.commit.states["fc1"].digest

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from community import DAY_MS, START_MS, Person, begun
 
-from p2pnet.client import charters
 from p2pnet.errors import UsageError
+from p2pnet.features.governance import charters
 
 LATER_MS = START_MS + DAY_MS
 

@@ -12,14 +12,13 @@ from test_training_jobs import FedSwarm, ended
 from test_unlike_hosts import unlike
 from virtual_time import InlineCompute
 
-from p2pnet.client import audit_rounds
-from p2pnet.client.demo.lying_hosts import lying
+from p2pnet.features.demo.faulty_hosts import lying
+from p2pnet.features.diloco import audit, outer_step
+from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.diloco.worker import Trainer
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.orchestrator.checked_rounds import CheckedRounds
 from p2pnet.v1.pnode_pb2 import RoundReply
-from p2pnet.vnode import updates
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.trainer import Trainer
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -58,7 +57,7 @@ async def test_who_accuses_others_falsely_is_condemned(tmp_path: Path) -> None:
         liar, honest = swarm["d"], StageRunner
 
         def make(graph: CompiledGraph, vnodes: Any, device: str) -> StageRunner:
-            own = {updates.alone(graph, liar.peer_id, step).seed for step in range(STEPS)}
+            own = {outer_step.alone(graph, liar.peer_id, step).seed for step in range(STEPS)}
             return (honest if graph.seed in own else lying(lambda: LIE))(graph, vnodes, device)
 
         liar.host.faults.make_runner = make
@@ -87,7 +86,7 @@ async def test_who_rounds_like_nobody_else_is_checked_too(tmp_path: Path) -> Non
 async def test_an_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit_rounds, "ComputeThread", InlineCompute)
+    monkeypatch.setattr(audit, "ComputeThread", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
         await unlike(swarm)
         swarm["c"].host.faults.make_runner = lying(lambda: ("state", STEPS - 2))
@@ -100,7 +99,7 @@ async def test_an_audit_names_the_first_wrong_update(
         assert found.host == swarm["c"].peer_id
         x, y = data()
         found = await network.audit((x + 1, y))
-        assert (found.host, found.why) == ("", audit_rounds.OTHER_DATA)
+        assert (found.host, found.why) == ("", audit.OTHER_DATA)
 
 
 @pytest.mark.parametrize("check", ["off", "all"])

@@ -13,9 +13,9 @@ from memory_swarm import MemorySwarm
 from scale import cases, first
 from small_network import batch, plain, submit, train
 
-from p2pnet.client.demo.lying_hosts import LIES, lying
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import BatchError, P2PNetError
+from p2pnet.features.demo.faulty_hosts import LIES, lying
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -12,10 +12,10 @@ from memory_wire import keypair_of
 from small_network import CUT_EVERY, plain, submit, train
 from test_training_jobs import User, data
 
-from p2pnet.client import commits
 from p2pnet.client.network import AsyncNetwork
+from p2pnet.client.training import commits
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.log.job_statements import STOPPED
+from p2pnet.log.jobs import STOPPED
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import doctor
-from p2pnet.client.doctor import Finding, of_bootstrap, of_machine, of_reach, of_swarm
+from p2pnet.client.inspection import doctor
+from p2pnet.client.inspection.doctor import Finding, of_bootstrap, of_machine, of_reach, of_swarm
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.v1.control_pb2 import CheckReachReply

@@ -15,7 +15,7 @@ from small_network import SMALL, batch
 from test_aio import InMemory
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
-from p2pnet.client.epochs import by_epoch, is_data
+from p2pnet.client.training.epochs import by_epoch, is_data
 from p2pnet.data.datasets import batches, sample_order
 from p2pnet.errors import SpecError, UsageError
 

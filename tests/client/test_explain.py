@@ -15,11 +15,11 @@ from small_network import SMALL
 
 from p2pnet.base import keys
 from p2pnet.cli import options
-from p2pnet.client.explain import check_log, explain, network_history, vnode_history
+from p2pnet.client.inspection.explain import check_log, explain, network_history, vnode_history
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import MalformedError, NotFoundError, UnreachableError
 from p2pnet.graph.spec import load_spec
-from p2pnet.log.job_statements import STOPPED, sign_job
+from p2pnet.log.jobs import STOPPED, sign_job
 from p2pnet.log.new_entries import new_checkpoint, new_claim, new_commit, new_job_entry
 from p2pnet.v1 import common_pb2, control_pb2, log_pb2
 

@@ -12,7 +12,7 @@ from memory_wire import keypair_of
 from small_network import CUT_EVERY, batch, plain, submit, train
 
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RefusedError
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import model_digest

@@ -20,10 +20,10 @@ from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
 from p2pnet.log.network_log import open_log
 from p2pnet.log.new_entries import new_claim, new_commit
-from p2pnet.orchestrator.conductor_state import ConductorState
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.storage.retention import UNNAMED_KEPT_S
 from p2pnet.v1 import log_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import BlobRef
-from p2pnet.vnode.blob_ages import UNNAMED_KEPT_S
 from p2pnet.vnode.state import PARAM, encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -90,7 +90,9 @@ async def test_log_replicas_refuse_a_commit_of_other_weights(
         network = await imported(swarm)
         with pytest.raises(ForgedError, match="the network is frozen"):
             await take_over_and_commit(swarm, network, step)
-        monkeypatch.setattr("p2pnet.log.proposer.why_refused", lambda entry, history: "")
+        monkeypatch.setattr(
+            "p2pnet.log.replication.proposer.why_refused", lambda entry, history: ""
+        )
         with suppress(UnreachableError):  # unless a successor's claim wins the slot first
             await take_over_and_commit(swarm, network, step)
         assert (await swarm.log_of(network.info.network_id)).commit is None

@@ -17,17 +17,17 @@ from small_network import small_graph
 from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
-from p2pnet.client import guessing
-from p2pnet.client.generation import BEGINNING, Writer
+from p2pnet.client.inference.routing import LONG_AT_ONCE, NotReached, Part, Passes
 from p2pnet.client.networks import NetworkInfo
-from p2pnet.client.passes import LONG_AT_ONCE, NotReached, Part, Passes
 from p2pnet.data.corpora import decode, encode, pick
-from p2pnet.dht.manifest import Terms
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
-from p2pnet.language.sampling import Sampler, Sampling
-from p2pnet.language.tokenizer import Bytes
+from p2pnet.features.language.generation import speculative_decoding
+from p2pnet.features.language.generation.generator import BEGINNING, Writer
+from p2pnet.features.language.generation.sampling import Sampler, Sampling
+from p2pnet.features.language.text.tokenizer import Bytes
+from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode import batch_runs, batching, inference
+from p2pnet.vnode.inference import batch_runner, batching, inference_shell
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -38,8 +38,8 @@ PROMPT = "Ab ovo"
 @pytest.fixture(autouse=True)
 def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a host writes for a journey does not depend on how fast this machine is."""
-    monkeypatch.setattr(guessing.Host, "size", lambda self, alone_s: (1, math.inf))
-    monkeypatch.setattr(inference, "WRITING_S", math.inf)
+    monkeypatch.setattr(speculative_decoding.Host, "size", lambda self, alone_s: (1, math.inf))
+    monkeypatch.setattr(inference_shell, "WRITING_S", math.inf)
 
 
 def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
@@ -128,7 +128,7 @@ async def test_a_host_stops_writing_for_another_request(
 async def test_a_host_that_writes_something_else_is_not_believed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tokens: list[int]
 ) -> None:
-    monkeypatch.setattr(batch_runs, "_write", lambda *given: [np.array([tokens], np.int64)])
+    monkeypatch.setattr(batch_runner, "_write", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         part = Part(b"session", 0, writing=Sampler(Sampling()).told(1))

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 from talkative import Script
 
-from p2pnet.client.generation import Writer
-from p2pnet.client.guessing import GUESS_MAX, Guesser
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.generation.speculative_decoding import GUESS_MAX, Guesser
 from p2pnet.hops.tensors import Array
-from p2pnet.language.sampling import Sampling
 
 TEXT = np.array([5, 6, 7, 8, 9, 1, 2, 5, 6, 7])
 

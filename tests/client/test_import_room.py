@@ -12,9 +12,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import MANIFEST, KeyPair
-from p2pnet.client.checkpoints import has_states
 from p2pnet.client.session import BLOB_COPIES, Session
 from p2pnet.errors import RefusedError, UnreachableError
+from p2pnet.features.language.import_export import has_states
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, gossip_pb2
 from p2pnet.vnode.state import encode_state

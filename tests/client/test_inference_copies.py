@@ -10,8 +10,8 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import plain_output, small_graph, submit, train
 
-from p2pnet.client import inference as client
-from p2pnet.client.passes import Passes
+from p2pnet.client.inference import batched as client
+from p2pnet.client.inference.routing import Passes
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -14,14 +14,14 @@ from memory_wire import Letter, keypair_of
 from small_network import plain_output, small_graph, submit
 from virtual_time import InlineCompute
 
-from p2pnet.client import inference as client
-from p2pnet.client.inference import Chunk, Missing
-from p2pnet.client.passes import Passes
+from p2pnet.client.inference import batched as client
+from p2pnet.client.inference.batched import Chunk, Missing
+from p2pnet.client.inference.routing import Passes
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.components import init_seed
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.layers.components import init_seed
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -17,9 +17,10 @@ from click.testing import CliRunner
 from pyarrow import parquet
 from safetensors.numpy import save_file
 
-from p2pnet.cli import generate, infer, options
-from p2pnet.client.inference import Chunk, Missing
+from p2pnet.cli import infer, options
+from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.features.language.commands import generate
 from p2pnet.v1.control_pb2 import InfoReply
 
 

@@ -15,13 +15,13 @@ from test_training_jobs import DONE, STOPPED, FedSwarm, User, ended, submitted
 
 from p2pnet.base.keys import peer_id_of
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.training_jobs import epochs_json
+from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
+from p2pnet.features.diloco import worker
+from p2pnet.features.diloco.worker import Trainer
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
-from p2pnet.vnode import trainer
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.trainer import Trainer
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -208,13 +208,13 @@ async def test_training_ends_with_who_began_it(tmp_path: Path) -> None:
 async def test_finished_network_gives_way_before_its_lease_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trainer, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(worker, "NETWORKS_MAX", 1)
     async with FedSwarm(tmp_path, "a") as swarm:
         for name in ("first", "second"):
             network = await submitted(swarm, **ROUNDS, name=name)
-            async with asyncio.timeout(trainer.IDLE_S):
+            async with asyncio.timeout(worker.IDLE_S):
                 await network.train(data(), batch_size=BATCH)
-            await asyncio.sleep(trainer.IDLE_S)
+            await asyncio.sleep(worker.IDLE_S)
 
 
 async def interrupted(swarm: FedSwarm, network: AsyncNetwork, **options: Any) -> None:

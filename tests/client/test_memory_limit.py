@@ -17,15 +17,15 @@ from test_serving import serve
 from test_training_jobs import FedSwarm, submitted
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
-from p2pnet.client.generation import Writer
-from p2pnet.client.passes import Passes
-from p2pnet.client.text_sessions import CROWDED_S, SessionRoom
+from p2pnet.client.inference.routing import Passes
 from p2pnet.data.corpora import decode, encode
+from p2pnet.features.diloco.inner_loop import TrainsAlone
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.generation.sessions import CROWDED_S, SessionRoom
+from p2pnet.features.language.text.tokenizer import Bytes
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.language.sampling import Sampling
-from p2pnet.language.tokenizer import Bytes
 from p2pnet.v1.pnode_pb2 import RoundRequest
-from p2pnet.vnode.apart import TrainsAlone
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -147,7 +147,7 @@ async def test_a_full_host_answers_without_kernels_and_says_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It accepts all that fits by the sums of orchestrators, whatever their version."""
-    monkeypatch.setattr("p2pnet.vnode.components.has_kernels", pytest.fail)
+    monkeypatch.setattr("p2pnet.vnode.layers.components.has_kernels", pytest.fail)
     async with MemorySwarm(tmp_path, "") as swarm:
         writer = await hosting_the_model(swarm, 0)
         await asyncio.gather(

@@ -15,13 +15,13 @@ from small_network import Trained, batch, train
 from torch import nn
 
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
-from p2pnet.client.inference import infer_all
+from p2pnet.client.inference.batched import infer_all
+from p2pnet.client.inference.routing import Passes
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.passes import Passes
 from p2pnet.client.session import NetworkInfo
-from p2pnet.dht.manifest import Terms
 from p2pnet.errors import SpecError
 from p2pnet.graph.spec import load_spec
+from p2pnet.records.manifest import Terms
 from p2pnet.vnode.state import decode_state, model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

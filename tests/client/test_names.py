@@ -11,7 +11,7 @@ from memory_swarm import MemorySwarm
 from small_network import SMALL
 from test_aio import InMemory
 
-from p2pnet.client import kept_datasets
+from p2pnet.client import datasets
 from p2pnet.errors import UsageError
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -85,7 +85,7 @@ async def test_a_job_has_them_too_and_so_does_what_peers_keep(tmp_path: Path) ->
         await net.begin_job(first, validate="few")
         job = await net.job()
         assert job is not None
-        dataset = (await kept_datasets.fetch(client.session, job["dataset"]))[1]
+        dataset = (await datasets.fetch(client.session, job["dataset"]))[1]
         assert dataset.names.classes == tuple(FLOWERS)
         assert (await net.samples("few"))[1].tolist() == [2, 0]
 

@@ -15,17 +15,17 @@ from memory_wire import Letter, keypair_of
 from small_network import batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.client import networks as module
-from p2pnet.client.inference import infer_all
+from p2pnet.client.inference.batched import infer_all
+from p2pnet.client.inference.routing import Passes
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.passes import Passes
-from p2pnet.dht.keyspace import name_key, network_key
-from p2pnet.dht.manifest import Terms, open_manifest
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.orchestrator.conductor_shell import (
+from p2pnet.orchestrator.controller_shell import (
     CLOSED_TTL_S,
     PUBLISH_TIMEOUT_S,
     SETTLED_TTL_S_MAX,
 )
+from p2pnet.records.keyspace import name_key, network_key
+from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1.common_pb2 import Signed
 from p2pnet.v1.records_pb2 import Record
 from p2pnet.vnode.state import model_digest

@@ -19,16 +19,16 @@ from torch import nn
 from virtual_time import InlineCompute
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.client.inference.routing import NotReached, Passes
+from p2pnet.client.inference.subgraphs import PartCalls
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.parts import PartCalls
-from p2pnet.client.passes import NotReached, Passes
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, Buffer, encode, encode_all
 from p2pnet.v1 import common_pb2, control_pb2, vnode_pb2
-from p2pnet.vnode.components import init_seed
-from p2pnet.vnode.step_shell import SETTLE_S
+from p2pnet.vnode.layers.components import init_seed
+from p2pnet.vnode.training.step_shell import SETTLE_S
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -16,12 +16,12 @@ from small_network import CUT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.session import NetworkInfo
-from p2pnet.dht.manifest import Terms
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
+from p2pnet.records.manifest import Terms
+from p2pnet.storage.garbage_collector import CHECK_EVERY_S_MAX, FIRST_CHECK_S
+from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobAges
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.blob_ages import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobAges
-from p2pnet.vnode.reclaimer import CHECK_EVERY_S_MAX, FIRST_CHECK_S
 from p2pnet.vnode.state import encode_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio", limit_s=10 * UPLOAD_KEPT_S)

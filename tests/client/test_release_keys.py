@@ -22,8 +22,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from p2pnet.client import release_keys
 from p2pnet.errors import NotFoundError, UsageError
+from p2pnet.features.governance import release_keys
 
 KEY = ec.derive_private_key(7, ec.SECP256R1())
 

@@ -15,10 +15,10 @@ from memory_swarm import MemorySwarm
 from small_network import submit
 
 from p2pnet.client.connection import Connection
-from p2pnet.client.lists import released
-from p2pnet.client.serving import serve
-from p2pnet.dht.keyspace import service_key
+from p2pnet.client.inference.serving import serve
 from p2pnet.errors import NotFoundError
+from p2pnet.features.governance.lists import released
+from p2pnet.records.keyspace import service_key
 from p2pnet.v1 import common_pb2, control_pb2, records_pb2
 
 DIGEST, TRAINED = "0" * 64, "f" * 32

@@ -13,9 +13,9 @@ from test_training_jobs import FedSwarm, User, ended, submitted
 
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import P2PNetError
-from p2pnet.log.job_statements import DONE
-from p2pnet.orchestrator.failures import TRIES
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.log.jobs import DONE
+from p2pnet.orchestrator.training.repeated_failures import TRIES
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -18,7 +18,7 @@ from test_training_jobs import FedSwarm, ended, submitted
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.runs import Course
+from p2pnet.client.training.runs import Course
 from p2pnet.data.datasets import batches
 from p2pnet.errors import UsageError
 from p2pnet.v1 import log_pb2

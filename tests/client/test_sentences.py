@@ -10,7 +10,7 @@ import pytest
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import short
-from p2pnet.client.sentences import sentence
+from p2pnet.client.inspection.event_messages import sentence
 
 EVENTS = Path(__file__).parents[2] / "docs" / "events.md"
 A, B = keypair_of("a").peer_id, keypair_of("b").peer_id

@@ -15,11 +15,11 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import plain_output, small_graph, submit, train
 
-from p2pnet.client import inference, serving
-from p2pnet.client.passes import FAILED_S, Passes, RouteChooser
-from p2pnet.client.serving import LEASE_S, Serving, Volunteer, choose
+from p2pnet.client.inference import batched, serving
+from p2pnet.client.inference.routing import FAILED_S, Passes, RouteChooser
+from p2pnet.client.inference.serving import LEASE_S, Serving, Volunteer, choose
 from p2pnet.errors import UsageError
-from p2pnet.vnode.serving import CALLERS_MAX, SERVED_MAX, Leases
+from p2pnet.vnode.inference.serving import CALLERS_MAX, SERVED_MAX, Leases
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -69,7 +69,7 @@ async def ask_only(swarm: MemorySwarm, session: Any, network: Any, peers: Any) -
     passes = Passes(session, network, GRAPH)
     passes._ways = [way for way in await passes._found_serving() if way.host("fc1") in peers]
     passes._served = []
-    return (await inference.infer_all(passes, {"x": X})).output
+    return (await batched.infer_all(passes, {"x": X})).output
 
 
 async def test_each_commit_is_taken_over_and_requests_are_spread(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ async def test_each_commit_is_taken_over_and_requests_are_spread(tmp_path: Path)
             passes = Passes(session, network, GRAPH)
             del swarm.letters[:]
             for _ in range(30):
-                await inference.infer_all(passes, {"x": X})
+                await batched.infer_all(passes, {"x": X})
             asked = {letter.to for letter in swarm.letters if letter.method == "VNode/Forward"}
             assert set(state.peers) < asked
         await asyncio.sleep(1)
@@ -131,10 +131,10 @@ async def test_a_dead_one_is_replaced_and_one_whose_caller_died_ends(tmp_path: P
         async with serve(session, network, 1) as until:
             (peer,) = (await until(1, 0)).peers
             passes = Passes(session, network, GRAPH)
-            await inference.infer_all(passes, {"x": X})
+            await batched.infer_all(passes, {"x": X})
             swarm.kill(peer)
             for _ in range(4):
-                outcome = await inference.infer_all(passes, {"x": X})
+                outcome = await batched.infer_all(passes, {"x": X})
                 assert not outcome.missing
             (other,) = (await until(1, 0, without=peer)).peers
             assert swarm.nodes[other].host.serving == (network.network_id,)

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from cluster.swarm import COMMAND, environment, run
 
-from p2pnet.client.small_internet import why_not
+from p2pnet.features.demo.virtual_internet import why_not
 
 MAKE = """
 import os, sys
-from p2pnet.client.small_internet import Internet
+from p2pnet.features.demo.virtual_internet import Internet
 with Internet() as internet:
     internet.home()
     print(*(os.stat(space).st_ino for space in internet._spaces.values()), flush=True)

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from talkative import Script, tokenizer_files
 
-from p2pnet.client import small_model
-from p2pnet.client.generation import Writer
-from p2pnet.client.small_model import SmallModel, find_guesser
 from p2pnet.errors import ResourceError, UnreachableError, UsageError
+from p2pnet.features.language.generation import draft_model
+from p2pnet.features.language.generation.draft_model import SmallModel, find_guesser
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.text.tokenizer import Bytes, Published
 from p2pnet.hops.tensors import Array
-from p2pnet.language.sampling import Sampling
-from p2pnet.language.tokenizer import Bytes, Published
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -106,7 +106,7 @@ async def test_its_tokenizer_must_be_the_same(monkeypatch: pytest.MonkeyPatch) -
     async def tokenizer_of(session: Any, graph: Any) -> Any:
         return Published(tokenizer_files())
 
-    monkeypatch.setattr(small_model, "tokenizer_of", tokenizer_of)
+    monkeypatch.setattr(draft_model, "tokenizer_of", tokenizer_of)
     _, graph = await find_guesser(Session(), "small", model.tokenizer)  # type: ignore[arg-type]
     assert graph.name == "lm"
     with pytest.raises(UsageError, match="small cannot guess for this model, as its tokenizer"):

@@ -13,12 +13,12 @@ from memory_wire import keypair_of
 from s3_server import serving
 from small_network import CUT_EVERY, plain, submit, train
 
-from p2pnet.data.blobs import open_state
 from p2pnet.errors import LocalError
-from p2pnet.log import checkpoints
+from p2pnet.log import compaction
 from p2pnet.log.entries import parse_entry
+from p2pnet.log.referenced_states import GRACE_S, clean, damaged, stored_networks
 from p2pnet.log.stores import open_store
-from p2pnet.log.used_states import GRACE_S, clean, damaged, stored_networks
+from p2pnet.storage.blob_store import open_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -78,7 +78,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
 async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkpoints, "ENTRIES_MAX", 4)
+    monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
     for place in (url, ""):
         async with MemorySwarm(tmp_path / f"nodes{len(place)}", "abcd", state_url=place) as swarm:
             session = MemorySession(swarm)

@@ -12,9 +12,9 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.cli import cli
 from p2pnet.client import tickets
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.graph.access import REVOKED_MAX, TICKET_MS_MAX, Access
-from p2pnet.graph.tickets import new_ticket, ticketed
+from p2pnet.log.tickets import new_ticket, ticketed
 from p2pnet.net import identity
+from p2pnet.records.access import REVOKED_MAX, TICKET_MS_MAX, Access
 
 OWNER = KeyPair.from_seed(b"o" * 32)
 NETWORK = "0" * 32

@@ -18,11 +18,11 @@ from p2pnet.base.hlc import Timestamp
 from p2pnet.base.keys import short
 from p2pnet.cli import options
 from p2pnet.cli.events import events, trace
+from p2pnet.client.inspection.timeline import parse_happening, read_clock
+from p2pnet.client.inspection.trace import fields_text, since_of, time_of
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.trace import fields_text, since_of, time_of
 from p2pnet.errors import UsageError
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.timeline import parse_happening, read_clock
 from p2pnet.v1 import control_pb2
 
 NOW_MS = 1_764_000_000_000

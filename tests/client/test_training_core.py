@@ -10,18 +10,9 @@ from typing import TypeVar
 import pytest
 
 from p2pnet.base.core import Tick
-from p2pnet.client import training as module
-from p2pnet.client.orchestrator_link import (
-    BEGIN_S,
-    OPEN_S,
-    ORCHESTRATOR_GONE_S,
-    RETRY_MAX_S,
-    RETRY_S,
-    SAY_S,
-    SILENT_S,
-)
-from p2pnet.client.training import RESULT_S, STALL_S, TrainingCore
-from p2pnet.client.training_events import (
+from p2pnet.client.training import feeder as module
+from p2pnet.client.training.feeder import RESULT_S, STALL_S, TrainingCore
+from p2pnet.client.training.feeder_events import (
     Batch,
     BatchGiven,
     CloseStream,
@@ -46,6 +37,15 @@ from p2pnet.client.training_events import (
     Started,
     StreamEnded,
     StreamOpened,
+)
+from p2pnet.client.training.orchestrator_link import (
+    BEGIN_S,
+    OPEN_S,
+    ORCHESTRATOR_GONE_S,
+    RETRY_MAX_S,
+    RETRY_S,
+    SAY_S,
+    SILENT_S,
 )
 from p2pnet.errors import RefusedError, RolledBackError, UnreachableError, UsageError
 from p2pnet.v1 import common_pb2, pnode_pb2

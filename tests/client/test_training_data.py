@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from small_network import small_graph
 
-from p2pnet.client.training_data import TrainingData
+from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.data.datasets import batches, steps_of
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph

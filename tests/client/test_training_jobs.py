@@ -14,19 +14,20 @@ from memory_swarm import MemorySwarm, Node
 from memory_wire import keypair_of
 from small_network import SMALL, submit, trained_by_torch
 
-from p2pnet.client import kept_datasets, training_jobs
-from p2pnet.client.feeder import Feeding
+from p2pnet.client import datasets
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.training_data import TrainingData
-from p2pnet.client.training_jobs import JobOptions
+from p2pnet.client.training import jobs
+from p2pnet.client.training.data_sources import TrainingData
+from p2pnet.client.training.job_feeder import Feeding
+from p2pnet.client.training.jobs import JobOptions
 from p2pnet.data.datasets import batches
 from p2pnet.errors import NotFoundError, UnreachableError, UsageError
-from p2pnet.graph.access import USES
-from p2pnet.log.job_statements import DONE, FAILED, STOPPED, job_entry, sign_job
+from p2pnet.log.jobs import DONE, FAILED, STOPPED, job_entry, sign_job
+from p2pnet.records.access import USES
+from p2pnet.storage import dataset_service as keeping
+from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.dataset_service import DatasetKeeper
 from p2pnet.v1 import log_pb2
-from p2pnet.vnode import dataset_keeper as keeping
-from p2pnet.vnode.blobs import BlobKeeper
-from p2pnet.vnode.dataset_keeper import DatasetKeeper
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -99,7 +100,7 @@ async def test_a_job_comes_to_the_same_as_training_from_here(tmp_path: Path) -> 
         job = await ended(network)
         assert (job["state"], job["step"]) == (DONE, STEPS)
         assert job["model_digest"] == await network.digest() == await here(tmp_path)
-        rows = training_jobs.epochs_json(await network.status())
+        rows = jobs.epochs_json(await network.status())
         assert [row["epoch"] for row in rows] == [1, 2]
 
 
@@ -247,14 +248,12 @@ async def test_a_job_ends_when_it_is_told_to_and_when_its_data_does_not_fit(tmp_
         assert (await ended(network))["state"] == STOPPED
         with pytest.raises(UsageError, match="no job trains the network"):
             await network.stop_job()
-        dataset = await kept_datasets.register(
+        dataset = await datasets.register(
             network._client.session, keypair_of("owner"), "wide", *data(7), ""
         )
-        terms = training_jobs.terms_of(batch_size=BATCH)
+        terms = jobs.terms_of(batch_size=BATCH)
         terms.dataset = dataset.dataset_id
-        await training_jobs.begin(
-            network._client.session, network.info, keypair_of("owner"), terms, SAMPLES
-        )
+        await jobs.begin(network._client.session, network.info, keypair_of("owner"), terms, SAMPLES)
         job = await ended(network)
         assert job["state"] == FAILED
         assert "x" in job["detail"]
@@ -265,21 +264,21 @@ async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptur
     async with FedSwarm(tmp_path) as swarm:
         network = await submitted(swarm)
         session, owner = network._client.session, keypair_of("owner")
-        dataset = await kept_datasets.register(session, owner, "mine", *data(), "")
+        dataset = await datasets.register(session, owner, "mine", *data(), "")
         known = {key: swarm.records.pop(key) for key in dataset.keys}
         keepers = [node.datasets for node in swarm.nodes.values()]
         kept = [it._kept for it in keepers]
         for it in keepers:
             it._kept = {}
-        terms = training_jobs.terms_of(epochs=EPOCHS, batch_size=BATCH, seed=SEED)
+        terms = jobs.terms_of(epochs=EPOCHS, batch_size=BATCH, seed=SEED)
         terms.dataset = dataset.dataset_id
-        await training_jobs.begin(session, network.info, owner, terms, SAMPLES)
+        await jobs.begin(session, network.info, owner, terms, SAMPLES)
         await asyncio.sleep(40)
         (told,) = [it.message for it in caplog.records if "waits" in it.message]
         assert dataset.dataset_id in told
         job = await network.job()
         assert job is not None
-        assert (job["state"], job["step"]) == (training_jobs.WAITING, 0)
+        assert (job["state"], job["step"]) == (jobs.WAITING, 0)
         swarm.records |= known
         for it, had in zip(keepers, kept, strict=True):
             it._kept = had
@@ -291,7 +290,7 @@ async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> No
     """Also what its disk has lost meanwhile, as long as another keeps it."""
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
-        dataset = await kept_datasets.register(session, owner, "mine", *data(), "")
+        dataset = await datasets.register(session, owner, "mine", *data(), "")
         await swarm["a"].run(swarm["a"].datasets.close())
         for key in dataset.keys:
             del swarm.records[key][swarm["a"].peer_id]
@@ -304,11 +303,11 @@ async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> No
             swarm.freeze(peer_id)  # they start later
         again.start()
         await asyncio.sleep(3 * keeping.UPKEEP_S)
-        assert swarm["a"].peer_id not in await kept_datasets.keepers(session, dataset)
+        assert swarm["a"].peer_id not in await datasets.keepers(session, dataset)
         for peer_id in (swarm["b"].peer_id, swarm["c"].peer_id):
             swarm.thaw(peer_id)
         await asyncio.sleep(3 * keeping.UPKEEP_S)
-        assert swarm["a"].peer_id in await kept_datasets.keepers(session, dataset)
+        assert swarm["a"].peer_id in await datasets.keepers(session, dataset)
         assert all(swarm["a"].store.has(digest.hex()) for digest in dataset.about.parts)
         await again.close()
 
@@ -316,15 +315,15 @@ async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> No
 async def test_data_whose_records_are_lost_is_found_and_given_up(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
-        dataset = await kept_datasets.register(session, owner, "mine", *data(), "")
+        dataset = await datasets.register(session, owner, "mine", *data(), "")
         del swarm.records[dataset.keys[1]][swarm["a"].peer_id]
-        assert len((await kept_datasets.drop(session, owner, "mine")).about.parts) == 1
-        assert await kept_datasets.kept(session) == {}
-        dataset = await kept_datasets.register(session, owner, "mine", *data(), "")
+        assert len((await datasets.drop(session, owner, "mine")).about.parts) == 1
+        assert await datasets.kept(session) == {}
+        dataset = await datasets.register(session, owner, "mine", *data(), "")
         swarm.records.clear()
-        assert len(await kept_datasets.keepers(session, dataset)) == 3
-        await kept_datasets.drop(session, owner, "mine")
-        assert await kept_datasets.kept(session) == {}
+        assert len(await datasets.keepers(session, dataset)) == 3
+        await datasets.drop(session, owner, "mine")
+        assert await datasets.kept(session) == {}
 
 
 async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
@@ -334,38 +333,36 @@ async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
     async with MemorySwarm(tmp_path, "abcdef") as swarm:
         session, owner = MemorySession(swarm, "owner"), keypair_of("owner")
         x, y = data()
-        dataset = await kept_datasets.register(session, owner, "mine", x, y, "a file")
+        dataset = await datasets.register(session, owner, "mine", x, y, "a file")
         with pytest.raises(UsageError, match="exists already"):
-            await kept_datasets.register(session, owner, "mine", x, y, "")
-        first = await kept_datasets.keepers(session, dataset)
+            await datasets.register(session, owner, "mine", x, y, "")
+        first = await datasets.keepers(session, dataset)
         assert len(first) == keeping.COPIES
         for peer_id in first[1:]:
             swarm.kill(peer_id)
             await asyncio.sleep(3 * keeping.UPKEEP_S)
         some = TrainingData("mine[3:5]")
         assert np.array_equal((await some.samples(session))[0], x[3:5])
-        _, found = await kept_datasets.fetch(session, "mine")
+        _, found = await datasets.fetch(session, "mine")
         assert np.array_equal(found.x, x)
         assert np.array_equal(found.y, y)
-        keepers = await kept_datasets.keepers(session, dataset)
+        keepers = await datasets.keepers(session, dataset)
         far = next(peer for peer in swarm.nodes if peer not in keepers and swarm.is_seen(peer))
-        near = await kept_datasets.fetch_near(session, "mine", far)  # as who feeds a network
+        near = await datasets.fetch_near(session, "mine", far)  # as who feeds a network
         assert np.array_equal(near.x, x)
-        assert far in await kept_datasets.keepers(session, dataset)
+        assert far in await datasets.keepers(session, dataset)
         await asyncio.sleep(keeping.SPARE_S + 3 * keeping.UPKEEP_S)
-        alive = [
-            peer for peer in await kept_datasets.keepers(session, dataset) if swarm.is_seen(peer)
-        ]
+        alive = [peer for peer in await datasets.keepers(session, dataset) if swarm.is_seen(peer)]
         assert len(alive) == keeping.COPIES
         with pytest.raises(UsageError, match="another key"):
-            await kept_datasets.drop(session, keypair_of("stranger"), "mine")
-        await kept_datasets.drop(session, owner, "mine")
+            await datasets.drop(session, keypair_of("stranger"), "mine")
+        await datasets.drop(session, owner, "mine")
         await asyncio.sleep(3 * keeping.UPKEEP_S)
-        assert await kept_datasets.kept(session) == {}
+        assert await datasets.kept(session) == {}
         with pytest.raises(UnreachableError, match="none of 2 peers"):  # who has died said so once
-            await kept_datasets.fetch(session, "mine")
+            await datasets.fetch(session, "mine")
         with pytest.raises(NotFoundError, match="yours"):
-            await kept_datasets.fetch(session, "yours")
+            await datasets.fetch(session, "yours")
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import submit, train
 
-from p2pnet.client import training_jobs
-from p2pnet.client.describe import status_json
+from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.training import jobs
 from p2pnet.errors import UsageError
-from p2pnet.log.job_statements import sign_job
+from p2pnet.log.jobs import sign_job
 from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -27,7 +27,7 @@ async def a_morning(swarm: MemorySwarm, session: MemorySession, back: int) -> tu
     await train(session, network, 4)
     begin = log_pb2.JobBegin(dataset="ab" * 16, epochs=1, batch_size=4, steps=10, after_step=4)
     terms = sign_job(keypair_of("owner"), network.network_id, 1, begin=begin)
-    await training_jobs.write(session, network, terms)
+    await jobs.write(session, network, terms)
     keepers = (await swarm.log_of(network.network_id)).keepers
     assert len(keepers) == 5
     here = [keeper for keeper in keepers if keeper != swarm["a"].peer_id][:back]
@@ -54,7 +54,7 @@ async def test_two_of_five_keepers_say_what_they_know(tmp_path: Path) -> None:
             assert status["waits_for"] == away
             assert "1 more of the 5 peers that keep its log must come back" in status["detail"]
             assert {it["vnode"] for it in status["vnodes"]} == set(network.vnodes)
-        (job,) = await training_jobs.all_jobs(session)
+        (job,) = await jobs.all_jobs(session)
         assert (job["network"], job["state"], job["steps"]) == ("small", "waiting", 10)
         assert (job["waits_for"], job["detail"]) == (away, status["detail"])
         assert swarm.loop.time() - began < 30, "nobody waits for an orchestrator that cannot come"

@@ -16,10 +16,9 @@ from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.orchestrator_link import ORCHESTRATOR_GONE_S
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training_shell import COPYING, TrainingRun
-from p2pnet.dht.manifest import Terms
+from p2pnet.client.training.feeder_shell import COPYING, TrainingRun
+from p2pnet.client.training.orchestrator_link import ORCHESTRATOR_GONE_S
 from p2pnet.errors import (
     LocalError,
     NotFoundError,
@@ -27,6 +26,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
+from p2pnet.records.manifest import Terms
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import model_digest
 
@@ -368,7 +368,7 @@ async def test_what_is_held_for_want_of_a_commit_is_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No cut is due before step 1000, and only four batches may be held."""
-    monkeypatch.setattr("p2pnet.client.training.HELD_STEPS_MAX", 4)
+    monkeypatch.setattr("p2pnet.client.training.feeder.HELD_STEPS_MAX", 4)
 
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session, network = await started(swarm, cut_every=1000)

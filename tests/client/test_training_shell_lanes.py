@@ -14,7 +14,7 @@ from scale import Scale, first
 from small_network import plain, submit
 from test_training_shell import ahead, digest_of_run
 
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

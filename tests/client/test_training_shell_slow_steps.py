@@ -12,7 +12,7 @@ from memory_client import MemorySession
 from memory_swarm import InlineCompute, MemorySwarm, commits_of
 from small_network import batch, submit
 
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.compiled import CompiledGraph
 
 STEP_S = 90

@@ -14,15 +14,15 @@ from scale import first
 from small_network import Trained, plain_weights, submit, train
 from unlike_machines import MACHINES
 
-from p2pnet.client.demo.lying_hosts import LIES, lying
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.features.demo.faulty_hosts import LIES, lying
 from p2pnet.hops.frames import Request
 from p2pnet.hops.tensors import Array
-from p2pnet.net.server import Caller
+from p2pnet.net.rpc.server import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.step_events import Metrics
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import Metrics
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

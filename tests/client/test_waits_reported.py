@@ -15,10 +15,11 @@ from test_training_jobs import FedSwarm, ended, submitted
 from p2pnet.base import waits
 from p2pnet.base.keys import short
 from p2pnet.base.waits import REPEAT_AFTER_S, REPORT_AFTER_S, Reporter, waiting
-from p2pnet.client import kept_datasets, training_jobs
-from p2pnet.client.followed_jobs import follow
+from p2pnet.client import datasets
+from p2pnet.client.training import jobs
+from p2pnet.client.training.followed_jobs import follow
 from p2pnet.errors import UnreachableError
-from p2pnet.log.job_statements import DONE
+from p2pnet.log.jobs import DONE
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -81,13 +82,13 @@ async def test_job_says_what_its_feeder_waits_for(
         network = await submitted(swarm)
         said: list[str] = []
         with monkeypatch.context() as patch:
-            patch.setattr(kept_datasets, "fetch_near", away)
+            patch.setattr(datasets, "fetch_near", away)
             await network.begin_job(data(), batch_size=BATCH)
             following = asyncio.ensure_future(follow("small", network.status, [], said.append))
             await asyncio.sleep(2 * REPORT_AFTER_S)
             job = await network.job()
             assert job is not None
-            assert (job["state"], job["detail"]) == (training_jobs.WAITING, "its keepers are away")
+            assert (job["state"], job["detail"]) == (jobs.WAITING, "its keepers are away")
             assert said == ["waiting for the training of small: its keepers are away"]
         await following
         assert (await ended(network))["state"] == DONE

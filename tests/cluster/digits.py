@@ -15,7 +15,7 @@ from p2pnet.data.datasets import batches, open_data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.components import init_seed
+from p2pnet.vnode.layers.components import init_seed
 
 STEPS = 25
 BATCH = 64

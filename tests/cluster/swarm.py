@@ -54,7 +54,7 @@ def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
 def loaded() -> ForkServer:
     """Forks processes that have loaded what nodes, their hosts and clients load."""
     return ForkServer(
-        *("p2pnet.cli", "p2pnet.node.pnode", "p2pnet.client.api", "p2pnet.vnode.components"),
+        *("p2pnet.cli", "p2pnet.node.pnode", "p2pnet.client.api", "p2pnet.vnode.layers.components"),
         "torch._dynamo",  # a process's first optimizer imports it: more than a second's work
     )
 

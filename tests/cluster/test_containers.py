@@ -16,9 +16,9 @@ import yaml
 from swarm import Swarm, environment
 
 from p2pnet.bootstrap.sources import read_all
-from p2pnet.cli.autostart import STOP_S
-from p2pnet.cli.join import join
-from p2pnet.data.blobs import check_state
+from p2pnet.cli.node.autostart import STOP_S
+from p2pnet.cli.node.join import join
+from p2pnet.storage.blob_store import check_state
 
 ROOT = Path(__file__).parents[2]
 INSTRUCTIONS = ("FROM", "RUN", "COPY", "WORKDIR", "ENV", "USER", "VOLUME", "EXPOSE", "ENTRYPOINT")

@@ -14,7 +14,7 @@ from swarm import Node, Result, Swarm
 import p2pnet
 from p2pnet.base.keys import KeyPair
 from p2pnet.cli import main
-from p2pnet.dht.keyspace import cid_of, network_key, record_key
+from p2pnet.records.keyspace import cid_of, network_key, record_key
 
 STRANGER = KeyPair.from_seed(b"x" * 32).peer_id
 NOBODYS_CID = cid_of(record_key("/p2pnet/nothing is here"))

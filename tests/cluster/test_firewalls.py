@@ -14,7 +14,7 @@ from digits import DIGITS
 from swarm import START_S, until
 from test_homes import Homes
 
-from p2pnet.client.small_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, why_not
 
 pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not()), pytest.mark.more]
 

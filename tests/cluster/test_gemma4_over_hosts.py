@@ -10,9 +10,9 @@ import torch
 from swarm import Swarm
 from talkative import config, tokenizer_files
 
-from p2pnet.client.checkpoints import network_of
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.tokenizer import Published
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.import_export import network_of
+from p2pnet.features.language.text.tokenizer import Published
 
 SETTINGS = {
     "num_hidden_layers": 6, "layer_types": ["sliding_attention", "full_attention"] * 3,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from swarm import START_S, until
 
-from p2pnet.client.small_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import Internet, why_not
 
 DAEMON = os.environ.get("P2PNET_TEST_MINIUPNPD") or shutil.which("miniupnpd")
 pytestmark = [
@@ -48,7 +48,7 @@ HOME = """
 import socket, sys
 import trio
 from p2pnet.net import port_requests
-from p2pnet.net.port_mapping import Router
+from p2pnet.net.nat.port_mapping import Router
 
 if sys.argv[2] == "NAT-PMP":  # as a router answers that has never heard of PCP
     port_requests.ask_pcp = lambda *_: port_requests.PMP_ADDRESS

@@ -26,8 +26,8 @@ from swarm import (
     until,
 )
 
-from p2pnet.client.small_internet import Internet, why_not
 from p2pnet.data.datasets import open_data, steps_of
+from p2pnet.features.demo.virtual_internet import Internet, why_not
 from p2pnet.node.event_bus import read_lines
 from p2pnet.node.hardware import CACHE_NAME
 from p2pnet.vnode.state import model_digest

@@ -16,12 +16,12 @@ from talkative import as_published, published, tokenizer_files
 from terminal import Terminal
 
 import p2pnet
-from p2pnet.client.checkpoints import network_of
-from p2pnet.client.small_model import SmallModel
 from p2pnet.errors import UsageError
-from p2pnet.language import hub
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.tokenizer import Published
+from p2pnet.features.language.checkpoints import hub
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.generation.draft_model import SmallModel
+from p2pnet.features.language.import_export import network_of
+from p2pnet.features.language.text.tokenizer import Published
 
 openai = later("openai")
 

@@ -10,8 +10,8 @@ import pytest
 from swarm import START_S, until
 from test_homes import Homes
 
-from p2pnet.client.small_internet import Internet, why_not
-from p2pnet.node.lending import METERED
+from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.node.contribution import METERED
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from swarm import Node, Swarm, until
 
-from p2pnet.client import dht as ask
+from p2pnet.client.inspection import dht as ask
 from p2pnet.graph.spec import load_spec
 
 LAYERS = 5

@@ -12,7 +12,7 @@ from manual import ROOT
 from swarm import Swarm, environment
 
 from p2pnet.errors import UsageError
-from p2pnet.language import hub
+from p2pnet.features.language.checkpoints import hub
 
 PYTHON = ROOT / "build" / "programs" / "bin" / "python"
 MODELS = {  # with their contexts

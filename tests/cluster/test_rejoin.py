@@ -12,8 +12,8 @@ from swarm import Figure, Node, Swarm, until
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.dht import snapshot
-from p2pnet.dht.keyspace import key_of_cid, name_key
 from p2pnet.gossip import snapshot as known
+from p2pnet.records.keyspace import key_of_cid, name_key
 
 SAVED_S = 100.0  # files are written every half minute, or once all is quiet
 

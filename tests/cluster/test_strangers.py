@@ -19,11 +19,11 @@ from p2pnet.errors import VersionError
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
 from p2pnet.gossip.messages import read_message, write_message
 from p2pnet.gossip.statements import Versions
-from p2pnet.net.channel import CHANNEL_OPTIONS
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import SERVER_NAME
 from p2pnet.net.libp2p import open_network
 from p2pnet.net.multiaddr import parse
+from p2pnet.net.rpc.channel import CHANNEL_OPTIONS
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.v1 import gossip_pb2, pnode_pb2
 
 LONG_S = 30.0

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pnet.data.blobs import BlobStore, NoRoomError, open_state
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
+from p2pnet.storage.blob_store import BlobStore, NoRoomError, open_state
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ import pytest
 from moto.server import ThreadedMotoServer
 from s3_server import PAGE, S3Server, serving
 
-from p2pnet.data import objects
-from p2pnet.data.blobs import check_state, open_state
-from p2pnet.data.objects import PART_BYTES, Bucket, open_bucket
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
+from p2pnet.storage import object_store
+from p2pnet.storage.blob_store import check_state, open_state
+from p2pnet.storage.object_store import PART_BYTES, Bucket, open_bucket
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION")
 
@@ -32,7 +32,7 @@ def moto() -> Iterator[str]:
 
 @pytest.fixture
 def s3(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(objects, "RETRIES_MAX", 1)
+    monkeypatch.setattr(object_store, "RETRIES_MAX", 1)
     if getattr(request, "param", "") == "moto":
         monkeypatch.setenv("P2PNET_TEST_S3", request.getfixturevalue("moto"))
     with serving(monkeypatch, "states") as server:

@@ -7,7 +7,7 @@ import pytest
 from safetensors.numpy import save
 
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.parts import Assembled, divide
+from p2pnet.data.shards import Assembled, divide
 from p2pnet.errors import ForgedError, UsageError
 
 X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pnet.data.pictures import Pictures, has_pictures
+from p2pnet.data.images import Pictures, has_pictures
 from p2pnet.errors import UsageError
 
 Image = pytest.importorskip("PIL.Image")

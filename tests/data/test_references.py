@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from p2pnet.data import references
-from p2pnet.data.choice import Choice
+from p2pnet.data.column_selection import Choice
 from p2pnet.data.datasets import is_local, open_samples
 from p2pnet.data.references import Reference, files_of, parse_reference, with_choice
 from p2pnet.errors import UsageError

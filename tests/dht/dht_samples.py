@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.keyspace import name_key, vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import ALLOCATION, NETWORK, make_record
+from p2pnet.records.keyspace import name_key, vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import ALLOCATION, NETWORK, make_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 WALL_MS = 1_800_000_000_000

@@ -14,10 +14,10 @@ from dht_samples import WALL_MS, keypair
 from p2pnet.base.core import Tick
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import wire as kad_wire
-from p2pnet.dht.core import Kademlia
-from p2pnet.dht.keyspace import peer_position, position
-from p2pnet.dht.routing import Contact
+from p2pnet.dht.kademlia import Kademlia
+from p2pnet.dht.routing_table import Contact
 from p2pnet.dht.wire import Message
+from p2pnet.records.keyspace import peer_position, position
 
 
 def addrs_of(peer_id: str) -> tuple[str, ...]:

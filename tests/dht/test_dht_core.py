@@ -12,13 +12,13 @@ from kad_swarm import Swarm, addrs_of
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, peer_id_bytes
 from p2pnet.dht import dht_events as ev
-from p2pnet.dht.core import Kademlia
-from p2pnet.dht.holder import REPLICAS
-from p2pnet.dht.keyspace import record_key
-from p2pnet.dht.records import OpenRecord, open_record, serialise_set
+from p2pnet.dht.kademlia import Kademlia
+from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.store import PROVIDER_LIFE_S
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import record_key
+from p2pnet.records.record import OpenRecord, open_record, serialise_set
 
 TIMEOUT_S = 20.0
 

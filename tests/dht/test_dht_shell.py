@@ -21,11 +21,11 @@ from dht_samples import (
 from memory_network import MemoryFabric
 
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import record_key, vnode_key
-from p2pnet.dht.manifest import network_id_of
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL
 from p2pnet.errors import CancelledByUs, LocalError, MalformedError, UnreachableError
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import record_key, vnode_key
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio")

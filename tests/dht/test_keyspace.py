@@ -9,7 +9,8 @@ import pytest
 from dht_samples import keypair
 
 from p2pnet.base.keys import peer_id_bytes
-from p2pnet.dht.keyspace import (
+from p2pnet.errors import UsageError
+from p2pnet.records.keyspace import (
     cid_of,
     common_prefix_bits,
     key_of_cid,
@@ -20,7 +21,6 @@ from p2pnet.dht.keyspace import (
     record_key,
     vnode_key,
 )
-from p2pnet.errors import UsageError
 
 
 def test_a_key_is_the_multihash_of_its_path() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from dht_samples import keypair
 
-from p2pnet.dht.keyspace import peer_position, position, record_key
 from p2pnet.dht.lookup import _CREDIT, ALPHA, GROUP_NEAREST_MAX, PATHS, Lookup
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import peer_position, position, record_key
 
 KEY = record_key("/p2pnet/a key")
 US = keypair(-1).peer_id

@@ -11,18 +11,18 @@ import trio
 from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.dht.dataset_statements import sign_dataset
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import dataset_key
-from p2pnet.dht.numbering import after_refusal
-from p2pnet.dht.records import (
+from p2pnet.dht.snapshot import Held
+from p2pnet.errors import UnreachableError
+from p2pnet.records.datasets import sign_dataset
+from p2pnet.records.keyspace import dataset_key
+from p2pnet.records.record import (
     DATASET,
     REPLAY_MS,
     make_record,
     next_sequence,
 )
-from p2pnet.dht.snapshot import Held
-from p2pnet.errors import UnreachableError
+from p2pnet.records.sequence_numbers import after_refusal
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio")

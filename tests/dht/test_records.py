@@ -26,9 +26,10 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.base import keys
-from p2pnet.dht.keyspace import name_key, network_key, record_key, vnode_key
-from p2pnet.dht.manifest import grants, network_id_of, open_manifest
-from p2pnet.dht.records import (
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.records.keyspace import name_key, network_key, record_key, vnode_key
+from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.records.record import (
     ALLOCATION,
     AUTHORS_MAX,
     BODY_BYTES_MAX,
@@ -43,7 +44,6 @@ from p2pnet.dht.records import (
     parse_set,
     serialise_set,
 )
-from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.v1 import common_pb2, records_pb2
 
 GRANT = manifest()

@@ -7,8 +7,8 @@ import random
 import pytest
 from dht_samples import keypair
 
-from p2pnet.dht.keyspace import common_prefix_bits, peer_position, position
-from p2pnet.dht.routing import GROUP_TABLE_MAX, Contact, K, RoutingTable
+from p2pnet.dht.routing_table import GROUP_TABLE_MAX, Contact, K, RoutingTable
+from p2pnet.records.keyspace import common_prefix_bits, peer_position, position
 
 OWN = keypair(0).peer_id
 PEERS = [keypair(n).peer_id for n in range(1, 120)]

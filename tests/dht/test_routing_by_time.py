@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.dht.routing import (
+from p2pnet.dht.routing_table import (
     PATIENCE_S_MAX,
     PATIENCE_S_MIN,
     TIMEOUT_S_MAX,

@@ -14,9 +14,10 @@ from scale import examples
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht import service as core
-from p2pnet.dht.keyspace import service_key
-from p2pnet.dht.records import (
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.records import service as core
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.record import (
     AUTHORS_MAX,
     BODY_BYTES_MAX,
     SERVICE,
@@ -25,8 +26,7 @@ from p2pnet.dht.records import (
     merge,
     open_record,
 )
-from p2pnet.dht.service import Newest, Verdict, open_draft, open_service, service_id_of
-from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.records.service import Newest, Verdict, open_draft, open_service, service_id_of
 from p2pnet.v1 import common_pb2, records_pb2
 
 GOVERNORS = sorted((keypair(n) for n in range(101, 104)), key=lambda k: k.public_key)

@@ -14,17 +14,17 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.base import keys
-from p2pnet.base.sealed import HEAD_BYTES, seal, unseal
+from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal
 from p2pnet.dht import snapshot
-from p2pnet.dht.core import Kademlia
-from p2pnet.dht.keyspace import peer_position, vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import REPLAY_MS, OpenRecord, open_record
+from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.snapshot import Held, parse, serialise
 from p2pnet.dht.store import PROVIDER_LIFE_S, Hint, Mark, RecordStore
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import LocalError
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import peer_position, vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import REPLAY_MS, OpenRecord, open_record
 from p2pnet.v1 import kept_pb2 as pb
 
 OWN = peer_position(keypair(0).peer_id)

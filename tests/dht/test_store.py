@@ -9,11 +9,11 @@ import random
 import pytest
 from dht_samples import CLAIMANT, VNODE_KEY, WALL_MS, allocation_record, keypair
 
-from p2pnet.dht.holder import SenderRates
-from p2pnet.dht.keyspace import peer_position, position, record_key
-from p2pnet.dht.records import AUTHORS_MAX, OpenRecord, open_record
+from p2pnet.dht.request_handler import SenderRates
 from p2pnet.dht.store import PROVIDER_LIFE_S, PROVIDERS_MAX, ProviderStore, RecordStore
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import peer_position, position, record_key
+from p2pnet.records.record import AUTHORS_MAX, OpenRecord, open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 OWN = peer_position(keypair(0).peer_id)

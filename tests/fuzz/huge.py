@@ -28,7 +28,6 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 
 from p2pnet.base import keys
 from p2pnet.dht import wire
-from p2pnet.dht.records import open_record, open_set
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.messages import read_message
 from p2pnet.gossip.statements import open_accusation, open_advert
@@ -36,6 +35,7 @@ from p2pnet.net import multiaddr
 from p2pnet.net.identity import pem_of
 from p2pnet.net.network import MESSAGE_BYTES_MAX
 from p2pnet.net.varint import Unframer, encode_varint, frame
+from p2pnet.records.record import open_record, open_set
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, records_pb2
 
 PEAK_BYTES_MAX = 4 << 20  # beside the bytes themselves

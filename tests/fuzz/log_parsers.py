@@ -20,21 +20,21 @@ from p2pnet.base.clock import Causality
 from p2pnet.base.core import Tick
 from p2pnet.base.hlc import AHEAD_MS_MAX
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.dht import service
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.log import proposer as writing
-from p2pnet.log import reader as reading
 from p2pnet.log.entries import open_stored
 from p2pnet.log.history import History
-from p2pnet.log.keeper import Accept, Event, Keeper, Learn, Prepare, Reply
-from p2pnet.log.keeper import Read as ReadLog
-from p2pnet.log.keepers import check_decided
 from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
+from p2pnet.log.replication import proposer as writing
+from p2pnet.log.replication import reader as reading
+from p2pnet.log.replication.quorum import check_decided
+from p2pnet.log.replication.replica import Accept, Event, Keeper, Learn, Prepare, Reply
+from p2pnet.log.replication.replica import Read as ReadLog
+from p2pnet.records import service
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2, records_pb2
-from p2pnet.vnode.admission import Limits, claim_in, examine
-from p2pnet.vnode.claims import LogPosition, unseal_position
+from p2pnet.vnode.hosting.admission import Limits, claim_in, examine
+from p2pnet.vnode.hosting.claims import LogPosition, unseal_position
 
 M = TypeVar("M", bound=Message)
 REMOTE = (MalformedError, ForgedError)

@@ -31,15 +31,19 @@ from libp2p.identity.identify.pb.identify_pb2 import Identify
 from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import parse_canonical, parse_message
-from p2pnet.base.sealed import seal, unseal
+from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.bootstrap.sources import parse_list
-from p2pnet.client.trace import fields_text
+from p2pnet.client.inspection.timeline import (
+    chrome_trace,
+    mentioned,
+    out_of_order,
+    parse_happening,
+    timeline_of,
+)
+from p2pnet.client.inspection.trace import fields_text
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht import snapshot, wire
-from p2pnet.dht.core import Kademlia
-from p2pnet.dht.keyspace import vnode_key
-from p2pnet.dht.manifest import network_id_of, open_manifest
-from p2pnet.dht.records import open_record, open_set, serialise_set
+from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.store import Hint, Mark
 from p2pnet.errors import (
     ForgedError,
@@ -48,9 +52,9 @@ from p2pnet.errors import (
     RefusedError,
     UnreachableError,
 )
+from p2pnet.features.verification.journal import open_journal
 from p2pnet.gossip import gossip_events as gossip_ev
 from p2pnet.gossip import snapshot as known
-from p2pnet.gossip.coordinates import Coordinate
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kinds, Summary, SyncResult, read_message, write_message
 from p2pnet.gossip.statements import (
@@ -61,14 +65,17 @@ from p2pnet.gossip.statements import (
     open_accusation,
     open_advert,
 )
-from p2pnet.graph.tickets import new_ticket, open_ticket
-from p2pnet.net import libp2p, multiaddr, port_requests, streams, tunnel
-from p2pnet.net.caller_proof import SessionTable, make_proof
+from p2pnet.gossip.vivaldi import Coordinate
+from p2pnet.log.tickets import new_ticket, open_ticket
+from p2pnet.net import libp2p, multiaddr, streams
 from p2pnet.net.identity import make_certificate, pem_of
+from p2pnet.net.nat import port_requests, tunnel
 from p2pnet.net.network import PeerInfo
+from p2pnet.net.rpc.authentication import SessionTable, make_proof
 from p2pnet.net.varint import Unframer, frame
-from p2pnet.node.timeline import chrome_trace, mentioned, out_of_order, parse_happening, timeline_of
-from p2pnet.orchestrator.journal import open_journal
+from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.manifest import network_id_of, open_manifest
+from p2pnet.records.record import open_record, open_set, serialise_set
 from p2pnet.v1 import (
     common_pb2,
     gossip_pb2,

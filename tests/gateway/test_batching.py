@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from p2pnet.gateway.batching import (
+from p2pnet.features.hivemind.experts.batching import (
     BYTES_MAX,
     CALLS_MAX,
     Asked,

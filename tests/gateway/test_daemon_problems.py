@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.gateway import daemon_problems
+from p2pnet.features.hivemind.swarm import daemon_errors
 
 LINES = {
     "taken": "2026/11/23 02:46:25 failed to listen on any addresses: "
@@ -20,8 +20,8 @@ LINES = {
 }
 
 
-def ended(name: str, code: int = 1) -> daemon_problems.Problem:
-    return daemon_problems.ended(["Control socket: /unix/x", LINES[name]], code, "/home/a/identity")
+def ended(name: str, code: int = 1) -> daemon_errors.Problem:
+    return daemon_errors.ended(["Control socket: /unix/x", LINES[name]], code, "/home/a/identity")
 
 
 @pytest.mark.parametrize(
@@ -50,13 +50,13 @@ def test_a_taken_port_is_tried_more_than_once() -> None:
 
 @pytest.mark.parametrize("code", [126, 127])
 def test_a_daemon_that_cannot_be_run_is_to_be_installed_again(code: int) -> None:
-    problem = daemon_problems.ended(["/bin/sh: 1: /v/p2pd: not found"], code, "identity")
+    problem = daemon_errors.ended(["/bin/sh: 1: /v/p2pd: not found"], code, "identity")
     assert "pip install" in problem.text
     assert problem.tries == 1
 
 
 def test_what_nobody_knows_is_tried_again_and_shown() -> None:
-    problem = daemon_problems.ended(["surprise\x1b[31m " + "x" * 1000], 1, "identity")
+    problem = daemon_errors.ended(["surprise\x1b[31m " + "x" * 1000], 1, "identity")
     assert problem.tries == 0
     assert "surprise" in problem.text
     assert "\x1b" not in problem.text
@@ -64,12 +64,12 @@ def test_what_nobody_knows_is_tried_again_and_shown() -> None:
 
 
 def test_a_killed_daemon_names_its_signal() -> None:
-    assert "killed by signal 9" in daemon_problems.died([], 137).text
-    assert "killed by signal 9" in daemon_problems.ended([], 137, "identity").text
+    assert "killed by signal 9" in daemon_errors.died([], 137).text
+    assert "killed by signal 9" in daemon_errors.ended([], 137, "identity").text
 
 
 def test_a_daemon_that_ended_says_its_last_word() -> None:
-    text = daemon_problems.died(["bye"], 3).text
+    text = daemon_errors.died(["bye"], 3).text
     assert "code 3" in text
     assert "bye" in text
 
@@ -83,14 +83,14 @@ def test_a_daemon_that_ended_says_its_last_word() -> None:
 )
 def test_clocks_apart(local: str, peer: str, says: str) -> None:
     said = f"local time must be within 3 seconds  of others(local: {local}, peer: {peer})"
-    text = daemon_problems.not_joined(said, ()).text
+    text = daemon_errors.not_joined(said, ()).text
     assert says in text
     assert "timedatectl" in text
 
 
 def test_a_machine_that_is_not_reached_from_outside() -> None:
     said = "Peer Qm1 can't access this node. Probably, libp2p has failed to bypass the firewall"
-    text = daemon_problems.not_joined(said, ["/ip4/10.0.0.1/tcp/5"]).text
+    text = daemon_errors.not_joined(said, ["/ip4/10.0.0.1/tcp/5"]).text
     assert "/ip4/10.0.0.1/tcp/5" in text
     assert "--announce" in text
     assert "--nat" in text
@@ -98,11 +98,11 @@ def test_a_machine_that_is_not_reached_from_outside() -> None:
 
 def test_peers_that_are_no_hivemind_peers() -> None:
     said = "DHTNode bootstrap failed: none of the initial_peers responded to a ping."
-    assert "--initial-peers" in daemon_problems.not_joined(said, ()).text
+    assert "--initial-peers" in daemon_errors.not_joined(said, ()).text
 
 
 def test_each_peer_that_was_not_reached_has_its_reason() -> None:
-    text = daemon_problems.unreached({f"/a{n}": f"reason {n}" for n in range(5)}).text
+    text = daemon_errors.unreached({f"/a{n}": f"reason {n}" for n in range(5)}).text
     assert "/a0: reason 0, /a1: reason 1, /a2: reason 2, 2 more" in text
 
 
@@ -125,4 +125,4 @@ def test_each_peer_that_was_not_reached_has_its_reason() -> None:
     ],
 )
 def test_why_a_peer_is_not_reached(message: str, says: str) -> None:
-    assert says in daemon_problems.dial_problem(message)
+    assert says in daemon_errors.dial_problem(message)

@@ -6,7 +6,7 @@ from typing import Any
 
 from p2pnet.base.core import Tick
 from p2pnet.bootstrap.introduction import key_of
-from p2pnet.gateway.dht_entries import (
+from p2pnet.features.hivemind.swarm.dht_entries import (
     ITEMS_MAX,
     REFRESH_S,
     STORES_AT_ONCE,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from p2pnet.base.core import Tick
-from p2pnet.gateway.dht_entries import (
+from p2pnet.features.hivemind.swarm.dht_entries import (
     OUTLAST_S_MAX,
     REFRESH_S,
     UIDS_AT_ONCE,

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnet.gateway.experts import uid_of, uids_of
+from p2pnet.features.hivemind.experts.uids import uid_of, uids_of
 
 # As in hivemind 1.1.12, moe/expert_uid.py.
 HIVEMINDS = re.compile("^(([^.])+)([.](?:[0]|([1-9]([0-9]*))))+$")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pnet.gateway.experts import asked_elsewhere
+from p2pnet.features.hivemind.experts.uids import asked_elsewhere
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 

@@ -10,7 +10,7 @@ import pytest
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UnreachableError
-from p2pnet.gateway.finding_shell import VNODES_MAX, Finder
+from p2pnet.features.hivemind.experts.discovery_shell import VNODES_MAX, Finder
 from p2pnet.v1 import pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2pnet.errors import ResourceError
-from p2pnet.gateway.datadir import Home
+from p2pnet.features.hivemind.datadir import Home
 
 
 def mode(path: Path) -> int:

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from p2pnet.gateway.experts import CallError
-from p2pnet.gateway.incoming_calls import Place, Room
+from p2pnet.features.hivemind.experts.incoming_calls import Place, Room
+from p2pnet.features.hivemind.experts.uids import CallError
 
 
 def test_so_many_bytes_and_no_more() -> None:

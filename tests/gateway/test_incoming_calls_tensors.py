@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnet.gateway.experts import CallError, Expert, Slot, experts_of
-from p2pnet.gateway.incoming_calls import COMPRESSIONS, Intake, Packed
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Intake, Packed
+from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TensorSpec
 from p2pnet.graph.spec import load_spec

@@ -14,8 +14,14 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
 from p2pnet.bootstrap.introduction import OpenIntroduction, make_introduction, open_introduction
 from p2pnet.errors import UsageError
-from p2pnet.gateway.dht_entries import Stored
-from p2pnet.gateway.introducing_shell import LOOK_S, REFRESH_S, RETRY_S, VALID_S, run_introducing
+from p2pnet.features.hivemind.swarm.dht_entries import Stored
+from p2pnet.features.hivemind.swarm.introduction_shell import (
+    LOOK_S,
+    REFRESH_S,
+    RETRY_S,
+    VALID_S,
+    run_introducing,
+)
 from p2pnet.v1 import control_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -11,9 +11,9 @@ import pytest
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import BatchError, P2PNetError, RefusedError, RemoteError, UsageError
-from p2pnet.gateway.batching_shell import Joiner
-from p2pnet.gateway.experts import CallError
-from p2pnet.gateway.offered_network import OfferedNetwork
+from p2pnet.features.hivemind.experts.batching_shell import Joiner
+from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
+from p2pnet.features.hivemind.experts.uids import CallError
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 

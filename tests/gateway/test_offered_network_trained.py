@@ -11,8 +11,8 @@ import pytest
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import BatchError, RemoteError
-from p2pnet.gateway import offered_network
-from p2pnet.gateway.offered_network import Trainer
+from p2pnet.features.hivemind.experts import offered_network
+from p2pnet.features.hivemind.experts.offered_network import Trainer
 from p2pnet.hops.tensors import Array
 
 pytestmark = pytest.mark.runs_on("asyncio")

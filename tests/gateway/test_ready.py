@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from p2pnet.cli.gateway import _introduction
+from p2pnet.features.hivemind.commands import _introduction
 
 ADDRS = ("/ip4/127.0.0.1/tcp/1/p2p/Qm", "/ip4/192.0.2.7/tcp/1/p2p/Qm")
 

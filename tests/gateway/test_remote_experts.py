@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pnet.errors import MalformedError, RefusedError
-from p2pnet.gateway.remote_experts import Form, Schema, check, read_schema
+from p2pnet.features.hivemind.experts.remote_experts import Form, Schema, check, read_schema
 
 UID = "ffn.0"
 

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, RefusedError, UsageError
-from p2pnet.gateway.supervision import Node, keep
+from p2pnet.features.hivemind.supervision import Node, keep
 from p2pnet.v1 import control_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

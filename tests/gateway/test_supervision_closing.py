@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from p2pnet.gateway.supervision import CANCEL_S, CLOSE_S, close_all
+from p2pnet.features.hivemind.supervision import CANCEL_S, CLOSE_S, close_all
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.errors import MalformedError
-from p2pnet.gossip.coordinates import (
+from p2pnet.gossip.vivaldi import (
     AXES,
     ROUND_TRIP_S_MAX,
     Coordinate,

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from gossip_world import keypair
 
-from p2pnet.gossip.detector import LocalHealth, Watch, suspicion_s
+from p2pnet.gossip.failure_detector import LocalHealth, Watch, suspicion_s
 from p2pnet.gossip.gossip_events import GossipConfig
+from p2pnet.gossip.member_ring import Ring, position
 from p2pnet.gossip.messages import Rumours
-from p2pnet.gossip.roster import Ring, position
 from p2pnet.net.multiaddr import ip_group
 
 

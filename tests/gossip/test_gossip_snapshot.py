@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from gossip_world import keypair
 
-from p2pnet.base.sealed import seal, unseal
+from p2pnet.base.versioned_files import seal, unseal
 from p2pnet.errors import LocalError
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import Member, State

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scale import examples
 
+from p2pnet.gossip.accusations import Mutes, Watchers
 from p2pnet.gossip.gossip_events import (
     Answered,
     Describe,
@@ -20,8 +21,7 @@ from p2pnet.gossip.gossip_events import (
     State,
     SyncWith,
 )
-from p2pnet.gossip.messages import Kinds, SyncResult, read_message, write_message
-from p2pnet.gossip.roster import (
+from p2pnet.gossip.member_ring import (
     DEPTH_MAX,
     EMPTY,
     Entry,
@@ -32,8 +32,8 @@ from p2pnet.gossip.roster import (
     points_of,
     position,
 )
+from p2pnet.gossip.messages import Kinds, SyncResult, read_message, write_message
 from p2pnet.gossip.statements import OpenAdvert, Versions, build_advert
-from p2pnet.gossip.verdicts import Mutes, Watchers
 
 COUNT = 24
 ADVERTS = [build_advert(keypair(n), incarnation=5, sequence=0) for n in range(1, COUNT + 1)]

@@ -11,11 +11,18 @@ import torch
 from torch import nn
 
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue import COMPONENTS, GIVEN_GRADIENT, LOSSES, OPTIMIZERS, DoesNotFit, Shape
-from p2pnet.graph.config import fill
-from p2pnet.graph.functions import pack_constant
+from p2pnet.graph.catalogue.components import (
+    COMPONENTS,
+    GIVEN_GRADIENT,
+    LOSSES,
+    OPTIMIZERS,
+    DoesNotFit,
+    Shape,
+)
+from p2pnet.graph.catalogue.config import fill
+from p2pnet.graph.catalogue.functions import pack_constant
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.modules import MODULES
+from p2pnet.vnode.layers.modules import MODULES
 
 # type, config as written, sample shape
 CASES: list[tuple[str, dict[str, Any], Shape]] = [

@@ -350,7 +350,7 @@ def test_a_damaged_graph_raises_nothing_else(data: st.DataObject) -> None:
 def test_a_later_orchestrator_needs_neither_torch_nor_a_clock() -> None:
     code = (
         "import sys; before = set(sys.modules); import p2pnet.graph.compiled, "
-        "p2pnet.orchestrator.placement; print(*sorted(set(sys.modules) - before))"
+        "p2pnet.orchestrator.placement.placer; print(*sorted(set(sys.modules) - before))"
     )
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from p2pnet.graph.colocation import is_same, regrouped
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
-from p2pnet.graph.groups import is_same, regrouped
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from p2pnet.graph.reading import looks_around
+from p2pnet.graph.incremental_decoding import looks_around
 from p2pnet.graph.spec import load_spec
 
 WIDE = {"embed_dim": 8, "num_heads": 2}

@@ -33,9 +33,9 @@ from p2pnet.hops.frames import (
 )
 from p2pnet.hops.hops_shell import UNSENT_BYTES_MAX, Handler, Hops, HopsServer
 from p2pnet.hops.protocol import Answerer, Asker
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import make_certificate
-from p2pnet.net.server import Caller, Method, RawRequests, RpcServer
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, Method, RawRequests, RpcServer
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")

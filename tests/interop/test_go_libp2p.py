@@ -15,10 +15,10 @@ from p2pd import KAD, Daemon, GoError
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import record_key
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.streams import Conversation, propose
+from p2pnet.records.keyspace import record_key
 
 pytestmark = pytest.mark.runs_on("trio")
 

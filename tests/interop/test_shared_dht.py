@@ -10,8 +10,8 @@ from digits import DIGITS
 from p2pd import KAD, Daemon
 from swarm import START_S, Node, Swarm, until
 
-from p2pnet.dht.keyspace import key_of_cid
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import key_of_cid
 
 CID_V1_RAW = b"\x01\x55"
 

@@ -11,7 +11,7 @@ from dht_peers import Peer, peers, until
 from p2pd import KAD
 from stock_kad import StockPeer, stock_peer
 
-from p2pnet.dht.keyspace import cid_of, record_key
+from p2pnet.records.keyspace import cid_of, record_key
 
 pytestmark = pytest.mark.runs_on("trio")
 

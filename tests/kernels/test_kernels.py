@@ -10,18 +10,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pnet.graph.sequences import BLOCK
-from p2pnet.kernels import code, products
-from p2pnet.kernels.attention import Attention, Heads
-from p2pnet.kernels.code import Cpu
-from p2pnet.kernels.delta_rule import DeltaRule
-from p2pnet.kernels.packing import joined, pack, unpack
-from p2pnet.kernels.products import PlainProduct, Product
-from p2pnet.kernels.rows import Activation, Gate, Norm, Sum
+from p2pnet.features.language.kernels import codegen, matmul
+from p2pnet.features.language.kernels.attention import Attention, Heads
+from p2pnet.features.language.kernels.codegen import Cpu
+from p2pnet.features.language.kernels.delta_rule import DeltaRule
+from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
+from p2pnet.features.language.kernels.matmul import PlainProduct, Product
+from p2pnet.features.language.kernels.quantization import joined, pack, unpack
+from p2pnet.graph.catalogue.sequences import BLOCK
 
 FMA = ("+avx", "+fma", "+f16c")
 CPUS = {
-    "this": code.this_cpu(),
+    "this": codegen.this_cpu(),
     "no instruction for sums of products": Cpu("generic", FMA),
     "AVX2": Cpu("generic", (*FMA, "+avx2")),
     "AVX512 without VNNI": Cpu("generic", (*FMA, "+avx2", "+avx512bw")),
@@ -84,7 +84,7 @@ def attended(heads: Heads, x: Any, sizes: list[int]) -> Any:
 def test_a_product_is_right_and_each_row_its_own(
     kind: str, columns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(products, "_LAID_OUT", 32)
+    monkeypatch.setattr(matmul, "_LAID_OUT", 32)
     columns = -(-columns // 32) * 32 if "4" in kind else columns
     matrix, bias, x = numbers(37, columns), numbers(37), numbers(117, columns)
     for scores in (False, True):
@@ -220,16 +220,16 @@ DIGEST = "bca1a55be268d4ef"
 def test_every_cpu_gives_the_same_bits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if name != "this" and not {*CPUS[name].features} <= {*CPUS["this"].features}:
         pytest.skip("this CPU cannot stand for that one")
-    for module in (code, products):
+    for module in (codegen, matmul):
         monkeypatch.setattr(module, "this_cpu", lambda: CPUS[name])
     assert digest() == DIGEST
 
 
 def test_a_cpu_of_2008_gives_nearly_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    if not code.this_cpu().has("sse2"):
+    if not codegen.this_cpu().has("sse2"):
         pytest.skip("this CPU cannot stand for that one")
     wanted = list(of_everything())
-    for module in (code, products):
+    for module in (codegen, matmul):
         monkeypatch.setattr(module, "this_cpu", lambda: Cpu("generic", ("+sse2",)))
     for found, it in zip(of_everything(), wanted, strict=True):
         np.testing.assert_allclose(found, it, atol=1e-3)

@@ -16,19 +16,19 @@ from memory_wire import keypair_of
 from test_families import MODELS, TOKENS, outputs, saved
 from test_tuning import batch
 
-from p2pnet.client.adapters import AdapterFile, adapt, write_adapter
-from p2pnet.client.checkpoints import States, network_of
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RefusedError, SpecError, UsageError
+from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
+from p2pnet.features.language.checkpoints.checkpoint import Checkpoint, open_checkpoint
+from p2pnet.features.language.import_export import States, network_of
+from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.adapters import Adaptation, adapters_of, parse_adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import with_access
-from p2pnet.language.checkpoint import Checkpoint, open_checkpoint
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.replay import Replay
-from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.state import decode_state, weights_of
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 LR, STEPS = 0.01, 3
 

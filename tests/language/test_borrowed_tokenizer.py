@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from tiny_language import language_graph
 
-from p2pnet.client.checkpoints import check_imported
 from p2pnet.errors import UsageError
+from p2pnet.features.language.import_export import check_imported
+from p2pnet.features.language.models.families import design, trained_in_part
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.language.families import design, trained_in_part
 
 CONFIG = {
     "model_type": "llama", "vocab_size": 96, "hidden_size": 32, "intermediate_size": 48,

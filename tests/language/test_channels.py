@@ -8,9 +8,9 @@ import pytest
 from talkative import tokenizer_files
 from tokenizers import Tokenizer as Model
 
-from p2pnet.language.channels import MARKS
-from p2pnet.language.tokenizer import Published
-from p2pnet.language.tool_calls import CallReader
+from p2pnet.features.language.text.channels import MARKS
+from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tool_calls import CallReader
 
 FINAL = "<|start|>assistant<|channel|>final<|message|>"
 ANSWERS = {

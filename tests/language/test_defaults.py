@@ -7,8 +7,8 @@ import pytest
 from scale import first
 from test_families import ENCODERS, LLAMA, LONGROPE, MODELS
 
-from p2pnet.language.config_json import DEFAULTS
-from p2pnet.language.families import design, text_part
+from p2pnet.features.language.models.config_json import DEFAULTS
+from p2pnet.features.language.models.families import design, text_part
 
 CONFIGS = MODELS | ENCODERS | {"longrope": ("phi3", LONGROPE)}
 

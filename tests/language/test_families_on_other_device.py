@@ -11,13 +11,13 @@ import pytest
 from other_device import DEVICE, OnDevice, other_device
 from test_families import MODELS, TOKENS, outputs, saved
 
-from p2pnet.client.checkpoints import States, network_of
-from p2pnet.kernels.packing import KINDS, plain
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.vnode import quantized_layers
-from p2pnet.vnode.caches import Caches
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.import_export import States, network_of
+from p2pnet.features.language.inference import quantized_layers
+from p2pnet.features.language.kernels.quantization import KINDS, plain
+from p2pnet.vnode.layers.kv_cache import Caches
 from p2pnet.vnode.state import decode_state, encode_state
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 
 def loaded(path: Path, device: str, weights: str, *, dequantized: bool = False) -> StageRunner:

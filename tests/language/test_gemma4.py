@@ -9,11 +9,11 @@ import torch
 from test_adapters import LR, Tuned
 from test_families import MODELS, TOKENS, saved
 
+from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import inference_stages_of
-from p2pnet.language.families import design
 
 E2B = {
     "model_type": "gemma4_text", "hidden_size": 1536, "intermediate_size": 6144,

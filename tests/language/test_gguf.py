@@ -17,15 +17,15 @@ from test_tokenizer import KINDS, WORDS, files
 from test_tokenizer import TEXT as LONG
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
-from p2pnet.client.checkpoints import States, network_of, write_checkpoint
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.kernels.packing import plain, unpack
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.design import Source
-from p2pnet.language.gguf_config import llama3_scaling
-from p2pnet.language.gguf_header import read_header
-from p2pnet.language.gguf_tokens import tokenizer_files
-from p2pnet.language.tokenizer import Published
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.checkpoints.gguf_config import llama3_scaling
+from p2pnet.features.language.checkpoints.gguf_header import read_header
+from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
+from p2pnet.features.language.import_export import States, network_of, write_checkpoint
+from p2pnet.features.language.kernels.quantization import plain, unpack
+from p2pnet.features.language.models.architecture import Source
+from p2pnet.features.language.text.tokenizer import Published
 from p2pnet.vnode.state import decode_state, weights_of
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"

@@ -19,7 +19,7 @@ from test_families import MODELS, saved
 from test_gguf import trained, written
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.language import hub
+from p2pnet.features.language.checkpoints import hub
 
 INDEX = {"weight_map": {"a": "model-1-of-2.safetensors", "b": "model-2-of-2.safetensors"}}
 CHECKPOINT = {

@@ -12,11 +12,11 @@ import torch
 from test_families import MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import MalformedError
-from p2pnet.kernels import plans
-from p2pnet.vnode import components
-from p2pnet.vnode.caches import Cache, Caches
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.tapes import Tape, just_do
+from p2pnet.features.language.inference.graph_capture import Tape, just_do
+from p2pnet.features.language.kernels import launch
+from p2pnet.vnode.layers import components
+from p2pnet.vnode.layers.kv_cache import Cache, Caches
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 NODE = "layers.0.self_attn"
 NAMES = [pytest.param(name, marks=[pytest.mark.more] * ("26B" in name)) for name in MODELS]
@@ -157,10 +157,10 @@ def test_a_tape_checks_its_tokens_and_keeps_no_session(tmp_path: Path) -> None:
 def test_any_number_of_threads_gives_the_same_bits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plans, "_SHARED", 0)
+    monkeypatch.setattr(launch, "_SHARED", 0)
     saved(tmp_path, *MODELS["qwen3.5, a mixture"])
     lm, found, before = runner(tmp_path, "int4"), [], torch.get_num_threads()
-    assert plans._team.start is not None
+    assert launch._team.start is not None
     try:
         for threads in (1, 2, 5):
             torch.set_num_threads(threads)

@@ -16,10 +16,10 @@ from safetensors.torch import load_file, save_file
 from test_adapters import Tuned
 from test_families import ENCODERS, LLAMA, MODELS, TOKENS, saved
 
-from p2pnet.client.adapters import AdapterFile
 from p2pnet.errors import SpecError
+from p2pnet.features.language.adapters import AdapterFile
+from p2pnet.features.language.checkpoints import lora_config
 from p2pnet.graph.adapters import Adaptation, adapters_of
-from p2pnet.language import lora_config
 from p2pnet.vnode.state import PARAM, encode_state
 
 CONFIG, WEIGHTS = "adapter_config.json", "adapter_model.safetensors"

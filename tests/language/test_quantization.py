@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 from test_families import LLAMA, MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import SpecError
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.families import design, text_part
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.models.families import design, text_part
 
 BLOCKS = {"quant_method": "fp8", "fmt": "e4m3", "weight_block_size": [20, 12]}
 Tensors = dict[str, torch.Tensor]

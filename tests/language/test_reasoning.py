@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from chat_models import GEMMA, HARMONY, VOCABULARY, XML, text_of, tokenizer_with
 
-from p2pnet.language.call_grammars import form_of_answers
-from p2pnet.language.forms import Guide, Vocabulary
-from p2pnet.language.reasoning import Reasoning, ReplyReader
-from p2pnet.language.tokenizer import Published
-from p2pnet.language.tool_calls import CallPart, CallReader
+from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
+from p2pnet.features.language.text.reasoning import Reasoning, ReplyReader
+from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tool_call_grammars import form_of_answers
+from p2pnet.features.language.text.tool_calls import CallPart, CallReader
 
 USER = [{"role": "user", "content": "Hi"}]
 SCHEMA: dict[str, Any] = {

@@ -11,7 +11,7 @@ from chat_models import text_of, tokenizer_with
 from talkative import TEMPLATE
 
 from p2pnet.errors import UsageError
-from p2pnet.language.roles import CALL, PROBE_TOOL, TWO_CALLS, probe, rearranged
+from p2pnet.features.language.text.roles import CALL, PROBE_TOOL, TWO_CALLS, probe, rearranged
 
 TEMPLATES = ("XML", "HARMONY", "GEMMA", "ALTERNATING", "SINGLE_CALLS")
 TURNS = (("system",), ("user",), ("assistant",), (CALL, "tool"), (TWO_CALLS, "tool", "tool"))

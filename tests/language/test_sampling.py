@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from p2pnet.errors import UsageError
-from p2pnet.language.sampling import Sampler, Sampling
+from p2pnet.features.language.generation.sampling import Sampler, Sampling
 
 
 @pytest.mark.parametrize("repetition", [1.0, 1.1, 3.0, 0.5])

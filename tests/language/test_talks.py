@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from p2pnet.errors import UsageError
-from p2pnet.language.talks import IGNORED, Talks, is_talks
-from p2pnet.language.tokenizer import Bytes
+from p2pnet.features.language.text.conversations import IGNORED, Talks, is_talks
+from p2pnet.features.language.text.tokenizer import Bytes
 
 ASK, END = "\x01", 2
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from talkative import tokenizer_files
 
-from p2pnet.language.call_grammars import form_of_answers
-from p2pnet.language.forms import Guide, Vocabulary
-from p2pnet.language.tokenizer import Published
-from p2pnet.language.tool_calls import (
+from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
+from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tool_call_grammars import form_of_answers
+from p2pnet.features.language.text.tool_calls import (
     BARE,
     LISTED,
     TAGGED,

@@ -12,17 +12,17 @@ import torch
 from talkative import config, tokenizer_files
 from test_families import MODELS, saved
 
-from p2pnet.client import training_data
-from p2pnet.client.checkpoints import States, network_of
-from p2pnet.client.training_data import TrainingData
+from p2pnet.client.training import data_sources
+from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import SpecError, UsageError
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.import_export import States, network_of
+from p2pnet.features.language.models.families import design, trained_in_part
+from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.language.checkpoint import open_checkpoint
-from p2pnet.language.families import design, trained_in_part
-from p2pnet.language.tokenizer import Published
-from p2pnet.vnode.replay import Replay
 from p2pnet.vnode.state import decode_state, weights_of
 
 SGD = {"type": "SGD", "lr": 0.1}
@@ -98,8 +98,8 @@ def test_it_reads_a_text_in_its_own_tokens(tmp_path: Path, monkeypatch: pytest.M
     async def tokenizer_of(session: Any, graph: CompiledGraph) -> Published:
         return Published(tokenizer_files())
 
-    monkeypatch.setattr(training_data, "tokenizer_of", tokenizer_of)
-    monkeypatch.setattr(training_data, "_PART", 100)  # characters that are read at a time
+    monkeypatch.setattr(data_sources, "tokenizer_of", tokenizer_of)
+    monkeypatch.setattr(data_sources, "_PART", 100)  # characters that are read at a time
     nobody: Any = None
     path = tmp_path / "text"
     path.write_text("größer " * 60)

@@ -8,7 +8,7 @@ from pathlib import Path
 from memory_wire import Letter, Wire
 
 from p2pnet.errors import UnreachableError
-from p2pnet.sim.shell_node import Folder, KeepingNode
+from p2pnet.features.sim.nodes.pnode import Folder, KeepingNode
 
 
 class KeeperSwarm(Wire):

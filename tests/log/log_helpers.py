@@ -9,8 +9,8 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, keepers_of_next
-from p2pnet.log.keepers import majority, prove, vote
 from p2pnet.log.new_entries import new_claim, new_commit
+from p2pnet.log.replication.quorum import majority, prove, vote
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 

@@ -13,12 +13,11 @@ from small_network import small_graph
 
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError, RemoteError
-from p2pnet.graph.access import Access
-from p2pnet.graph.schedule import COSINE
+from p2pnet.graph.lr_schedule import COSINE
 from p2pnet.log.credits import credits
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.job_statements import DONE, STOPPED, sign_job
+from p2pnet.log.jobs import DONE, STOPPED, sign_job
 from p2pnet.log.new_entries import (
     new_access,
     new_access_entry,
@@ -27,6 +26,7 @@ from p2pnet.log.new_entries import (
     new_job_entry,
     new_verdict,
 )
+from p2pnet.records.access import Access
 from p2pnet.v1 import common_pb2, log_pb2
 
 A, B = key(1), key(2)

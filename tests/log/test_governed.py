@@ -11,11 +11,10 @@ from community import DAY_MS, START_MS, Person, begun, key_of, meet
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError
-from p2pnet.graph.access import OWNER, Access
 from p2pnet.log.entries import open_access
 from p2pnet.log.governed import pass_on
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.job_statements import STOPPED, sign_job
+from p2pnet.log.jobs import STOPPED, sign_job
 from p2pnet.log.new_entries import (
     new_access,
     new_access_entry,
@@ -25,6 +24,7 @@ from p2pnet.log.new_entries import (
     new_job_entry,
 )
 from p2pnet.log.restrictions import check_new_entry
+from p2pnet.records.access import OWNER, Access
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1.records_pb2 import SignedService
 

@@ -8,7 +8,6 @@ import pytest
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, MalformedError, NewerError
-from p2pnet.graph.access import OWNER, Access
 from p2pnet.log.entries import open_access, parse_entry, placement_of
 from p2pnet.log.history import History, check_entry, keepers_of_next, manifest_grants
 from p2pnet.log.new_entries import (
@@ -20,6 +19,7 @@ from p2pnet.log.new_entries import (
     new_commit,
     new_job_entry,
 )
+from p2pnet.records.access import OWNER, Access
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 A, B = given.key(1), given.key(2)

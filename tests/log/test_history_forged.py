@@ -13,8 +13,8 @@ from scale import examples
 from p2pnet.base import keys
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.history import History, check_entry
-from p2pnet.log.keepers import check_decided
 from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
+from p2pnet.log.replication.quorum import check_decided
 from p2pnet.v1 import common_pb2, log_pb2
 
 A, B = given.key(1), given.key(2)

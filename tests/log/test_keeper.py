@@ -12,9 +12,21 @@ import pytest
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RefusedError, RemoteError
-from p2pnet.log import keeper as keeper_module
 from p2pnet.log.history import History
-from p2pnet.log.keeper import (
+from p2pnet.log.new_entries import new_commit
+from p2pnet.log.replication import replica as keeper_module
+from p2pnet.log.replication.proposer import (
+    Answered,
+    Begin,
+    Decided,
+    Failed,
+    Missed,
+    Proposer,
+    Send,
+    learn_requests,
+)
+from p2pnet.log.replication.quorum import check_proof
+from p2pnet.log.replication.replica import (
     Accept,
     Event,
     Keeper,
@@ -24,18 +36,6 @@ from p2pnet.log.keeper import (
     Read,
     Reply,
     to_key,
-)
-from p2pnet.log.keepers import check_proof
-from p2pnet.log.new_entries import new_commit
-from p2pnet.log.proposer import (
-    Answered,
-    Begin,
-    Decided,
-    Failed,
-    Missed,
-    Proposer,
-    Send,
-    learn_requests,
 )
 from p2pnet.v1 import common_pb2, log_pb2
 
@@ -508,7 +508,7 @@ def test_a_long_history_travels_in_bounded_messages(monkeypatch: pytest.MonkeyPa
     history = log_of(A, commits=30)
     proofs = given.proofs_of(history, PAIRS)
     one = len(history.entries[1].payload)
-    monkeypatch.setattr("p2pnet.log.proposer.LEARN_BYTES_MAX", 5 * one)
+    monkeypatch.setattr("p2pnet.log.replication.proposer.LEARN_BYTES_MAX", 5 * one)
     lessons = learn_requests(NETWORK, history.entries, proofs)
     assert len(lessons) >= 6
     assert [entry for lesson in lessons for entry in lesson.entries] == history.entries

@@ -21,12 +21,14 @@ from scale import SCALE
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import RemoteError
-from p2pnet.log import kept_logs
-from p2pnet.log import proposer as writing
-from p2pnet.log import reader as reading
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.keeper import (
+from p2pnet.log.new_entries import new_checkpoint
+from p2pnet.log.replication import proposer as writing
+from p2pnet.log.replication import reader as reading
+from p2pnet.log.replication import replica_store
+from p2pnet.log.replication.quorum import majority, remember
+from p2pnet.log.replication.replica import (
     Accept,
     Effect,
     Event,
@@ -39,8 +41,6 @@ from p2pnet.log.keeper import (
     Reply,
     to_key,
 )
-from p2pnet.log.keepers import majority, remember
-from p2pnet.log.new_entries import new_checkpoint
 from p2pnet.v1 import common_pb2, log_pb2
 
 POOL = [given.key(number) for number in range(11, 18)]  # who may keep
@@ -357,8 +357,8 @@ def test_keepers_change_only_through_the_log_itself() -> None:
 @pytest.fixture
 def tight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Room for one log, and what is of no use goes at once."""
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 1)
-    monkeypatch.setattr(kept_logs, "KEPT_S", 0.0)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "KEPT_S", 0.0)
 
 
 @pytest.mark.usefixtures("tight")

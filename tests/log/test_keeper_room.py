@@ -11,10 +11,11 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
-from p2pnet.log import kept_logs
-from p2pnet.log import reader as reading
 from p2pnet.log.history import History
-from p2pnet.log.keeper import (
+from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
+from p2pnet.log.replication import reader as reading
+from p2pnet.log.replication import replica_store
+from p2pnet.log.replication.replica import (
     ROUND_AHEAD,
     ROUND_STEP,
     Accept,
@@ -27,8 +28,7 @@ from p2pnet.log.keeper import (
     Read,
     Reply,
 )
-from p2pnet.log.kept_logs import KEPT_S
-from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
+from p2pnet.log.replication.replica_store import KEPT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
 ONE, TWO, THREE, FOUR = (given.key(number) for number in range(11, 15))
@@ -169,8 +169,8 @@ def test_the_caller_of_a_first_acceptance_is_granted_too() -> None:
 def test_strangers_who_promise_themselves_everything_keep_nobody_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 8)
-    monkeypatch.setattr(kept_logs, "UNCLAIMED_MAX", 3)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 8)
+    monkeypatch.setattr(replica_store, "UNCLAIMED_MAX", 3)
     kept = Kept()
     honest = network(0)
     kept(prepare(honest))
@@ -195,7 +195,7 @@ def test_strangers_who_promise_themselves_everything_keep_nobody_out(
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_promise_that_went_holds(monkeypatch: pytest.MonkeyPatch, restart: bool) -> None:
     """Its ballot is part of the floor, under which nobody is promised anything."""
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     first, second = network(1), network(2)
     low, high = OTHERS[0], OTHERS[1]
     kept = Kept()
@@ -237,7 +237,7 @@ def full(monkeypatch: pytest.MonkeyPatch, *histories: History) -> Kept:
     kept = Kept()
     for history in histories:
         kept(learn(history))
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", len(histories))
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", len(histories))
     return kept
 
 
@@ -310,7 +310,7 @@ def test_an_entry_that_nobody_decides_goes_and_its_slot_with_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may have been decided with this keeper's vote, of which nobody has told it."""
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     kept, manifest = Kept(), network(1)
     kept(prepare(manifest))
     kept(accept(first_claim(manifest)))
@@ -337,7 +337,7 @@ def test_bytes_are_found_where_they_do_no_harm_or_not_at_all(
     kept = Kept()
     kept(learn(ended))
     kept(learn(living))
-    monkeypatch.setattr(kept_logs, "BYTES_MAX", ended.size_bytes + living.size_bytes)
+    monkeypatch.setattr(replica_store, "BYTES_MAX", ended.size_bytes + living.size_bytes)
     more = given.claimed(A, network(2), commits=1)
     before = dict(kept.disk)
     with pytest.raises(RefusedError, match="no space left for logs"):
@@ -350,7 +350,7 @@ def test_bytes_are_found_where_they_do_no_harm_or_not_at_all(
 
 def test_one_network_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     greedy = given.claimed(A, network(1), commits=30)
-    monkeypatch.setattr(kept_logs, "BYTES_MAX", greedy.size_bytes)
+    monkeypatch.setattr(replica_store, "BYTES_MAX", greedy.size_bytes)
     kept = Kept()
     kept(learn(greedy))  # of a lesson what there is room for
     took = kept.core.history(greedy.network_id)
@@ -372,7 +372,7 @@ def prepare_and_accept(kept: Kept, history: History, slot: int) -> Accept:
 def test_what_is_remembered_of_logs_that_went_has_a_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(kept_logs, "GONE_MAX", 1)
+    monkeypatch.setattr(replica_store, "GONE_MAX", 1)
     kept = full(monkeypatch, closed(network(1)), closed(network(2)))
     kept.now = KEPT_S
     assert kept(prepare(network(3))).promised
@@ -412,7 +412,7 @@ def test_who_knows_the_manifest_alone_finds_the_present_keepers(
     peers = {pair.peer_id: Kept(pair) for pair in (*KEEPERS, FOUR)}
     for peer in peers.values():
         peer(learn(shown))
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     for pair in KEEPERS:
         peers[pair.peer_id].now = KEPT_S
         peers[pair.peer_id](prepare(network(2)))
@@ -430,7 +430,7 @@ def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch)
         with monkeypatch.context() as patch:
             kept = Kept(pair)
             kept(learn(closed(network(1))))
-            patch.setattr(kept_logs, "NETWORKS_MAX", 1)
+            patch.setattr(replica_store, "NETWORKS_MAX", 1)
             kept.now = KEPT_S
             kept(prepare(network(2)))
             peers[pair.peer_id] = kept

@@ -14,11 +14,11 @@ import log_helpers as given
 import pytest
 
 from p2pnet.errors import LocalError, ResourceError
-from p2pnet.log import keeper_shell, kept_logs
 from p2pnet.log.history import History
-from p2pnet.log.keeper_shell import KeeperService
 from p2pnet.log.new_entries import new_checkpoint
-from p2pnet.net.server import Caller
+from p2pnet.log.replication import replica_shell, replica_store
+from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.net.rpc.server import Caller
 from p2pnet.v1 import common_pb2, log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -213,7 +213,7 @@ async def test_damage_is_said_and_nothing_thrown_away(
     elif damage == "gap":
         (folder / "1").rename(folder / "2")
     else:
-        monkeypatch.setattr(keeper_shell, "_FILE_BYTES_MAX", 10)
+        monkeypatch.setattr(replica_shell, "_FILE_BYTES_MAX", 10)
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     with pytest.raises(LocalError, match=r"damaged|does not belong"):
         keeper.again()
@@ -230,7 +230,7 @@ async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One promise goes for another; after a crash in between both are still there."""
-    monkeypatch.setattr(kept_logs, "NETWORKS_MAX", 1)
+    monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
     other = given.manifest(anybody=True, keepers=[ME.peer_id], nonce=b"2")
     request = log_pb2.PrepareRequest(
         network_id=given.network_of(other), slot=1, ballot=ballot(1, ONE), manifest=other

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from memory_wire import keypair_of
 
-from p2pnet.log.keepers import KEEPERS, first_keepers, next_keepers
+from p2pnet.log.replication.quorum import KEEPERS, first_keepers, next_keepers
 
 NETWORK = "0123456789abcdef" * 2
 PEERS = [keypair_of(f"peer{n}").peer_id for n in range(12)]

@@ -8,7 +8,7 @@ import pytest
 from small_network import small_graph
 
 from p2pnet.errors import SpecError
-from p2pnet.log.kept_commits import KeptCommits, kept_by_spec
+from p2pnet.log.retained_commits import KeptCommits, kept_by_spec
 from p2pnet.v1 import log_pb2
 
 

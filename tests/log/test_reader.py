@@ -9,12 +9,11 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import RemoteError
-from p2pnet.log import keeper as keeper_module
 from p2pnet.log.history import History
-from p2pnet.log.keeper import Keeper, Learn, Read, Reply
 from p2pnet.log.new_entries import new_commit
-from p2pnet.log.proposer import learn_requests
-from p2pnet.log.reader import (
+from p2pnet.log.replication import replica as keeper_module
+from p2pnet.log.replication.proposer import learn_requests
+from p2pnet.log.replication.reader import (
     GRACE_S,
     ROUND_TIMEOUT_S,
     ROUNDS_MAX,
@@ -27,6 +26,7 @@ from p2pnet.log.reader import (
     LogReader,
     Missed,
 )
+from p2pnet.log.replication.replica import Keeper, Learn, Read, Reply
 from p2pnet.v1 import log_pb2
 
 A, B = given.key(1), given.key(2)

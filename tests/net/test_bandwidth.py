@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, AsyncIterator
 import pytest
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.net.bandwidth import BURST_S, SMALL_BYTES, Bandwidth, Rate
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import make_certificate
-from p2pnet.net.server import Caller, RpcServer, method_for
+from p2pnet.net.rpc.bandwidth_limit import BURST_S, SMALL_BYTES, Bandwidth, Rate
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, RpcServer, method_for
 from p2pnet.v1 import common_pb2 as pb
 
 HOST, ALICE = KeyPair.from_seed(b"h" * 32), KeyPair.from_seed(b"a" * 32)

@@ -8,7 +8,7 @@ import pytest
 
 from p2pnet.base.keys import RECORD, KeyPair
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
-from p2pnet.net.caller_proof import (
+from p2pnet.net.rpc.authentication import (
     NONCE_LIFE_S,
     SESSION_LIFE_S,
     TICKET_BYTES_MAX,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.net.crowd import group_of, surplus
-from p2pnet.net.turns import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, Turns
+from p2pnet.net.connection_limits import group_of, surplus
+from p2pnet.net.rpc.throttle import ALONE_S, BURST, CALLERS_MAX, CALLS_PER_S, Turns
 
 
 @pytest.mark.parametrize(

@@ -18,12 +18,12 @@ from dead_ends import nowhere
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs, MalformedError, UnreachableError, VersionError
-from p2pnet.net import tunnel
-from p2pnet.net.caller_proof import SESSIONS_PER_PEER_MAX
-from p2pnet.net.channel import target_uri
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import ServerCertificate, load_or_create_certificate, make_certificate
-from p2pnet.net.server import Caller, RpcServer, method_for
+from p2pnet.net.nat import tunnel
+from p2pnet.net.rpc.authentication import SESSIONS_PER_PEER_MAX
+from p2pnet.net.rpc.channel import target_uri
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import Caller, RpcServer, method_for
 from p2pnet.v1 import common_pb2 as pb
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -344,8 +344,8 @@ def test_targets_that_are_none(target: str) -> None:
 _SERVER = """
 import asyncio, sys
 from pathlib import Path
-from p2pnet.net.server import method_for
-from p2pnet.net.server import RpcServer
+from p2pnet.net.rpc.server import method_for
+from p2pnet.net.rpc.server import RpcServer
 from p2pnet.net.identity import load_or_create_certificate
 from p2pnet.v1 import common_pb2 as pb
 

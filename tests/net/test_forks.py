@@ -10,8 +10,8 @@ from pathlib import Path
 FORKING = """
 import asyncio, multiprocessing, sys, threading
 from pathlib import Path
-from p2pnet.net.channel import unix_channel
-from p2pnet.net.server import RpcServer, method_for
+from p2pnet.net.rpc.channel import unix_channel
+from p2pnet.net.rpc.server import RpcServer, method_for
 from p2pnet.v1 import common_pb2 as pb
 
 async def answer(request: pb.Refusal, caller: object) -> pb.Refusal:

@@ -15,8 +15,8 @@ from zeroconf import ServiceInfo
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import MalformedError
-from p2pnet.net import lan
-from p2pnet.net.lan import ADDRS_MAX, SERVICE, from_text, local_addrs, to_text
+from p2pnet.net import mdns
+from p2pnet.net.mdns import ADDRS_MAX, SERVICE, from_text, local_addrs, to_text
 from p2pnet.net.network import PeerInfo
 
 PEER = KeyPair.from_seed(b"p" * 32).peer_id
@@ -70,10 +70,10 @@ def test_a_peer_with_a_new_name_for_each_answer_hides_no_newcomer(
     texts: dict[str, bytes] = {}
     known = SimpleNamespace(load_from_cache=lambda zc: True)
     monkeypatch.setattr(
-        lan, "ServiceInfo", lambda kind, name: SimpleNamespace(**vars(known), text=texts[name])
+        mdns, "ServiceInfo", lambda kind, name: SimpleNamespace(**vars(known), text=texts[name])
     )
     found: list[PeerInfo] = []
-    listener = lan._Listener(found.append)
+    listener = mdns._Listener(found.append)
     for number in range(300):
         texts[name := f"{number}.{SERVICE}"] = to_text(PEER, ADDRS)
         listener.add_service(None, SERVICE, name)  # type: ignore[arg-type]

@@ -32,8 +32,8 @@ from p2pnet.errors import (
 )
 from p2pnet.net import connections, interfaces, multiaddr, swarm
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
+from p2pnet.net.nat.relay import join
 from p2pnet.net.network import MESSAGE_BYTES_MAX, ConnectionChange, Network
-from p2pnet.net.relay import join
 from p2pnet.net.streams import ByteStream, Conversation, propose
 from p2pnet.net.varint import encode_varint, frame
 

@@ -15,10 +15,10 @@ import trio.lowlevel
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
-from p2pnet.net import meeting
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.meeting import CALLED_BACK, MEET, PLAIN, Meetings
 from p2pnet.net.multiaddr import of_socket
+from p2pnet.net.nat import hole_punching
+from p2pnet.net.nat.hole_punching import CALLED_BACK, MEET, PLAIN, Meetings
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -73,7 +73,7 @@ async def world() -> AsyncIterator[World]:
 @pytest.fixture
 def outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loopback counts as outside."""
-    monkeypatch.setattr(meeting, "_is_outside", lambda host: host == "127.0.0.1")
+    monkeypatch.setattr(hole_punching, "_is_outside", lambda host: host == "127.0.0.1")
 
 
 async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
@@ -93,7 +93,9 @@ async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
 async def test_why_two_machines_at_home_do_not_meet(monkeypatch: pytest.MonkeyPatch) -> None:
     async with world() as it:
         seen = iter(range(5000, 6000))  # as behind a router that maps each connection anew
-        monkeypatch.setattr(meeting, "of_socket", lambda host, port: of_socket(host, next(seen)))
+        monkeypatch.setattr(
+            hole_punching, "of_socket", lambda host, port: of_socket(host, next(seen))
+        )
         with pytest.raises(UnreachableError, match="another port"):
             await it.meet()
         it.mirrors.clear()
@@ -139,7 +141,7 @@ async def test_nobody_is_called_back_on_this_very_machine(
 
 
 async def test_a_peer_serves_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meeting, "PEER_SERVED_MAX", 1)
+    monkeypatch.setattr(hole_punching, "PEER_SERVED_MAX", 1)
     async with world() as it:
         it.direct = True
         stream, _ = await it.meet()

@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UsageError
-from p2pnet.net.member_list import MemberList
+from p2pnet.net.allowlist import MemberList
 
 ALICE, BOB, CAROL = (KeyPair.from_seed(bytes([n]) * 32).peer_id for n in (1, 2, 3))
 LISTS = {

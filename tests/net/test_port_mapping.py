@@ -12,9 +12,9 @@ import pytest
 import trio
 
 from p2pnet.errors import MalformedError, UnreachableError
-from p2pnet.net import port_requests as requests
-from p2pnet.net.pcp import PcpClient
-from p2pnet.net.port_mapping import LEASE_S, Mapped, Router
+from p2pnet.net.nat import port_requests as requests
+from p2pnet.net.nat.pcp import PcpClient
+from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
 
 pytestmark = pytest.mark.runs_on("trio")
 

@@ -13,9 +13,9 @@ import trio.lowlevel
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import UnreachableError
-from p2pnet.net import relay, tunnel
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.relay import Pace, Relay, Relayed
+from p2pnet.net.nat import relay, tunnel
+from p2pnet.net.nat.relay import Pace, Relay, Relayed
 
 pytestmark = pytest.mark.runs_on("trio")
 

@@ -31,11 +31,11 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.net.bridge import open_bridge
-from p2pnet.net.caller_proof import SESSION_METADATA, make_proof, version_range
-from p2pnet.net.channel import CHANNEL_OPTIONS, Channel, NoSessionError, unix_channel
-from p2pnet.net.dialer import PeerContact, TcpDialer
 from p2pnet.net.identity import SERVER_NAME, ServerCertificate, make_certificate
-from p2pnet.net.server import (
+from p2pnet.net.rpc.authentication import SESSION_METADATA, make_proof, version_range
+from p2pnet.net.rpc.channel import CHANNEL_OPTIONS, Channel, NoSessionError, unix_channel
+from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
+from p2pnet.net.rpc.server import (
     Caller,
     Method,
     RpcServer,

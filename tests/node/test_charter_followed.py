@@ -13,16 +13,16 @@ from community import DAY_MS, START_MS, begun, key_of
 from memory_wire import keypair_of
 from test_lists_for_good import Night
 
-from p2pnet.dht import lists_shell
-from p2pnet.dht.charter import Changes
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.governing import Governed
-from p2pnet.dht.keyspace import service_key
-from p2pnet.dht.proposals import board_id, open_any
-from p2pnet.dht.service_file import Pin
-from p2pnet.node import service as shell
+from p2pnet.features.governance import list_store_shell
+from p2pnet.features.governance import service_policy as shell
+from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.service import Scope
+from p2pnet.records.charter import Changes
+from p2pnet.records.charter_actions import Governed
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.proposals import board_id, open_any
 
 pytestmark = pytest.mark.runs_on("virtual trio")
 
@@ -84,7 +84,7 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
         late = scope_of(new, Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(late.run)
-            await trio.sleep(3 * lists_shell.CHECK_S)
+            await trio.sleep(3 * list_store_shell.CHECK_S)
             assert late.serves(TWO, b"") == ""
             assert new.lists is not None
             last = new.lists.known.newest(ID).service
@@ -96,8 +96,8 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
 async def test_a_node_goes_on_when_what_it_had_proposed_is_decided(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lists_shell, "COPIES_MIN", 0)  # as where others keep what is left
-    monkeypatch.setattr(lists_shell, "PUBLISHED_TTL_S", 600)
+    monkeypatch.setattr(list_store_shell, "COPIES_MIN", 0)  # as where others keep what is left
+    monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
         await scope_of(dhts[0]).publish(CHARTER)

@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.credentials import issue
 from p2pnet.errors import UnreachableError
+from p2pnet.net.allowlist import MemberList
 from p2pnet.net.libp2p import open_network
-from p2pnet.net.member_list import MemberList
 from p2pnet.node.closed_swarm import ClosedSwarm
+from p2pnet.records.credentials import issue
 
 ME, ALICE, BOB, CAROL, AUTHORITY, OTHER = (KeyPair.from_seed(bytes([n]) * 32) for n in range(1, 7))
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"

@@ -13,9 +13,9 @@ import trio.lowlevel
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
-from p2pnet.net.meeting import Meetings
-from p2pnet.node import doors
-from p2pnet.node.doors import Doors
+from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.node import port_forwarding
+from p2pnet.node.port_forwarding import Doors
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -80,7 +80,7 @@ async def test_a_door_leads_to_the_relay_of_a_peer_of_an_earlier_version() -> No
 
 
 async def test_only_peers_that_nobody_can_dial_have_a_door(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doors, "DOORS_MAX", 1)
+    monkeypatch.setattr(port_forwarding, "DOORS_MAX", 1)
     async with a_node() as (opened, home, _, adverts):
         first = await opened.to(home.peer_id)
         assert await opened.to("unknown") == ""

@@ -15,11 +15,11 @@ from memory_wire import keypair_of
 from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
+from p2pnet.client.inspection.timeline import parse_happening, timeline_of
 from p2pnet.errors import MalformedError, UnreachableError
-from p2pnet.net.server import Caller
+from p2pnet.net.rpc.server import Caller
 from p2pnet.node import event_bus
 from p2pnet.node.event_bus import PAGE_EVENTS_MAX, EventBus, Tracing
-from p2pnet.node.timeline import parse_happening, timeline_of
 from p2pnet.v1 import control_pb2, pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")

@@ -14,7 +14,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.units import Hours, parse_hours
 from p2pnet.errors import UsageError
 from p2pnet.hops.peers import MemberView
-from p2pnet.node.lending import (
+from p2pnet.node.contribution import (
     BUSY,
     BUSY_S,
     BY_OWNER,
@@ -31,7 +31,7 @@ from p2pnet.node.lending import (
     PauseAsked,
     ResumeAsked,
 )
-from p2pnet.node.machine import NICENESS, NICENESS_MAX, MachineWatch
+from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineWatch
 
 NOON = 12 * 60
 
@@ -174,7 +174,7 @@ def test_batteries_as_linux_shows_them(
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
-    monkeypatch.setattr("p2pnet.node.machine._SUPPLIES", tmp_path)
+    monkeypatch.setattr("p2pnet.node.system_load._SUPPLIES", tmp_path)
     assert MachineWatch(list)().on_battery is on_battery
 
 
@@ -270,7 +270,7 @@ def test_this_machine_can_be_looked_at() -> None:
 
 _PRIORITIES = """
 import asyncio, os, threading, psutil, torch
-from p2pnet.node.machine import NICENESS_MAX, let_others_go_first
+from p2pnet.node.system_load import NICENESS_MAX, let_others_go_first
 from p2pnet.vnode.executor import ComputeThread
 
 def own() -> int:

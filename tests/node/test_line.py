@@ -6,7 +6,7 @@ import math
 import random
 
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.node.line import AT_FIRST, SIZES, Choice, Line, Timed
+from p2pnet.node.bandwidth_probe import AT_FIRST, SIZES, Choice, Line, Timed
 
 MBIT = 125_000
 

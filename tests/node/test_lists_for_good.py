@@ -14,14 +14,16 @@ import trio.testing
 from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht import credentials, lists_shell, service, snapshot
+from p2pnet.dht import snapshot
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import service_key
-from p2pnet.dht.lists import OTHERS_MAX, REVOCATIONS_MAX, Lists
-from p2pnet.dht.records import SERVICE, make_record, open_record
-from p2pnet.dht.service_file import Pin
+from p2pnet.features.governance import list_store_shell
+from p2pnet.features.governance.list_store import OTHERS_MAX, REVOCATIONS_MAX, Lists
+from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.service import Scope
+from p2pnet.records import credentials, service
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.record import SERVICE, make_record, open_record
 from p2pnet.v1 import records_pb2
 
 virtual = pytest.mark.runs_on("virtual trio")
@@ -95,9 +97,9 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         return sync_fn(*args)
 
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
-    monkeypatch.setattr(lists_shell, "PUBLISHED_TTL_S", 600)  # instead of a day
-    monkeypatch.setattr(lists_shell, "KEPT_TTL_S", 300)
-    monkeypatch.setattr(lists_shell, "CHECK_S", 60)
+    monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)  # instead of a day
+    monkeypatch.setattr(list_store_shell, "KEPT_TTL_S", 300)
+    monkeypatch.setattr(list_store_shell, "CHECK_S", 60)
 
 
 @virtual

@@ -19,8 +19,8 @@ from p2pnet.base.units import Device, parse_device
 from p2pnet.errors import ResourceError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.node.hardware import choose_device
-from p2pnet.node.measure import measure_gpu
-from p2pnet.vnode import stage_runner
+from p2pnet.node.measure_flops import measure_gpu
+from p2pnet.vnode.training import stage_runner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

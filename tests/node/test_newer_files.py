@@ -15,19 +15,20 @@ import safetensors.numpy
 from p2pnet.base import keys
 from p2pnet.base.datadir import SEALED, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.sealed import seal
-from p2pnet.dht import credentials, snapshot
-from p2pnet.dht.holder import Holder
-from p2pnet.dht.records import open_record
+from p2pnet.base.versioned_files import seal
+from p2pnet.dht import snapshot
+from p2pnet.dht.request_handler import Holder
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
+from p2pnet.features.verification.host_records import KeptRecords
 from p2pnet.gossip import snapshot as members
 from p2pnet.log.entries import open_stored
-from p2pnet.log.keeper import Keeper
+from p2pnet.log.replication.replica import Keeper
 from p2pnet.net import identity
-from p2pnet.orchestrator.host_records import KeptRecords
+from p2pnet.records import credentials
+from p2pnet.records.record import open_record
+from p2pnet.storage.dataset_service import DatasetKeeper
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
-from p2pnet.vnode.claims import unseal_position
-from p2pnet.vnode.dataset_keeper import DatasetKeeper
+from p2pnet.vnode.hosting.claims import unseal_position
 from p2pnet.vnode.state import decode_state
 
 KEY = KeyPair.from_seed(bytes([7]) * 32)

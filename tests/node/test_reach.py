@@ -14,12 +14,12 @@ import trio
 import trio.lowlevel
 
 from p2pnet.errors import UnreachableError
+from p2pnet.net.nat.port_mapping import Mapped
+from p2pnet.net.nat.relay import RELAY, RELAYED, Relayed
 from p2pnet.net.network import ConnectionChange
-from p2pnet.net.port_mapping import Mapped
-from p2pnet.net.relay import RELAY, RELAYED, Relayed
 from p2pnet.node import dial_back
 from p2pnet.node.dial_back import REACH
-from p2pnet.node.reach import DIRECT, THROUGH, Reach
+from p2pnet.node.reachability import DIRECT, THROUGH, Reach
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")

@@ -17,16 +17,16 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import ALLOCATION, make_record
 from p2pnet.errors import CancelledByUs
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known, serialise
 from p2pnet.gossip.statements import Capabilities, build_advert
 from p2pnet.net.network import PeerInfo
-from p2pnet.node import restart
-from p2pnet.node.restart import Ports, Remembered
+from p2pnet.node import persistence
+from p2pnet.node.persistence import Ports, Remembered
+from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import ALLOCATION, make_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -213,7 +213,7 @@ async def test_what_is_not_all_read_back_is_not_overwritten(
     await first.put("a", "b", "c")
     await first.remembered.save()
     before = (tmp_path / "records").read_bytes()
-    monkeypatch.setattr(restart, "RESTORED_AT_ONCE", 1)
+    monkeypatch.setattr(persistence, "RESTORED_AT_ONCE", 1)
     second = Life(tmp_path)
     async with trio.open_nursery() as nursery:
         await nursery.start(second.remembered.restore)
@@ -240,7 +240,7 @@ async def test_hints_of_providers_are_kept_too(tmp_path: Path) -> None:
 
 def when_written(changes: list[float], until_s: float, *, size_bytes: int = 1000) -> list[float]:
     """When a file is written that changes at these times."""
-    pace, written = restart._Pace(0.0), []
+    pace, written = persistence._Pace(0.0), []
     for step in range(round(until_s)):
         now = float(step)
         count = sum(at <= now for at in changes)
@@ -256,7 +256,7 @@ def test_it_is_written_soon_at_first_and_then_ever_more_rarely() -> None:
     assert when_written([100.5], 1000) == [102.0]
     often = when_written([float(n) for n in range(0, 1000, 5)], 1000)
     assert often[:3] == [2.0, 6.0, 14.0]
-    assert all(b - a >= restart.SAVE_EVERY_S for a, b in itertools.pairwise(often[4:]))
+    assert all(b - a >= persistence.SAVE_EVERY_S for a, b in itertools.pairwise(often[4:]))
     assert 25 <= len(often) <= 40
 
 
@@ -269,7 +269,7 @@ def test_what_never_rests_is_written_too_and_what_is_large_rarely() -> None:
 
 
 def test_what_could_not_be_written_is_tried_again() -> None:
-    pace = restart._Pace(0.0)
+    pace = persistence._Pace(0.0)
     assert pace.due(1, 10.0) is False  # it has only just changed
     assert pace.due(1, 12.0)
     pace.written(1, 12.0, 0, done=False)

@@ -17,17 +17,17 @@ import trio.testing
 from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.base.sealed import HEAD_BYTES, seal
-from p2pnet.dht import lists_shell, service_file
-from p2pnet.dht import service as core
+from p2pnet.base.versioned_files import HEAD_BYTES, seal
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.dht.keyspace import service_key
-from p2pnet.dht.records import SERVICE, make_record
-from p2pnet.dht.service_file import Pin
 from p2pnet.errors import ForgedError, LocalError, UsageError
-from p2pnet.node import service as shell
+from p2pnet.features.governance import list_store_shell, service_file
+from p2pnet.features.governance import service_policy as shell
+from p2pnet.features.governance.service_file import Pin
+from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.service import Scope
+from p2pnet.records import service as core
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.record import SERVICE, make_record
 from p2pnet.v1 import records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio")
@@ -178,8 +178,8 @@ async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> Non
 async def test_who_pins_a_service_keeps_its_manifest_alive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lists_shell, "PUBLISHED_TTL_S", 600)
-    monkeypatch.setattr(lists_shell, "KEPT_TTL_S", 300)
+    monkeypatch.setattr(list_store_shell, "PUBLISHED_TTL_S", 600)
+    monkeypatch.setattr(list_store_shell, "KEPT_TTL_S", 300)
 
     async with a_world(tmp_path) as world:
         await world.scope(2, None).publish(signed(1, [ONE]))
@@ -213,7 +213,7 @@ async def test_what_cannot_be_published(
 async def test_two_lists_of_one_version_are_said_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with caplog.at_level(logging.WARNING, "p2pnet.node.service"):
+    with caplog.at_level(logging.WARNING, "p2pnet.features.governance.service_policy"):
         async with a_world(tmp_path) as world:
             scope = world.scope(0, Pin(ID, signed(1, [ONE])))
             world.nursery.start_soon(scope.run)

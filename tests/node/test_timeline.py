@@ -14,9 +14,7 @@ from hypothesis import strategies as st
 
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
-from p2pnet.errors import MalformedError
-from p2pnet.node.event_bus import EventBus
-from p2pnet.node.timeline import (
+from p2pnet.client.inspection.timeline import (
     LINE_CHARS_MAX,
     TRACKS,
     Happening,
@@ -28,6 +26,8 @@ from p2pnet.node.timeline import (
     read_clock,
     timeline_of,
 )
+from p2pnet.errors import MalformedError
+from p2pnet.node.event_bus import EventBus
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_764_000_000_000

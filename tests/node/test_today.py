@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from p2pnet.node import today
-from p2pnet.node.today import Tally
+from p2pnet.node import daily_totals
+from p2pnet.node.daily_totals import Tally
 
 
 def test_a_restart_goes_on_and_midnight_begins_anew() -> None:
@@ -35,19 +35,19 @@ def test_a_damaged_file_counts_as_nothing(saved: bytes) -> None:
 async def test_only_time_in_which_others_may_ask_is_lent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(today, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(daily_totals, "LOOK_EVERY_S", 0.01)
     looks = 0
     enough = trio.Event()
 
     def look() -> dict[str, float]:
         nonlocal looks
         looks += 1
-        if looks > 2 * today.LOOKS_TO_SAVE + 3:  # it was written down twice
+        if looks > 2 * daily_totals.LOOKS_TO_SAVE + 3:  # it was written down twice
             enough.set()
         return {"steps": 7}
 
     for lends in (True, False):
-        here = today.Today(tmp_path / "today", look, lambda lends=lends: lends, lambda: 512)
+        here = daily_totals.Today(tmp_path / "today", look, lambda lends=lends: lends, lambda: 512)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.run)
             await enough.wait()

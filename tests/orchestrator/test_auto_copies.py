@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import AUTO, Draft, Settings, TensorSpec
-from p2pnet.orchestrator.conductor_events import MakePlan, Planned, Purpose
-from p2pnet.orchestrator.copies import Shared, complete, fastest, rows
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.planning import Planning
+from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.replicas import Shared, complete, fastest, rows
 
 HOME, LAN = (2_400_000, 12_000_000), (110_000_000, 110_000_000)
 

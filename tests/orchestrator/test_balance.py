@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from p2pnet.graph.lanes import Lineup
-from p2pnet.orchestrator.balance import STEPS, LaneBalance, Pace
+from p2pnet.graph.shards import Lineup
+from p2pnet.orchestrator.training.shard_balancing import STEPS, LaneBalance, Pace
 
 
 def after(

@@ -8,15 +8,15 @@ from collections import Counter
 
 import pytest
 
-from p2pnet.graph.draft import ALL, SOME
-from p2pnet.orchestrator.checked_rounds import (
+from p2pnet.features.diloco.verified_rounds import (
     NOT_REPRODUCED,
     OTHER_RESULT,
     CheckedRounds,
     Found,
     Made,
 )
-from p2pnet.orchestrator.results_seen import Judge, Records
+from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.graph.draft import ALL, SOME
 from p2pnet.v1 import common_pb2
 
 ME = "me"

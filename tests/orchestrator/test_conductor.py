@@ -20,7 +20,7 @@ from small_network import Trained, batch, plain, small_graph, submit, train
 
 from p2pnet.base.keys import MANIFEST
 from p2pnet.client.session import NetworkInfo
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History

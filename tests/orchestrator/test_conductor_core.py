@@ -11,18 +11,18 @@ from small_network import small_graph
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import ACCEPTANCE, MANIFEST
-from p2pnet.dht.manifest import network_id_of
 from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.keepers import KEEPERS
 from p2pnet.log.new_entries import new_claim
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor import Conductor
-from p2pnet.orchestrator.conductor_state import Phase
-from p2pnet.orchestrator.cuts import copies_of
+from p2pnet.log.replication.quorum import KEEPERS
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller import Conductor
+from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S, IDLE_HEARTBEAT_S
-from p2pnet.orchestrator.moves import MORE_KEEPERS_S
+from p2pnet.orchestrator.migrations import MORE_KEEPERS_S
+from p2pnet.orchestrator.training.snapshots import copies_of
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.v1.pnode_pb2 import HeartbeatRequest
 

@@ -16,9 +16,9 @@ from small_network import plain, small_graph, submit, train
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import RemoteError
 from p2pnet.orchestrator.allocation import check_accepted
-from p2pnet.orchestrator.conductor_events import MakePlan, Planned, Purpose
-from p2pnet.orchestrator.conductor_shell import Planner
-from p2pnet.orchestrator.conductor_state import by_host
+from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
+from p2pnet.orchestrator.controller_shell import Planner
+from p2pnet.orchestrator.controller_state import by_host
 from p2pnet.orchestrator.host_health import SHUNNED_MAX_S, SHUNNED_S, HostHealth
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
 

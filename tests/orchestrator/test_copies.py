@@ -13,18 +13,18 @@ from small_network import SMALL, small_graph
 from test_conductor_core import KEYS, A, B, C, D, One, member
 
 from p2pnet.base.keys import ACCEPTANCE, LOG_ENTRY, MANIFEST
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.log.history import History
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor import IMPROVE_S, Conductor
-from p2pnet.orchestrator.conductor_state import Phase
-from p2pnet.orchestrator.copies import choose, count, rows, with_copies
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.planning import Planning
-from p2pnet.orchestrator.training import CUT_RETRY_S
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller import IMPROVE_S, Conductor
+from p2pnet.orchestrator.controller_state import Phase
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.replicas import choose, count, rows, with_copies
+from p2pnet.orchestrator.training.synchronous import CUT_RETRY_S
+from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 from p2pnet.v1.pnode_pb2 import AllocateRequest, HeartbeatRequest
 from p2pnet.v1.vnode_pb2 import SaveReply, SaveRequest

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
-from p2pnet.orchestrator.costs import (
+from p2pnet.orchestrator.placement.cost_model import (
     EDGE_NS,
     NEAR_NS,
     OTHERS_NS,

@@ -12,9 +12,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import submit, train
 
-from p2pnet.orchestrator import host_records
-from p2pnet.orchestrator.host_records import SAVE_EVERY_S, KeptRecords
-from p2pnet.orchestrator.results_seen import CONTRADICTED_MAX
+from p2pnet.features.verification import host_records
+from p2pnet.features.verification.host_records import SAVE_EVERY_S, KeptRecords
+from p2pnet.features.verification.reputation import CONTRADICTED_MAX
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

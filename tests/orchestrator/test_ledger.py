@@ -7,7 +7,7 @@ import random
 import pytest
 
 from p2pnet.base.core import Tick
-from p2pnet.orchestrator.ledger import (
+from p2pnet.orchestrator.training.step_ledger import (
     STALL_S,
     Cut,
     CutWanted,

@@ -11,10 +11,10 @@ from memory_swarm import MemorySwarm, commits_of
 from memory_wire import Letter
 from small_network import batch, plain, submit, train
 
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UnreachableError
-from p2pnet.orchestrator.cuts import BLOB_COPIES, Cuts, States
-from p2pnet.orchestrator.ledger import Decide
+from p2pnet.orchestrator.training.snapshots import BLOB_COPIES, Cuts, States
+from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1 import common_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -8,11 +8,11 @@ from memory_wire import keypair_of
 from test_conductor_core import A, B, C, D
 from test_copies import ALONE, Swarm, primary
 
-from p2pnet.graph.access import Access
 from p2pnet.log.new_entries import new_access
-from p2pnet.orchestrator import conductor_events as m
-from p2pnet.orchestrator.conductor_state import Phase
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.lost_states import APART_S, LostStates
+from p2pnet.records.access import Access
 
 
 def cut_at(swarm: Swarm, steps: int, committed: int) -> None:

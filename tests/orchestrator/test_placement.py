@@ -25,17 +25,17 @@ from tiny_language import CONTEXT, language_graph
 
 import p2pnet
 from p2pnet.errors import UsageError
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.memory import headroom_bytes
 from p2pnet.graph.spec import load_spec
-from p2pnet.orchestrator.conductor_events import MakePlan, Purpose
-from p2pnet.orchestrator.costs import HostView, predict
-from p2pnet.orchestrator.placement import place, rejected
-from p2pnet.orchestrator.planning import Planning
-from p2pnet.orchestrator.too_small import SwarmTooSmallError
+from p2pnet.orchestrator.controller_events import MakePlan, Purpose
+from p2pnet.orchestrator.placement.cost_model import HostView, predict
+from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
+from p2pnet.orchestrator.placement.placer import place, rejected
+from p2pnet.orchestrator.placement.planner import Planning
 from p2pnet.v1.records_pb2 import Limits
 
 GIB = 1 << 30
@@ -549,9 +549,9 @@ def test_groups_stay_together(hosts: list[HostView], groups: dict[str, str]) -> 
 
 SCRIPT = """
 import random
-from p2pnet.gossip.coordinates import Coordinate
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.placement import place
+from p2pnet.gossip.vivaldi import Coordinate
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.placer import place
 from p2pnet.graph.compiler import from_json
 import sys
 rng = random.Random(3)

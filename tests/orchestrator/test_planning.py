@@ -10,13 +10,13 @@ from typing import Any
 from tiny_language import CONTEXT, language_graph
 
 import p2pnet
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.memory import KERNEL_BYTES
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
-from p2pnet.orchestrator.placement import place
-from p2pnet.orchestrator.planning import host_view, plan_json
+from p2pnet.orchestrator.placement.placer import place
+from p2pnet.orchestrator.placement.planner import host_view, plan_json
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GIB = 1 << 30

@@ -6,9 +6,9 @@ import pytest
 from small_network import small_graph
 
 from p2pnet.errors import UsageError
-from p2pnet.orchestrator.conductor_events import MakePlan, Planned, Purpose
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.planning import Planning
+from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.planner import Planning
 
 STEPS_ALIKE, OTHER_STEPS = "00000000", "11111111"
 

@@ -11,13 +11,13 @@ from random import Random
 import pytest
 from scale import Scale
 
-from p2pnet.gossip.coordinates import Coordinate
+from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.placement import place
-from p2pnet.orchestrator.rebalance import HOUR_S, Hysteresis, Rebalancer, improve
+from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.placer import place
+from p2pnet.orchestrator.placement.rebalance import HOUR_S, Hysteresis, Rebalancer, improve
 
 GIB = 1 << 30
 BATCH = 32

@@ -6,10 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import p2pnet
+from p2pnet.features.diloco.forecast import forecast
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
-from p2pnet.orchestrator.costs import HostView
-from p2pnet.orchestrator.rounds_forecast import forecast
+from p2pnet.orchestrator.placement.cost_model import HostView
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GRAPH = replace(DIGITS, rounds=30)

@@ -10,9 +10,8 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
-from p2pnet.dht.keyspace import network_key, peer_position, position
-from p2pnet.orchestrator.conductor_events import AskHost, HostAnswered, HostFailed
-from p2pnet.orchestrator.succession import (
+from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
+from p2pnet.orchestrator.leader_takeover import (
     ASK_EVERY_S,
     DENIED_MAX,
     SILENT_MAX,
@@ -28,6 +27,7 @@ from p2pnet.orchestrator.succession import (
     Succession,
     TakeOver,
 )
+from p2pnet.records.keyspace import network_key, peer_position, position
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_UNKNOWN_NETWORK, Signed
 from p2pnet.v1.orchestrator_pb2 import LeaseReply
 from p2pnet.v1.records_pb2 import Manifest

@@ -94,9 +94,9 @@ def test_the_wheel_holds_all_that_runs_and_nothing_else(wheel: Path) -> None:
         "p2pnet/v1/vnode_pb2_grpc.py",
         "p2pnet/bootstrap_peers.txt",
         "p2pnet/py.typed",
-        "p2pnet/web/dashboard.html",
-        "p2pnet/web/dashboard.css",
-        "p2pnet/web/dashboard.js",
+        "p2pnet/features/dashboard/dashboard.html",
+        "p2pnet/features/dashboard/dashboard.css",
+        "p2pnet/features/dashboard/dashboard.js",
     ):
         assert needed in names
     tops = {name.partition("/")[0] for name in names}

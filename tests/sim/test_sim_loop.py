@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from p2pnet.sim import streams
-from p2pnet.sim.loop import ProcessLoop
-from p2pnet.sim.machine import Machine
-from p2pnet.sim.shell_calls import Server
-from p2pnet.sim.world import World
+from p2pnet.features.sim.environment import streams
+from p2pnet.features.sim.environment.event_loop import ProcessLoop
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.nodes.rpc import Server
 
 
 def counting(machine: Machine, seen: list[float], errors: list[str]) -> ProcessLoop:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from p2pnet.sim.scenarios import SCENARIOS
+from p2pnet.features.sim.scenarios import SCENARIOS
 
 # Row R26 does the same with the scenarios swarm and orchestration.
 CHURN = ["--scenario", "churn", "--nodes", "12", "--seed", "5", "--option", "duration_s=10"]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnet.sim.scenarios import SCENARIOS
+from p2pnet.features.sim.scenarios import SCENARIOS
 
 TRACES = Path(__file__).parent / "traces.json"
 SEED = 7

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pnet.cli.sim import sim
-from p2pnet.sim.scenario import Report, Scenario, quantile
-from p2pnet.sim.scenarios import SCENARIOS
+from p2pnet.features.sim.commands import sim
+from p2pnet.features.sim.scenario import Report, Scenario, quantile
+from p2pnet.features.sim.scenarios import SCENARIOS
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:

@@ -1,4 +1,4 @@
-"""A picture of a swarm, as `p2pnet.web.watch` paints it."""
+"""A picture of a swarm, as `p2pnet.features.dashboard.watcher` paints it."""
 
 from __future__ import annotations
 

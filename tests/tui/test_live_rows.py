@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from p2pnet.tui import live
+from p2pnet.features.dashboard.terminal import live
 
 
 class Terminal(io.StringIO):

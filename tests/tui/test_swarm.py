@@ -6,7 +6,7 @@ from typing import Any
 
 from pictures import GONE, NET, PICTURE, A, B, member
 
-from p2pnet.tui import swarm
+from p2pnet.features.dashboard.terminal import swarm
 
 
 def test_a_network_is_its_curves_its_remarks_and_its_vnodes() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from p2pnet.tui.this_machine import NAMED_MAX, fit, rows_of
+from p2pnet.features.dashboard.terminal.this_machine import NAMED_MAX, fit, rows_of
 
 
 def member(name: str, **more: Any) -> dict[str, Any]:

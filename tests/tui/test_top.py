@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from textual.widgets import Static
 
 from p2pnet.errors import UnreachableError
-from p2pnet.tui.top import Networks, Part, Top
+from p2pnet.features.dashboard.terminal.top import Networks, Part, Top
 
 pytestmark = pytest.mark.runs_on("asyncio", limit_s=60)
 

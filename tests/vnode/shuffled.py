@@ -17,8 +17,8 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.stages import stages_of
 from p2pnet.v1 import common_pb2 as pb
-from p2pnet.vnode.step import StepCore
-from p2pnet.vnode.step_events import (
+from p2pnet.vnode.training.step import StepCore
+from p2pnet.vnode.training.step_events import (
     ActivationArrived,
     Arrival,
     Decided,

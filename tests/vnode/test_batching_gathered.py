@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from p2pnet.base.core import Tick
-from p2pnet.vnode import batching
-from p2pnet.vnode.batching import Dropped, Freed, Gathering, GiveUp, InputArrived, Run
+from p2pnet.vnode.inference import batching
+from p2pnet.vnode.inference.batching import Dropped, Freed, Gathering, GiveUp, InputArrived, Run
 
 
 def arrived(request: str, stage: str = "s", place: int = 0, **changes: Any) -> InputArrived:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pnet.vnode import batching
-from p2pnet.vnode.batching import Session, Sessions
-from p2pnet.vnode.reservations import Reservations, Use
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.inference import batching
+from p2pnet.vnode.inference.batching import Session, Sessions
 
 
 def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0) -> bool:

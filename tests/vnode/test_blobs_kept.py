@@ -18,23 +18,22 @@ from memory_wire import Letter
 from s3_server import S3Server, serving
 
 from p2pnet.base.keys import sha256
-from p2pnet.data import objects
-from p2pnet.data.blobs import BlobStore
 from p2pnet.errors import (
     ForgedError,
     RefusedError,
     ResourceError,
     UnreachableError,
 )
-from p2pnet.net.dialer import PeerContact
-from p2pnet.net.server import Caller
-from p2pnet.sim.loop import ProcessLoop
+from p2pnet.features.sim.environment.event_loop import ProcessLoop
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.net.rpc.server import Caller
+from p2pnet.storage import blob_service, object_store, transfers
+from p2pnet.storage import blob_service as keeping
+from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.retention import SETTLING_S, UNKNOWN_KEPT_S, UNNAMED_KEPT_S
+from p2pnet.storage.transfers import chunks_of
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode import blobs, transfers
-from p2pnet.vnode import blobs as keeping
-from p2pnet.vnode.blob_ages import SETTLING_S, UNKNOWN_KEPT_S, UNNAMED_KEPT_S
-from p2pnet.vnode.blobs import BlobKeeper
-from p2pnet.vnode.transfers import chunks_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -356,7 +355,7 @@ async def test_a_state_in_a_directory_that_is_cut_off_or_changed_or_gone_is_lost
 
 @pytest.fixture
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr(objects, "RETRIES_MAX", 1)
+    monkeypatch.setattr(object_store, "RETRIES_MAX", 1)
     with serving(monkeypatch, "states") as server:
         yield server
 
@@ -519,7 +518,7 @@ async def test_a_large_state_is_hashed_beside_the_event_loop_and_once(
         return sha256(data)
 
     monkeypatch.setattr(ProcessLoop, "run_in_executor", in_a_thread)
-    monkeypatch.setattr(blobs, "sha256", counted)
+    monkeypatch.setattr(blob_service, "sha256", counted)
     monkeypatch.setattr(keeping, "sha256", counted)
     monkeypatch.setattr(transfers, "sha256", counted)
 

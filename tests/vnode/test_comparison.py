@@ -6,12 +6,19 @@ import numpy as np
 import pytest
 from small_network import batch, small_graph
 
+from p2pnet.features.verification.comparison import (
+    Task,
+    do_repeat,
+    given_for,
+    is_near,
+    is_near_result,
+    noise_of,
+)
+from p2pnet.graph.attestations import gradient_name, output_name, pack_result
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.statements import gradient_name, output_name, pack_result
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.comparison import Task, do_repeat, given_for, is_near, is_near_result, noise_of
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.step_events import Metrics
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import Metrics
 
 FINE, COARSE = "00000000aaaaaaaa", "00000001aaaaaaaa"
 ROW = np.random.default_rng(1).standard_normal(1000).astype(np.float32)

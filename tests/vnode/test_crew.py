@@ -18,10 +18,10 @@ from p2pnet.errors import ResourceError
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.log.entries import REASON_CHARS_MAX
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
-from p2pnet.vnode import step_events
-from p2pnet.vnode.stage_runner import StageRunner
-from p2pnet.vnode.step import StepCore
-from p2pnet.vnode.step_events import Decided, Report
+from p2pnet.vnode.training import step_events
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step import StepCore
+from p2pnet.vnode.training.step_events import Decided, Report
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

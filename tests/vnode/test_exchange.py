@@ -8,7 +8,7 @@ import numpy as np
 from small_network import small_graph
 
 from p2pnet.hops.tensors import BLOCK, through
-from p2pnet.vnode.exchange import rounded
+from p2pnet.vnode.training.all_reduce import rounded
 
 GRAPH = small_graph(exchange="int8")
 VALUES = np.random.default_rng(5).standard_normal(40 * BLOCK + 3).astype(np.float32)

@@ -100,10 +100,11 @@ def test_what_a_process_loads() -> None:
     """No torch before it is needed; and torch's compiler (2.4 s of CPU, 72 MiB) never."""
     code = """
 import sys
-import p2pnet.data.blobs, p2pnet.vnode.executor, p2pnet.vnode.stage_runner, p2pnet.vnode.step
+import p2pnet.storage.blob_store, p2pnet.vnode.executor
+import p2pnet.vnode.training.stage_runner, p2pnet.vnode.training.step
 assert "torch" not in sys.modules
 import torch
-from p2pnet.vnode.components import Component
+from p2pnet.vnode.layers.components import Component
 config = {"in_features": 2, "out_features": 2}
 component = Component("v", "Linear", config, seed=0, optimizer="Adam")
 component.forward(0, [torch.ones(1, 2)])

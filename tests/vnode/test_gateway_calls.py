@@ -17,10 +17,10 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
+from p2pnet.features.hivemind import gateway_calls as calls
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
 from p2pnet.v1 import common_pb2, control_pb2
-from p2pnet.vnode import gateway_calls as calls
-from p2pnet.vnode.gateway_calls import AttachedGateways
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -20,20 +20,20 @@ from memory_swarm import MemorySwarm, Node
 from memory_wire import keypair_of
 from torch import nn
 
+from p2pnet.client.inference.routing import NotReached, Passes
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.passes import NotReached, Passes
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.training_shell import TrainingRun
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RemoteError, SpecError, UsageError
-from p2pnet.graph.catalogue import HIVEMIND
+from p2pnet.features.hivemind import remote_stages
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.graph.catalogue.components import HIVEMIND
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
 from p2pnet.v1 import common_pb2, control_pb2
-from p2pnet.vnode import remote_stages
-from p2pnet.vnode.components import init_seed
-from p2pnet.vnode.gateway_calls import AttachedGateways
+from p2pnet.vnode.layers.components import init_seed
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -16,16 +16,16 @@ from memory_swarm import MemorySwarm
 from memory_wire import Letter
 from small_network import plain, plain_output, small_graph, submit, train
 
-from p2pnet.client import inference as client
-from p2pnet.client.passes import Passes
+from p2pnet.client.inference import batched as client
+from p2pnet.client.inference.routing import Passes
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops import tensors
 from p2pnet.hops.tensors import Array, Buffer, decode, encode
 from p2pnet.log.entries import REASON_CHARS_MAX
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode import batching, outputs
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.inference import batching, outputs
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

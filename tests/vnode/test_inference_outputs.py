@@ -11,8 +11,8 @@ import pytest
 
 from p2pnet.errors import MalformedError, ResourceError
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import outputs
-from p2pnet.vnode.outputs import Outputs
+from p2pnet.vnode.inference import outputs
+from p2pnet.vnode.inference.outputs import Outputs
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

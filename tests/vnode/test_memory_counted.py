@@ -26,7 +26,7 @@ from pathlib import Path
 import numpy as np
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.vnode.executor import keep_memory, share_heap
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 def said(name):
     status = Path("/proc/self/status").read_text()

@@ -8,13 +8,22 @@ import pytest
 import torch
 
 from p2pnet.errors import MalformedError
+from p2pnet.features.language.inference import quantized_kernel_layers
+from p2pnet.features.language.kernels import codegen
+from p2pnet.features.language.kernels.quantization import (
+    INT4,
+    KINDS,
+    can_pack,
+    pack,
+    parts_of,
+    plain,
+    unpack,
+)
 from p2pnet.graph.spec import load_spec
-from p2pnet.kernels import code
-from p2pnet.kernels.packing import INT4, KINDS, can_pack, pack, parts_of, plain, unpack
-from p2pnet.vnode import components, packed_layers
-from p2pnet.vnode.components import Component
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.layers import components
+from p2pnet.vnode.layers.components import Component
 from p2pnet.vnode.state import encode_state
+from p2pnet.vnode.training.stage_runner import StageRunner
 
 MATRIX = np.random.default_rng(1).standard_normal((64, 96)).astype(np.float32)
 NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the largest value
@@ -116,17 +125,17 @@ def test_layers_with_the_same_input_become_one(
 
 def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wide layer's inner outputs do not: that takes twice as long."""
-    monkeypatch.setattr(packed_layers, "_VOCABULARY", 64)
+    monkeypatch.setattr(quantized_kernel_layers, "_VOCABULARY", 64)
     parts, x = pack(MATRIX, INT4), torch.randn(5, 96)
     wanted = x @ torch.from_numpy(unpack(parts)).T
     for scores in (True, False):
-        found = packed_layers.PackedLinear(parts, None, scores=scores)(x)
+        found = quantized_kernel_layers.PackedLinear(parts, None, scores=scores)(x)
         assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores
 
 
 def test_who_cannot_run_the_kernels_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(code, "this_cpu", Mock(side_effect=PermissionError("SELinux")))
-    assert not packed_layers.has_kernels.__wrapped__()
+    monkeypatch.setattr(codegen, "this_cpu", Mock(side_effect=PermissionError("SELinux")))
+    assert not quantized_kernel_layers.has_kernels.__wrapped__()
     assert "many times slower: install it, or allow that (SELinux)" in caplog.text

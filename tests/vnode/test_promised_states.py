@@ -15,10 +15,10 @@ from small_network import small_graph
 from p2pnet.client import session
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError
+from p2pnet.storage.dataset_service import DatasetKeeper
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode.dataset_keeper import DatasetKeeper
-from p2pnet.vnode.stage_runner import make_component
 from p2pnet.vnode.state import encode_state
+from p2pnet.vnode.training.stage_runner import make_component
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from p2pnet.vnode.reservations import Reservations, Use
+from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 
 def test_reservation_is_resized_then_released() -> None:

@@ -12,14 +12,14 @@ from tiny_language import CONTEXT, language_graph
 
 from p2pnet.base.keys import sha256
 from p2pnet.data.fitting import fit
-from p2pnet.data.parts import divide
-from p2pnet.dht.dataset_statements import OpenDataset, sign_dataset
+from p2pnet.data.shards import divide
 from p2pnet.errors import RefusedError
+from p2pnet.features.diloco import shard_data
+from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of, select_shard
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.v1 import records_pb2
-from p2pnet.vnode import round_data
-from p2pnet.vnode.round_data import Data, load_shard, parts_of, select_shard
 
 IN_PART = 50  # no multiple of CONTEXT; the last part of TEXT is shorter than a sequence
 BYTES = np.arange(204, dtype=np.uint8)
@@ -57,7 +57,7 @@ def test_small_dataset_gives_the_samples_of_attached_training() -> None:
 def test_audit_selects_the_shard_of_a_large_text(
     monkeypatch: pytest.MonkeyPatch, peer: str
 ) -> None:
-    monkeypatch.setattr(round_data, "SHARD_BYTES_MAX", 500)
+    monkeypatch.setattr(shard_data, "SHARD_BYTES_MAX", 500)
     graph = language_graph()
     dataset, (x, y) = loaded(graph, TEXT, peer)
     assert 0 < len(x) < len(BYTES) // CONTEXT
@@ -67,7 +67,7 @@ def test_audit_selects_the_shard_of_a_large_text(
 
 
 def test_shard_has_its_parts_in_order_also_of_one_class(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(round_data, "SHARD_BYTES_MAX", 3000)
+    monkeypatch.setattr(shard_data, "SHARD_BYTES_MAX", 3000)
     dataset, (_, y) = loaded(small_graph(), SORTED, "a")
     assert len(parts_of(dataset, "a")) == 2
     assert y.tolist() == np.repeat(parts_of(dataset, "a"), IN_PART).tolist()

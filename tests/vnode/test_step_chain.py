@@ -20,11 +20,11 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.hops.tensors import Array, decode, encode
-from p2pnet.vnode.components import init_seed
-from p2pnet.vnode.modules import Add
-from p2pnet.vnode.stage_runner import StageRunner
+from p2pnet.vnode.layers.components import init_seed
+from p2pnet.vnode.layers.modules import Add
 from p2pnet.vnode.state import decode_state, model_digest, weights_of
-from p2pnet.vnode.step_events import (
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import (
     ApplyDone,
     BackwardDone,
     Event,

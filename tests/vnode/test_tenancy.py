@@ -17,10 +17,10 @@ from p2pnet.base import keys
 from p2pnet.base.core import Tick
 from p2pnet.errors import LocalError, RefusedError
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
-from p2pnet.vnode import claims as standing
-from p2pnet.vnode.admission import Limits
-from p2pnet.vnode.claims import WAITING_MAX, unseal_position
-from p2pnet.vnode.tenancy import (
+from p2pnet.vnode.hosting import claims as standing
+from p2pnet.vnode.hosting.admission import Limits
+from p2pnet.vnode.hosting.claims import WAITING_MAX, unseal_position
+from p2pnet.vnode.hosting.tenancy import (
     HEARD_MAX,
     LOOK_AGAIN_S,
     ORPHANED_S,
@@ -30,7 +30,7 @@ from p2pnet.vnode.tenancy import (
     WAITS_S,
     Tenancy,
 )
-from p2pnet.vnode.tenancy_events import (
+from p2pnet.vnode.hosting.tenancy_events import (
     Asked,
     Begin,
     ClaimShown,

@@ -13,7 +13,7 @@ from test_tenancy import ME, Rig
 
 from p2pnet.log.new_entries import new_claim
 from p2pnet.v1 import common_pb2, log_pb2
-from p2pnet.vnode.tenancy_events import Begin, End
+from p2pnet.vnode.hosting.tenancy_events import Begin, End
 
 GRAPH = small_graph(replicas=2, clip_norm=1.0)
 VNODES = GRAPH.vnodes()

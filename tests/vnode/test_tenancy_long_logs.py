@@ -12,11 +12,11 @@ from hosting import BOSS, GRANTED, KEEPER, ORDER, allocation, manifest_of
 from memory_swarm import MemorySwarm
 from small_network import small_graph
 
-from p2pnet.log.keeper import BATCH_ENTRIES
+from p2pnet.log.replication.replica import BATCH_ENTRIES
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
-from p2pnet.vnode.tenancy import WAITS_S, Tenancy
-from p2pnet.vnode.tenancy_events import LogRead
-from p2pnet.vnode.tenancy_shell import PART_ENTRIES
+from p2pnet.vnode.hosting.tenancy import WAITS_S, Tenancy
+from p2pnet.vnode.hosting.tenancy_events import LogRead
+from p2pnet.vnode.hosting.tenancy_shell import PART_ENTRIES
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -11,9 +11,9 @@ from small_network import small_graph
 
 from p2pnet.errors import UnreachableError
 from p2pnet.v1 import common_pb2
-from p2pnet.vnode import tenancy_shell
-from p2pnet.vnode.tenancy_events import ReadLog
-from p2pnet.vnode.tenancy_shell import READ_TIMEOUT_S, Logs
+from p2pnet.vnode.hosting import tenancy_shell
+from p2pnet.vnode.hosting.tenancy_events import ReadLog
+from p2pnet.vnode.hosting.tenancy_shell import READ_TIMEOUT_S, Logs
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

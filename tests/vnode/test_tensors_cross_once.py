@@ -16,12 +16,12 @@ from memory_wire import keypair_of
 from small_network import batch
 
 from p2pnet.client.network import fetch_weights
-from p2pnet.client.training_shell import TrainingRun
-from p2pnet.dht.manifest import Terms
+from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.spec import load_spec
+from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode import hop_answers
-from p2pnet.vnode.network import answer
+from p2pnet.vnode.hosting import hop_handlers
+from p2pnet.vnode.hosting.hosted_network import answer
 from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -88,7 +88,7 @@ async def test_an_earlier_host_gets_each_by_itself(
         return vnode_pb2.HopReply(refusal=answer(no).refusal if no else None)
 
     alone, _ = await trained(tmp_path_factory.mktemp("one"), "a")
-    monkeypatch.setattr(hop_answers, "answer", answer_before)
+    monkeypatch.setattr(hop_handlers, "answer", answer_before)
     both, crossed = await trained(tmp_path_factory.mktemp("two"), "ab")
     assert both == alone
     assert crossed == {

@@ -29,9 +29,9 @@ from three_models import (
 from p2pnet.client.from_torch.models import states_of, torch_names
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array, decode, encode
-from p2pnet.vnode.stage_runner import StageRunner
 from p2pnet.vnode.state import decode_state, model_digest, weights_of
-from p2pnet.vnode.step_events import (
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import (
     ApplyDone,
     BackwardDone,
     Event,

@@ -11,13 +11,13 @@ import torch
 from small_network import batch, small_graph
 
 from p2pnet.errors import MalformedError
+from p2pnet.features.diloco import inner_loop
+from p2pnet.features.diloco.outer_step import alone, encode_update, fold, trained, weights_of
+from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode import apart
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.replay import Replay
 from p2pnet.vnode.state import PARAM, decode_state, encode_state
-from p2pnet.vnode.updates import alone, encode_update, fold, trained, weights_of
 
 GRAPH = small_graph(rounds={"steps": 3}, cut_every=3)
 
@@ -143,11 +143,11 @@ def test_a_peer_warms_adam_up_in_each_round(
     )  # fmt: skip
     here, (x, y) = Replay(alone(graph, "", 0), {}, 0).states(), batch(1)
     made: list[Mapping[str, bytes]] = []
-    monkeypatch.setattr(apart.updates, "encode_update", lambda *given: made.append(given[2]))
+    monkeypatch.setattr(inner_loop.updates, "encode_update", lambda *given: made.append(given[2]))
     compute = ComputeThread()
     try:
-        trains = apart.TrainsAlone(compute)
-        asyncio.run(trains.train(apart.Start(graph, 0, here), "a", (x, y), 9, len(x)))
+        trains = inner_loop.TrainsAlone(compute)
+        asyncio.run(trains.train(inner_loop.Start(graph, 0, here), "a", (x, y), 9, len(x)))
     finally:
         compute.close()
 

@@ -15,11 +15,11 @@ from talkative import TEMPLATE
 from test_agents import reciting, request_for
 from test_openai import run, said, server
 
-from p2pnet.client.generation import ANSWER, recent
 from p2pnet.errors import TooLongError
-from p2pnet.language import encoding
-from p2pnet.language.encoding import CHUNK_CHARACTERS, Encoder
-from p2pnet.language.templates import Template
+from p2pnet.features.language.generation.generator import ANSWER, recent
+from p2pnet.features.language.text import encoding
+from p2pnet.features.language.text.chat_templates import Template
+from p2pnet.features.language.text.encoding import CHUNK_CHARACTERS, Encoder
 
 
 @dataclass

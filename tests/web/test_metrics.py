@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pnet.web.metrics import Seen, write
+from p2pnet.features.dashboard.metrics import Seen, write
 
 DOCS = Path(__file__).parents[2] / "docs"
 UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")

@@ -17,16 +17,16 @@ from later import later
 from pydantic import BaseModel
 from talkative import Script, tokenizer_files
 
-from p2pnet.client.generation import Writer
-from p2pnet.client.text_sessions import TEXTS_MAX
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.language.checkpoint import POOLING
-from p2pnet.language.tokenizer import Published
-from p2pnet.web.access import Access
-from p2pnet.web.anthropic import MessageAsked
-from p2pnet.web.api import listen, serve, url_of
-from p2pnet.web.openai import ChatAsked
-from p2pnet.web.responses import ResponseAsked
+from p2pnet.features.language.api.access import Access
+from p2pnet.features.language.api.anthropic import MessageAsked
+from p2pnet.features.language.api.openai import ChatAsked
+from p2pnet.features.language.api.responses import ResponseAsked
+from p2pnet.features.language.api.server import listen, serve, url_of
+from p2pnet.features.language.checkpoints.checkpoint import POOLING
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.sessions import TEXTS_MAX
+from p2pnet.features.language.text.tokenizer import Published
 
 openai = later("openai")
 

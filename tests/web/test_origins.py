@@ -7,7 +7,7 @@ import pytest
 from test_openai import run, said, server
 
 from p2pnet.errors import UsageError
-from p2pnet.web.access import Access
+from p2pnet.features.language.api.access import Access
 
 APP = "app://notes.example"
 ALLOWED = "Access-Control-Allow-Origin"

@@ -12,7 +12,7 @@ import pytest
 from later import later
 from test_openai import ANSWERS, ENDLESS, Swarm, run, server
 
-from p2pnet.web import sse
+from p2pnet.features.language.api import sse
 
 api = later("playwright.async_api")
 

@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from p2pnet.features.dashboard.view_model import (
+    POINTS_MAX,
+    curve,
+    graph_of,
+    highest,
+    history_of,
+    traffic_of,
+)
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1.pnode_pb2 import EdgeTraffic
-from p2pnet.web.picture import POINTS_MAX, curve, graph_of, highest, history_of, traffic_of
 
 SPEC: dict[str, Any] = {
     "name": "words",

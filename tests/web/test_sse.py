@@ -13,7 +13,7 @@ from test_agents import reciting, request_for
 from test_anthropic import anthropic
 from test_openai import openai, run, server
 
-from p2pnet.web import sse
+from p2pnet.features.language.api import sse
 
 KEEP_ALIVES = {
     "chat/completions": b": keep-alive\n",

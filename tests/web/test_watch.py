@@ -13,9 +13,9 @@ import pytest
 from memory_wire import keypair_of
 
 from p2pnet.errors import UsageError
+from p2pnet.features.dashboard.watcher import LINGER_S, RETRY_S, Board, Watch
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2, control_pb2, gossip_pb2, orchestrator_pb2, pnode_pb2
-from p2pnet.web.watch import LINGER_S, RETRY_S, Board, Watch
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

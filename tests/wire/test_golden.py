@@ -24,21 +24,21 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.data.datasets import sample_order
 from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad
-from p2pnet.dht.keyspace import cid_of, network_key, vnode_key
-from p2pnet.dht.manifest import network_id_of
-from p2pnet.dht.records import ALLOCATION, make_record, open_record, serialise_set
 from p2pnet.dht.store import Hint, Mark
 from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.statements import build_advert, open_advert
 from p2pnet.hops.frames import first_frame
 from p2pnet.hops.tensors import INT8, RAW, encode
-from p2pnet.log.keeper import Keeper
-from p2pnet.log.kept_logs import decided_record
+from p2pnet.log.replication.replica import Keeper
+from p2pnet.log.replication.replica_store import decided_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.varint import frame
+from p2pnet.records.keyspace import cid_of, network_key, vnode_key
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import ALLOCATION, make_record, open_record, serialise_set
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, session_pb2, vnode_pb2
-from p2pnet.vnode.claims import LogPosition, follow, unseal_position
-from p2pnet.vnode.components import init_seed
+from p2pnet.vnode.hosting.claims import LogPosition, follow, unseal_position
+from p2pnet.vnode.layers.components import init_seed
 from p2pnet.vnode.state import encode_state, model_digest
 
 GOLDEN = Path(__file__).parent / "golden.json"

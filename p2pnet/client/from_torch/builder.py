@@ -20,8 +20,8 @@ from torch import Tensor, nn
 
 from p2pnet.client.from_torch.recording import Call
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue import COMPONENTS
-from p2pnet.graph.functions import CONSTANT_BYTES_MAX, DATA_CHARS_MAX, pack_constant
+from p2pnet.graph.catalogue.components import COMPONENTS
+from p2pnet.graph.catalogue.functions import CONSTANT_BYTES_MAX, DATA_CHARS_MAX, pack_constant
 
 # Constructor arguments that do not affect results.
 _NO_MATTER = ("device", "dtype", "inplace", "batch_first", "_weight", "_freeze")

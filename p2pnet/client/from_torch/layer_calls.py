@@ -19,7 +19,7 @@ from p2pnet.client.from_torch.builder import (
 )
 from p2pnet.client.from_torch.recording import Call
 from p2pnet.client.from_torch.reshaping import States
-from p2pnet.graph.catalogue import COMPONENTS
+from p2pnet.graph.catalogue.components import COMPONENTS
 
 # Functions that work on single numbers, and the component of each.
 ELEMENTWISE = {

@@ -27,7 +27,7 @@ from p2pnet.client.from_torch.recording import (
     sources_of,
 )
 from p2pnet.errors import SpecError
-from p2pnet.graph.catalogue import COMPONENTS, LOCAL_HEAD
+from p2pnet.graph.catalogue.components import COMPONENTS, LOCAL_HEAD
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.draft import DTYPE, TensorSpec
 from p2pnet.hops.tensors import Array

@@ -27,8 +27,8 @@ from p2pnet.client.from_torch.builder import (
 from p2pnet.client.from_torch.layer_calls import COMPUTED, ELEMENTWISE, FUNCTIONAL, module_call
 from p2pnet.client.from_torch.recording import Call, flat, replaced
 from p2pnet.client.from_torch.reshaping import aligned
-from p2pnet.graph.catalogue import COMPONENTS, find_component
-from p2pnet.graph.functions import COMPARISONS, FUNCTIONS
+from p2pnet.graph.catalogue.components import COMPONENTS, find_component
+from p2pnet.graph.catalogue.functions import COMPARISONS, FUNCTIONS
 
 # Functions that do the same as a component, whose settings are their arguments
 _POOLS = {

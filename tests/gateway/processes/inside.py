@@ -20,7 +20,9 @@ from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
 from hivemind.dht.validation import DHTRecord
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
-from p2pnet.gateway.dht_storage import (
+from p2pnet.features.hivemind.experts.offering_shell import Offering
+from p2pnet.features.hivemind.experts.uids import experts_of
+from p2pnet.features.hivemind.swarm.dht_storage import (
     COUNT_S,
     ENTRY_BYTES,
     FOR_S_MAX,
@@ -29,8 +31,6 @@ from p2pnet.gateway.dht_storage import (
     Held,
     Readable,
 )
-from p2pnet.gateway.experts import experts_of
-from p2pnet.gateway.offering_shell import Offering
 from p2pnet.graph.spec import load_spec
 
 WAIT_S = 20.0
@@ -248,7 +248,7 @@ def check_a_gateway_ends_though_hosts_do_not_answer() -> None:
         assert running.cancelled()
         assert network.given_up
 
-    with mock.patch("p2pnet.gateway.supervision.CLOSE_S", 0.1):
+    with mock.patch("p2pnet.features.hivemind.supervision.CLOSE_S", 0.1):
         asyncio.run(main())
 
 

@@ -13,9 +13,9 @@ import json
 import numpy as np
 import torch
 from hivemind.compression import deserialize_torch_tensor, serialize_torch_tensor
-from p2pnet.gateway.experts import CallError, Expert, Slot
-from p2pnet.gateway.incoming_calls import COMPRESSIONS, Intake, Packed
-from p2pnet.gateway.calls_shell import pack, unpacked
+from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Intake, Packed
+from p2pnet.features.hivemind.experts.calls_shell import pack, unpacked
 from p2pnet.graph.draft import TensorSpec
 
 x = np.random.default_rng(0).standard_normal((32, 64), np.float32)

@@ -237,7 +237,7 @@ def test_a_clock_that_is_off_is_said(world: World, node: Node) -> None:
 
 def test_libp2p_is_not_in_its_process(world: World) -> None:
     script = (  # where that is all that was imported, with hivemind's server
-        "import sys, p2pnet.cli, p2pnet.gateway.gateway_process\n"
+        "import sys, p2pnet.cli, p2pnet.features.hivemind.gateway_process\n"
         "names = [name for name in sys.modules if name.partition('.')[0] == 'libp2p']\n"
         "assert 'hivemind' in sys.modules and not names, names"
     )

@@ -17,7 +17,7 @@ from swarm import START_S
 from swarm import run as run_command
 from world import Gateway, Stock, StockError, World, loaded, until_heard
 
-from p2pnet.gateway.dht_entries import VALID_S
+from p2pnet.features.hivemind.swarm.dht_entries import VALID_S
 
 pytestmark = pytest.mark.more
 

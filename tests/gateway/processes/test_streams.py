@@ -16,9 +16,9 @@ from types import SimpleNamespace
 from hivemind.p2p import P2P
 from hivemind.proto import runtime_pb2
 from hivemind.proto.p2pd_pb2 import RPCError
-from p2pnet.gateway import experts_shell
-from p2pnet.gateway.experts import CallError, Expert, Slot
-from p2pnet.gateway.experts_shell import ConnectionHandler, Experts
+from p2pnet.features.hivemind import experts_shell
+from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
 from p2pnet.graph.draft import TensorSpec
 
 class Writer:

@@ -23,7 +23,7 @@ from p2pnet.bootstrap.introduction import key_of, make_introduction
 from p2pnet.v1 import common_pb2
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-LOOKUP = (sys.executable, "-m", "p2pnet.gateway.lookup")
+LOOKUP = (sys.executable, "-m", "p2pnet.features.hivemind.swarm.lookup")
 NOBODY = f"/ip4/127.0.0.1/tcp/1/p2p/{KeyPair.from_seed(bytes(32)).peer_id}"
 KEY = key_of("main")
 
@@ -209,7 +209,7 @@ def test_without_hivemind_one_sentence_says_what_to_install(
                            capture_output=True, check=False)  # fmt: skip
     assert "No module named 'hivemind'" in found.stderr, "this Python lacks it, and only it"
     install = "pip install 'p2pnet[hivemind]'"
-    asked = run([*python, "-P", "-m", "p2pnet.gateway.lookup", NOBODY], env)
+    asked = run([*python, "-P", "-m", "p2pnet.features.hivemind.swarm.lookup", NOBODY], env)
     assert install in said(asked, 3)
     join = [*python, "-m", "p2pnet", "join", "--data-dir", str(tmp_path / "d"), "--bootstrap"]
     assert install in run([*join, f"hivemind:{NOBODY}"], env).sentence()

@@ -53,7 +53,7 @@ def loaded() -> ForkServer:
     return ForkServer(
         "p2pnet.cli",
         "uvloop",
-        "p2pnet.gateway.gateway_process",
+        "p2pnet.features.hivemind.gateway_process",
         "hivemind.moe.server",
         "torch.fx.experimental.symbolic_shapes",  # which torch loads when it first goes backward
     )

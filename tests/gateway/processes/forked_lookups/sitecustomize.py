@@ -8,7 +8,7 @@ import os
 import socket
 import sys
 
-if "p2pnet.gateway.lookup" in sys.orig_argv:
+if "p2pnet.features.hivemind.swarm.lookup" in sys.orig_argv:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as test:
         test.connect(os.environ["FORKED_LOOKUPS"])
         socket.send_fds(test, ["\0".join(sys.orig_argv).encode()], [1, 2])

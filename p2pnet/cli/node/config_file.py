@@ -1,0 +1,244 @@
+"""The file that says what `join`'s flags can say: `config.toml` in the data dir, or `--config`.
+
+Flags go before environment variables, these before the file, the file before the flags that are
+remembered from the last run, and these before defaults.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from p2pnet.base.datadir import default_data_dir, read_whole
+from p2pnet.base.text import decode_text
+from p2pnet.cli.node import saved_flags
+from p2pnet.cli.options import AnyPath, F
+from p2pnet.errors import MalformedError, P2PNetError, UsageError
+
+NAME = "config.toml"
+BYTES_MAX = 1 << 20
+# Variables that the defaults of these options read, or what uses them.
+_VARIABLES = {"bootstrap": "P2PNET_BOOTSTRAP", "data_dir": "P2PNET_DATA_DIR"}
+FLAG, ENVIRONMENT, REMEMBERED, DEFAULT = "flag", "environment", "remembered", "default"
+_SOURCES = "p2pnet.sources"  # in a context's `meta`
+
+
+def config_option(command: F) -> F:
+    """--config and --forget, for a `Configured` command."""
+    command = click.option(
+        "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.KEYS]), multiple=True,
+        metavar="FLAG|all", expose_value=False,
+        help="Drop a flag that is remembered from the last run, such as service. Repeatable.",
+    )(command)  # fmt: skip
+    return click.option(
+        "--config", type=AnyPath(dir_okay=False), metavar="FILE", expose_value=False,
+        help="A TOML file with values for these flags, such as memory = \"4GiB\". "
+        f"Default: {NAME} in the data directory, if it exists.",
+    )(command)  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class _Sources:
+    """What the command line, the file at `path` and the last run say, by parameter name."""
+
+    given: Mapping[str, Any]
+    path: Path | None
+    in_file: Mapping[str, Any]
+    last_run: saved_flags.Flags  # by key
+
+    def of_default_map(self, name: str) -> str:
+        """Where a value in click's default map comes from."""
+        return str(self.path) if name in self.in_file else REMEMBERED
+
+
+class Configured(click.Command):
+    """A command whose options may also be in the file, or remembered."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """See click."""
+        given, _, _ = self.make_parser(ctx).parse_args(args=list(args))
+        asks_for_help = self.get_help_option(ctx)
+        if ctx.resilient_parsing or (asks_for_help and given.get(str(asks_for_help.name))):
+            return super().parse_args(ctx, args)
+        sources = ctx.meta[_SOURCES] = self._read_sources(given)
+        options = {_key(option): option for option in _options(self)}
+        values = {
+            str(options[key].name): _as_given(Path(saved_flags.NAME), key, value, options[key])
+            for key, value in sources.last_run.items()
+            if key in options
+        }
+        ctx.default_map = {
+            name: value
+            for name, value in {**values, **sources.in_file}.items()
+            if not os.environ.get(_VARIABLES.get(name, ""))
+        }
+        try:
+            return super().parse_args(ctx, args)
+        except click.BadParameter as error:
+            param, name = error.param, str(error.param and error.param.name)
+            if param is None or ctx.get_parameter_source(name) is not ParameterSource.DEFAULT_MAP:
+                raise
+            if name in sources.in_file:
+                raise UsageError(f"{sources.path}: {_key(param)}: {error.message}") from None
+            raise UsageError(f"{error.message.rstrip('.')}{_how_to_forget(_key(param))}") from None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """See click. An error about a remembered flag says so, as the user has not typed it."""
+        try:
+            return super().invoke(ctx)
+        except P2PNetError as error:
+            for setting in settings_of(ctx):
+                paths = [text for text in saved_flags.texts_of(setting.value) if "/" in text]
+                is_named = any(mark in str(error) for mark in (f"--{setting.key}", *paths))
+                if setting.source == REMEMBERED and is_named:
+                    error.args = (f"{error}{_how_to_forget(setting.key)}",)
+                    break
+            raise
+
+    def _read_sources(self, given: Mapping[str, Any]) -> _Sources:
+        if "config" in given:  # an empty name is refused by click
+            path = Path(given["config"]).expanduser() if given["config"] else None
+            in_file = {} if path is None else read_config(path, self)
+            return _Sources(given, path, in_file, _last_run(given, _data_dir(given, in_file)))
+        data_dir = _data_dir(given, {})
+        last_run = _last_run(given, data_dir)
+        if "config" in last_run:
+            path = Path(str(last_run["config"]))
+            if not os.path.exists(path):
+                raise UsageError(f"{path} does not exist{_how_to_forget('config')}")
+            in_file = read_config(path, self)
+            in_file.pop("data_dir", None)  # it has led to this one
+            return _Sources(given, path, in_file, last_run)
+        path = data_dir / NAME
+        if not os.path.exists(path):  # also for a name that is too long
+            return _Sources(given, None, {}, last_run)
+        if "data_dir" in (in_file := read_config(path, self)):
+            raise UsageError(f"{path}: data-dir can only be in a file that --config names")
+        return _Sources(given, path, in_file, last_run)
+
+
+def _data_dir(given: Mapping[str, Any], in_file: Mapping[str, Any]) -> Path:
+    named = given.get("data_dir") or os.environ.get(_VARIABLES["data_dir"])
+    return Path(named or in_file.get("data_dir") or default_data_dir()).expanduser()
+
+
+def _last_run(given: Mapping[str, Any], data_dir: Path) -> saved_flags.Flags:
+    forget = given["forget"] if isinstance(given.get("forget"), list) else []
+    flags = {} if saved_flags.ALL in forget else saved_flags.read(data_dir)
+    return {key: value for key, value in flags.items() if key not in forget}
+
+
+def _how_to_forget(key: str) -> str:
+    """The end of an error message about a remembered flag."""
+    return f" (--{key} is remembered from the last run: give another value, or --forget {key})"
+
+
+def read_config(path: Path, command: click.Command) -> dict[str, Any]:
+    """The file's values by the names of the command's parameters, as click takes them.
+
+    Raises:
+        UsageError: it cannot be read, is not TOML, or has a key or a kind of value that it may not.
+    """
+    data = read_whole(path, BYTES_MAX)
+    if data is None:
+        raise UsageError(f"{path} does not exist")
+    try:
+        found = tomllib.loads(decode_text(data))
+    except MalformedError as error:
+        raise UsageError(f"{path}: {error}") from None
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        raise UsageError(
+            f'{path} is not valid TOML: {error}; texts need quotes, as in memory = "4GiB"'
+        ) from None
+    options = {_key(option): option for option in _options(command)}
+    values = {}
+    for key, value in found.items():
+        if key not in options:
+            near = difflib.get_close_matches(key, options, 1, 0.0)[0]
+            raise UsageError(f"{path}: there is no {key!r}; the nearest key is {near!r}")
+        option = options[key]
+        values[str(option.name)] = _as_given(path, key, value, option)
+    return values
+
+
+def _as_given(path: Path, key: str, value: object, option: click.Option) -> object:
+    """A value as the command line would have it, so that both are read alike."""
+    if isinstance(value, bool):
+        if option.is_flag:
+            return value
+        if isinstance(option.flag_value, str) and value:
+            return option.flag_value  # as a flag that may stand without a value
+    elif option.is_flag:
+        raise UsageError(f"{path}: {key} is either true or false")
+    elif option.multiple:
+        several = value if isinstance(value, list) else [value]
+        if all(_is_plain(it) for it in several):
+            return [str(it) for it in several]
+    elif _is_plain(value):
+        return str(value)
+    raise UsageError(f"{path}: {key} takes what --{key} takes, as a text or a number")
+
+
+def _is_plain(value: object) -> bool:
+    return isinstance(value, str | int | float) and not isinstance(value, bool)
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """The value of one flag.
+
+    Attributes:
+        source: flag, environment, the file's path, remembered or default.
+        replaces: the value of the last run, if the file has another; else None.
+    """
+
+    key: str
+    value: object
+    source: str
+    replaces: object = None
+
+
+def settings_of(context: click.Context) -> list[Setting]:
+    """The value of each flag of a `Configured` command; of --config only if there is one."""
+    sources: _Sources = context.meta[_SOURCES]
+    found = []
+    if "config" in sources.given or "config" in sources.last_run:
+        by = FLAG if "config" in sources.given else REMEMBERED
+        found.append(Setting("config", str(sources.path), by))
+    for option in _options(context.command):
+        key, name = _key(option), str(option.name)
+        source = context.get_parameter_source(name)
+        variable = os.environ.get(_VARIABLES.get(name, ""))
+        if source is ParameterSource.COMMANDLINE:
+            setting = Setting(key, sources.given[name], FLAG)
+        elif source is ParameterSource.ENVIRONMENT or variable:
+            setting = Setting(key, variable or context.params[name], ENVIRONMENT)
+        elif source is ParameterSource.DEFAULT_MAP:
+            value, before = (context.default_map or {})[name], sources.last_run.get(key)
+            replaces = None if before == value else before
+            setting = Setting(key, value, sources.of_default_map(name), replaces)
+        else:
+            written = option.default  # as people write it, such as 64GiB
+            value = written if isinstance(written, str) else context.params[name]
+            value = str(value) if isinstance(value, Path) else value
+            setting = Setting(key, value, DEFAULT)
+        found.append(setting)
+    return found
+
+
+def _options(command: click.Command) -> list[click.Option]:
+    """Those that the file may have."""
+    options = (it for it in command.params if isinstance(it, click.Option) and not it.hidden)
+    return [option for option in options if option.name not in ("config", "forget")]
+
+
+def _key(param: click.Parameter) -> str:
+    return max(param.opts, key=len).removeprefix("--")

@@ -1,0 +1,67 @@
+"""`p2pnet doctor`: says what keeps a node on this machine from working."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from p2pnet.cli.options import Asked, client_options, connect
+from p2pnet.errors import P2PNetError, RefusedError, UsageError
+
+
+@click.command()
+@client_options
+def doctor(asked: Asked) -> None:
+    """Check this machine, the peers to start from, and the running node, if any.
+
+    It looks at clock, disk, memory, ports and device, and says what to do. A running node has
+    members dial its ports, and sends test connections through its relays and to those that it
+    relays for. The peers to start from are that node's, or those that `join` would take, unless
+    --bootstrap names others. Exits with 1 if something keeps a node from working.
+
+    JSON: a list of {"check", "ok", "fatal", "detail", "advice"}.
+    """
+    from p2pnet.client.inspection import doctor as examine
+    from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
+
+    found = examine.of_machine(asked.data_dir)
+    sources, alive = None, []
+    try:
+        with connect(asked.data_dir, ()) as client:
+            info, members = client.run(client.session.info()), client.members()
+            found += examine.of_program(info)
+            alive = [row["peer_id"] for row in members if row["state"] == "alive"]
+            try:
+                checked = client.run(client.session.ask_node(CheckReachRequest()))
+                sources, tests = list(checked.bootstrap), list(examine.of_reach(checked))
+            except RefusedError:  # it runs an earlier version
+                checked, tests = CheckReachReply(), []
+            found += examine.of_swarm(info.peer_id, members, announces=checked.announces) + tests
+    except UsageError:
+        found.append(examine.Finding("node", "none runs here", "start one with `p2pnet join`"))
+    except P2PNetError as error:
+        found.append(examine.unreachable(error))
+    try:
+        if asked.bootstrap or sources is None:
+            sources = list(asked.bootstrap or _sources_of_join(asked.data_dir))
+        found += examine.of_bootstrap(sources, alive)
+    except P2PNetError as error:
+        found.append(examine.Finding("config", str(error), "`p2pnet join` refuses it", fatal=True))
+    lines = (
+        f"{'✗' if it.fatal else '!' if it.advice else '✓'} {it.check}: {it.detail}"
+        + (f" → {it.advice}" if it.advice else "")
+        for it in found
+    )
+    asked.print([it.json() for it in found], lines)
+    if any(it.fatal for it in found):
+        raise click.exceptions.Exit(1)
+
+
+def _sources_of_join(data_dir: Path) -> tuple[str, ...]:
+    """The bootstrap sources of a plain `join`: those of its configuration, or remembered."""
+    from p2pnet.cli.node.join import join
+
+    return tuple(
+        join.make_context("p2pnet join", ["--data-dir", str(data_dir)]).params["bootstrap"]
+    )

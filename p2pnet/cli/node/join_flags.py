@@ -1,0 +1,118 @@
+"""What `join` makes of its settings: the peers to start from, and the flags to remember."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from p2pnet.base.keys import is_peer_id
+from p2pnet.base.text import counted
+from p2pnet.bootstrap import sources
+from p2pnet.cli.node import saved_flags
+from p2pnet.cli.node.config_file import DEFAULT, ENVIRONMENT, FLAG, REMEMBERED, Setting
+from p2pnet.errors import ResourceError, UsageError
+
+logger = logging.getLogger(__name__)
+
+
+def is_authority(member_source: str) -> bool:
+    """Whether a value of --members is an authority's key, and not a file."""
+    return is_peer_id(member_source) and not os.path.exists(member_source)
+
+
+class JoinFlags:
+    """The settings of one run of `join`.
+
+    Attributes:
+        sources: the bootstrap sources that are given; none for the default list.
+        recalled: the flags that apply because they are remembered.
+    """
+
+    def __init__(
+        self, settings: Sequence[Setting], bootstrap: Sequence[str], data_dir: Path
+    ) -> None:
+        self._settings = {setting.key: setting for setting in settings}
+        self._data_dir = data_dir.expanduser()
+        self.sources = sources.given(bootstrap)
+        self._clone_list = None if self.sources else sources.clone_list()
+        self._peers = sources.Bootstrap(())
+        self.recalled = {
+            setting.key: setting.value for setting in settings if setting.source == REMEMBERED
+        }
+
+    def durable_sources(self) -> list[str]:
+        """`sources`, as they can be read again after `read_peers`."""
+        return sources.durable(self.sources, self._peers)
+
+    def read_peers(self) -> sources.Bootstrap:
+        """Reads the bootstrap sources, and logs their problems.
+
+        A node that has run before starts even if a list cannot be read, as before the network is
+        up: it has its former members, and reads the list again.
+
+        Raises:
+            UsageError: a source is invalid, or has flags that the user may take to apply.
+        """
+        if "bootstrap" in self.recalled:
+            peers = sources.read_all(self.sources, "all")
+        else:  # mistakes in what was just typed are errors
+            has_run = os.path.exists(self._data_dir / "peers")
+            peers = sources.read_all(self.sources, "remote" if has_run else "none")
+        self._peers = peers
+        for flag in peers.flags:
+            setting = self._settings.get(flag.removeprefix("--"))
+            if setting is not None and setting.source == DEFAULT:
+                raise UsageError(
+                    f"{flag} has no effect inside of --bootstrap: run that command itself, or "
+                    f"give {flag} as a flag of this one"
+                )
+        for problem in peers.problems:
+            logger.warning("%s", problem)
+        return peers
+
+    def remember(self, service_id: str) -> None:
+        """Stores the flags for the next run. The node must hold the data dir's lock."""
+        for setting in self._settings.values():
+            if setting.replaces is not None:
+                before = saved_flags.as_typed({setting.key: setting.replaces})
+                logger.warning(
+                    "%s in %s replaces %s of the last run", setting.key, setting.source, before
+                )
+        flags = {
+            key: self._durable(setting, service_id)
+            for key, setting in self._settings.items()
+            if key in saved_flags.KEYS and setting.source in (FLAG, ENVIRONMENT, REMEMBERED)
+        }
+        try:
+            saved_flags.write(self._data_dir, {key: value for key, value in flags.items() if value})
+        except ResourceError as error:
+            logger.warning("%s; the next `p2pnet join` needs this run's flags again", error)
+
+    def _durable(self, setting: Setting, service_id: str) -> object:
+        """A value that means the same in another working directory."""
+        values = saved_flags.texts_of(setting.value)
+        match setting.key:
+            case "service":
+                return service_id  # the node keeps the list itself, so the file may go
+            case "bootstrap":
+                return self.durable_sources()
+            case "config":
+                return os.path.abspath(str(setting.value))
+            case "credential":
+                return [os.path.abspath(path) for path in values]
+            case "members":
+                return [
+                    given if is_authority(given) else os.path.abspath(given) for given in values
+                ]
+        return setting.value
+
+    def notes(self) -> Iterator[str]:
+        """What applies although it is not on the command line."""
+        if self.recalled:
+            yield f"Remembered from the last run: {saved_flags.as_typed(self.recalled)}"
+            yield "`p2pnet join --forget FLAG` drops one of these, `--forget all` all."
+        if self._clone_list is not None:
+            peers = counted(len(self._peers.addrs), "bootstrap peer")
+            yield f"Read {peers} from this clone's {self._clone_list}."

@@ -1,0 +1,75 @@
+"""`p2pnet purge`: deletes what p2pnet has left on this machine."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import click
+
+from p2pnet.cli.node.config_file import NAME, read_config
+from p2pnet.cli.node.join import join
+from p2pnet.cli.options import data_dir_option, json_option
+from p2pnet.cli.output import print_result
+from p2pnet.errors import UsageError
+
+
+@click.command()
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@data_dir_option
+@json_option
+def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
+    """Delete all that p2pnet has left on this machine, and nothing else.
+
+    The node must have left. Its identity and keys are deleted, too.
+    JSON: {"deleted", "size_bytes"}.
+    """
+    from p2pnet.base.datadir import DataDir, closed_to_us
+    from p2pnet.base.owned_files import delete, left_in
+    from p2pnet.base.units import format_size
+    from p2pnet.features.hivemind.datadir import Home
+
+    data = DataDir(data_dir)
+    if why := closed_to_us(data.path):
+        raise UsageError(why)
+    files = left_in(data.path)
+    config = data.path / NAME
+    if files and config.is_file():
+        with suppress(UsageError):  # then it is another program's
+            read_config(config, join)
+            files.append(config)
+    size_bytes = sum(path.lstat().st_size for path in files)
+    if files:
+        data.open()  # or says that a node is running
+        try:
+            if (data.path / "gateway").is_dir():
+                home = Home(data.path)
+                home.open()  # likewise; removes sockets of a killed one
+                home.close()
+            if not yes:
+                _ask(data.path, files, format_size(size_bytes))
+            delete(data.path, files)
+        finally:
+            data.close()
+        delete(data.path, left_in(data.path) or [data.path / "lock"])
+    text = f"There is nothing of p2pnet in {data.path}."
+    if files:
+        text = f"Deleted {len(files)} files ({format_size(size_bytes)}) in {data.path}."
+        if data.path.exists():
+            text += "\nThe directory stays: it has files that are not p2pnet's."
+    print_result({"deleted": len(files), "size_bytes": size_bytes}, as_json, text)
+
+
+def _ask(path: Path, files: list[Path], size: str) -> None:
+    question = f"Delete {len(files)} files ({size}) of p2pnet in {path}?"
+    if path / "owner" in files:
+        question += (
+            " Without the key `owner`, nobody can change or end the networks submitted from here."
+        )
+    try:
+        agreed = click.confirm(question, err=True)
+    except click.Abort:  # there is nobody to answer
+        click.echo("", err=True)
+        agreed = False
+    if not agreed:
+        raise UsageError("nothing was deleted; --yes deletes without a question")

@@ -1,0 +1,290 @@
+"""The simple verbs: members, whereis, status, drain and leave."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from p2pnet.base.text import counted
+from p2pnet.cli.jobs import scores_of
+from p2pnet.cli.options import Asked, client_options, connect, data_dir_option, json_option
+from p2pnet.cli.output import print_result
+from p2pnet.errors import P2PNetError
+
+if TYPE_CHECKING:
+    from p2pnet.client.api import Client
+    from p2pnet.v1.orchestrator_pb2 import StatusReply
+
+T = TypeVar("T")
+
+DRAIN_TIMEOUT_S = 60.0
+VNODES_LISTED_MAX = 20  # `status` summarizes a larger network by host
+MOVES_LISTED_MAX = 5
+
+
+@click.command()
+@client_options
+def members(asked: Asked) -> None:
+    """List the members of the swarm.
+
+    JSON: a list, which is empty if the swarm cannot be reached, of {"peer_id", "state", "addrs",
+    "grpc", "capabilities", "trust", "authorities", "vnodes", "round_trip_s"}.
+
+    \b
+    state: alive, suspect, left or failed
+    trust: registered, if one of the authorities vouches for it, else untrusted
+    round_trip_s: from the local node; null if unknown
+
+    \b
+    In capabilities:
+    cpus, memory_bytes, memory_used_bytes, arch, devices, device, threads, hosting
+    matmul_gflops: 0 until measured
+    neighbours: "hivemind" if it has a gateway
+    serving: ids of the networks for which it answers, see `p2pnet serve`
+    reach: direct, or relayed through the members in relays
+    paused: its owner needs the machine
+    up_bytes_per_s, down_bytes_per_s: its line to other places; 0 until measured
+    near_bytes_per_s: the same within its place
+    """
+    with asked.connect() as client:
+        rows = client.members()
+    asked.print(rows, _members_text(rows))
+
+
+def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
+    from p2pnet.base.units import format_size
+
+    # Plain lines, not a table fitted to the terminal, so that ids stay whole for copying.
+    line = "{:52}  {:7}  {:>4}  {:>9}  {:>12}  {:>6}  {}"
+    yield line.format("Peer", "State", "CPUs", "Memory", "Speed", "VNodes", "Address")
+    for row in rows:
+        lent = row["capabilities"]
+        speed = f"{lent['matmul_gflops']:.0f} GFLOP/s" if lent["matmul_gflops"] else ""
+        cpus, memory = f"{lent['cpus']:g}", format_size(lent["memory_bytes"])
+        addr = row["addrs"][0] if row["addrs"] else ""
+        state = "paused" if row["state"] == "alive" and lent["paused"] else row["state"]
+        yield line.format(row["peer_id"], state, cpus, memory, speed, row["vnodes"], addr)
+
+
+@click.command("networks")
+@client_options
+def list_networks(asked: Asked) -> None:
+    """List the networks of the swarm.
+
+    It asks up to 256 members, those with the most VNodes first. JSON: a list of {"name",
+    "network_id", "vnodes", "orchestrator", "hosts", "waits_for"}.
+
+    \b
+    waits_for: peers that keep its log and are away, if it cannot go on without some of them
+    """
+    with asked.connect() as client:
+        rows = client.networks()
+    none = "There are no networks yet: submit one with `p2pnet submit SPEC`."
+    asked.print(rows, map(_network_line, rows), none)
+
+
+def _network_line(row: dict[str, Any]) -> str:
+    from p2pnet.base.keys import short
+
+    away = ", ".join(map(short, row["waits_for"]))
+    waits = f"; waits for {away}, which keep its log" if away else ""
+    vnodes = f"{row['vnodes']} VNodes on {counted(len(row['hosts']), 'host')}{waits}"
+    return f"{row['name']:24} {row['network_id']}  {vnodes}"
+
+
+@click.command()
+@click.argument("name", metavar="NAME[/VNODE]")
+@client_options
+def whereis(name: str, asked: Asked) -> None:
+    """Show which peers host a network's VNodes, as the DHT says.
+
+    JSON: a list of {"vnode", "peer_id", "addrs", "epoch", "role", "expires_in_s", "cid"}. `role` is
+    primary, or standby for a further copy; `cid` is the provider key for other libp2p tools.
+    """
+    name, _, vnode = name.partition("/")
+    with asked.connect() as client:
+        rows = client.network(name).locate(vnode or None)
+    lines = (
+        f"{row['vnode']:16} {row['peer_id']}  claim {row['epoch']}, expires in "
+        f"{row['expires_in_s']:.0f} s{', copy' * (row['role'] == 'standby')}"
+        for row in rows
+    )
+    asked.print(rows, lines)
+
+
+@click.command()
+@click.argument("name")
+@client_options
+def status(name: str, asked: Asked) -> None:
+    """Show a network's state, progress and hosts.
+
+    Over 20 VNodes are summarized by host; --json and `p2pnet whereis` list each.
+
+    \b
+    JSON:
+    network_id, name, orchestrator
+    state: placing, ready, training, recovering;
+        waiting: for hosts or the log;
+        uncommitted: training continues, but cannot be committed;
+        lost: nobody has the states of a commit
+    detail: why
+    waits_for: peers that are away and have its log or states, if it cannot go on without some
+    epoch: number of the last claim; grows with each new placement
+    step, committed_step: the last decided step, and the last committed one
+    learning, micro_batches, lanes, staleness, clip_norm, replicas, experts, access, check:
+        as in the spec; replicas is 0 for auto
+    vnodes: {"vnode", "peer_id", "standbys", "lanes", "epoch", "step", "instantiated", "error"},
+        as of the last heartbeat; standbys: the other copies; lanes: their numbers by peer
+    lr: the learning rate, which a schedule multiplies; null if the log cannot be read
+    job: the last job or run, as of `p2pnet jobs`; null if there was none
+    data: what a job reads, as `p2pnet data show` has it; else null
+    relocations: the last 1,000 {"vnode", "from", "to", "epoch", "reason", "seconds"};
+        seconds: from detection to placement, 0 if before this orchestrator
+    steps_decided, orchestrator_bytes: steps, and bytes of reports, since it took over
+    traffic: {"from", "to", "bytes_per_s"}: what VNodes send to those on other hosts
+    """
+    from p2pnet.client.inspection.describe import status_json
+    from p2pnet.client.training.jobs import job_json
+
+    with asked.connect() as client:
+        network = client.network(name)
+        reply = network.status()
+        shown = status_json(reply) | {"data": _data(client, reply), "job": job_json(reply)}
+        shown["lr"] = _unless_lost(network.learning_rate)
+    asked.print(shown, _status_text(shown))
+
+
+def _status_text(shown: dict[str, Any]) -> Iterator[str]:
+    yield (
+        f"{shown['name']} ({shown['network_id']}) is {shown['state']}: step {shown['step']}, "
+        f"committed {shown['committed_step']}, claim {shown['epoch']}, "
+        f"orchestrator {shown['orchestrator']}"
+    )
+    if shown["detail"]:
+        yield f"  {shown['detail']}"
+    parts, clip, late = shown["micro_batches"], shown["clip_norm"], shown["staleness"]
+    yield (
+        f"  learning {shown['learning']}"
+        + ("" if shown["lr"] is None else f" at a rate of {shown['lr']:g}")
+        + f", {parts} micro-batch{'es' if parts > 1 else ''} a step"
+        + (f" in {shown['lanes']} lanes" if shown["lanes"] > 1 else "")
+        + (f", gradients clipped to {clip:g}" if clip else "")
+        + (f", weights up to {late} steps old" if late else "")
+    )
+    for line in scores_of(shown["job"]) if shown["job"] else ():
+        yield f"  {line}"
+    if data := shown["data"]:
+        yield f"  trained on {data['name'] or data['dataset_id']}, which is on"
+        yield from (f"  {'':16} {peer}" for peer in data["keepers"])
+    vnodes = shown["vnodes"]
+    if len(vnodes) <= VNODES_LISTED_MAX:
+        yield from _vnode_lines(vnodes)
+    else:
+        yield from _host_lines(vnodes)
+        yield f"  `p2pnet whereis {shlex.quote(shown['name'])}` lists all {len(vnodes)} VNodes."
+    yield from _move_lines(shown["relocations"])
+
+
+def _vnode_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
+    for vnode in vnodes:
+        lanes = {peer: _lanes(numbers) for peer, numbers in vnode["lanes"].items()}
+        first = vnode["peer_id"]
+        yield f"  {vnode['vnode']:16} {first}  step {vnode['step']}{lanes.get(first, '')}"
+        for copy in vnode["standbys"]:
+            yield f"  {'':16} {copy}  copy{lanes.get(copy, '')}"
+
+
+def _host_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
+    """One line per host, and one more if it has replicas. The step is that of its slowest VNode."""
+    primaries: dict[str, list[dict[str, Any]]] = {}
+    for vnode in vnodes:
+        primaries.setdefault(vnode["peer_id"], []).append(vnode)
+    for host, hosted in primaries.items():
+        step = min(vnode["step"] for vnode in hosted)
+        names = hosted[0]["vnode"] + (", …" if hosted[1:] else "")
+        yield f"  {counted(len(hosted), 'VNode'):16} {host}  step {step}: {names}"
+    for host, count in Counter(host for vnode in vnodes for host in vnode["standbys"]).items():
+        yield f"  {counted(count, 'VNode'):16} {host}  copy"
+
+
+def _move_lines(relocations: list[dict[str, Any]]) -> Iterator[str]:
+    """The last moves; VNodes that moved together share a line."""
+    moves: dict[tuple[int, str, str], list[str]] = {}
+    for move in relocations:
+        moves.setdefault((move["epoch"], move["to"], move["reason"]), []).append(move["vnode"])
+    if len(moves) > MOVES_LISTED_MAX:
+        yield f"  {counted(len(moves) - MOVES_LISTED_MAX, 'earlier move')}: see --json"
+    for (_, host, reason), vnodes in list(moves.items())[-MOVES_LISTED_MAX:]:
+        what = ", ".join(vnodes) if len(vnodes) <= 3 else f"{len(vnodes)} VNodes"
+        yield f"  moved: {what} to {host}: {reason}"
+
+
+def _data(client: Client, reply: StatusReply) -> dict[str, Any] | None:
+    """What the network's job reads, and who keeps it; None if there is no job."""
+    from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
+
+    job = job_json(reply)
+    if job is None or not job["dataset"] or job["state"] not in (RUNNING, WAITING):
+        return None
+    return _unless_lost(lambda: client.dataset(job["dataset"]))
+
+
+def _unless_lost(ask: Callable[[], T]) -> T | None:
+    """The answer; None if nobody has it any more, or nobody answers."""
+    try:
+        return ask()
+    except P2PNetError:
+        return None
+
+
+def _lanes(numbers: list[int]) -> str:
+    return f", lane{'s' if numbers[1:] else ''} {' '.join(map(str, numbers))}"
+
+
+@click.command()
+@data_dir_option
+@json_option
+def drain(data_dir: Path, as_json: bool) -> None:
+    """Move all VNodes away from the local node, which keeps running without hosting.
+
+    Networks that it orchestrates get another orchestrator, too. It goes on serving DHT records and
+    logs, and hosts again after `p2pnet resume` or a restart. What no other peer can take, or may
+    take by its owner's terms, stays.
+
+    JSON: {"moved", "left", "handed_over", "left_behind"}: numbers of VNodes, then networks' names.
+    """
+    from p2pnet.v1 import control_pb2
+
+    with connect(data_dir, ()) as client:
+        reply = client.run(client.session.ask_node(control_pb2.DrainRequest(), DRAIN_TIMEOUT_S))
+    drained = json.loads(reply.json)
+    lines = [f"{drained['moved']} VNodes moved away. The node accepts no new ones."]
+    if drained["left"]:
+        lines += [
+            f"{drained['left']} VNodes stay here: no other peer has the capacity, or their owner "
+            "allows no other."
+        ]
+    lines += [f"Another peer now orchestrates {name}." for name in drained["handed_over"]]
+    late = drained["left_behind"]
+    lines += [f"No peer has taken over {name} yet; the next in rank will." for name in late]
+    print_result(drained, as_json, lines)
+
+
+@click.command()
+@data_dir_option
+def leave(data_dir: Path) -> None:
+    """Have the local node leave the swarm, once its VNodes have moved away.
+
+    Returns at once; the node ends within 30 s.
+    """
+    from p2pnet.v1 import control_pb2
+
+    with connect(data_dir, ()) as client:
+        client.run(client.session.ask_node(control_pb2.LeaveRequest()))
+    click.echo("The node is leaving.")

@@ -1,0 +1,376 @@
+"""Registers training data with peers that keep it, and fetches it from them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
+from p2pnet.base.tasks import all_of
+from p2pnet.client.connection import raise_refusal
+from p2pnet.client.session import ASKED_MAX, Session, ask_each
+from p2pnet.data.labels import NAMELESS, Names
+from p2pnet.data.shards import Assembled, divide, part_samples
+from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError
+from p2pnet.hops.tensors import Array
+from p2pnet.records.datasets import (
+    PART_BYTES_MAX,
+    PARTS_MAX,
+    OpenDataset,
+    open_dataset,
+    sign_dataset,
+    sign_drop,
+)
+from p2pnet.records.keyspace import dataset_key, dataset_name_key
+from p2pnet.records.manifest import is_network_id
+from p2pnet.storage.dataset_service import COPIES, KEEP_TIMEOUT_S, nearest
+from p2pnet.v1 import common_pb2, data_pb2, records_pb2
+
+logger = logging.getLogger(__name__)
+
+TRANSFER_TIMEOUT_S = 120.0
+LIST_TIMEOUT_S = 5.0
+NAMELESS_KEPT_MS = 30 * 24 * 3600 * 1000  # enough for a job
+FETCHED_AT_ONCE = 4
+
+
+async def register(
+    session: Session,
+    owner: KeyPair,
+    name: str,
+    x: Array,
+    y: Array,
+    source: str,
+    names: Names = NAMELESS,
+    *,
+    anew: bool = False,
+) -> OpenDataset:
+    """Has peers keep samples and targets; `name` may be empty.
+
+    `names`: what their numbers stand for. `anew`: there may be earlier ones of that name.
+
+    Raises:
+        UsageError: the name is taken, or the data is too large.
+        UnreachableError: no peer keeps it.
+    """
+    dataset, upload = await prepare(session, owner, name, x, y, source, names, anew=anew)
+    await upload()
+    return dataset
+
+
+async def prepare(
+    session: Session,
+    owner: KeyPair,
+    name: str,
+    x: Array,
+    y: Array,
+    source: str,
+    names: Names = NAMELESS,
+    *,
+    anew: bool = False,
+) -> tuple[OpenDataset, Callable[[], Awaitable[None]]]:
+    """`register` in two parts: the signed dataset, and the function that has peers keep it."""
+    if name and not anew and await find(session, name) is not None:
+        raise UsageError(f"a dataset named {name!r} exists already: use another name")
+    in_part = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
+    digests, size_bytes = await asyncio.to_thread(_digests, x, y, in_part, names)
+    now_ms = wall_ms()
+    try:
+        dataset = sign_dataset(
+            owner,
+            name=name,
+            samples=len(x),
+            part_samples=in_part,
+            parts=digests,
+            size_bytes=size_bytes,
+            columns=[records_pb2.Column(dtype=str(it.dtype), shape=it.shape[1:]) for it in (x, y)],
+            source=source,
+            now_ms=now_ms,
+            expires_at_ms=0 if name else now_ms + NAMELESS_KEPT_MS,
+        )
+    except MalformedError as error:
+        raise UsageError(str(error)) from None
+    return dataset, partial(_upload, session, dataset, partial(divide, x, y, in_part, names))
+
+
+async def _upload(
+    session: Session, dataset: OpenDataset, parts: Callable[[], Iterator[bytes]]
+) -> None:
+    candidates = nearest(dataset.dataset_id, await session.hosting())
+    keepers: list[str] = []
+    why: RemoteError | None = None
+    for peer_id in candidates[: 2 * COPIES]:
+        try:
+            if not keepers:  # the others fetch it from the first
+                await _send_parts(session, peer_id, dataset, parts())
+            await _ask_to_keep(session, peer_id, dataset, keepers)
+            keepers.append(peer_id)
+        except RemoteError as error:
+            logger.info("peer %s does not keep the data: %s", short(peer_id), error)
+            why = error
+        if len(keepers) == COPIES:
+            break
+    if not keepers:
+        raise UnreachableError(f"no peer can keep the data: {why or 'none is here that hosts'}")
+
+
+def _digests(x: Array, y: Array, in_part: int, names: Names = NAMELESS) -> tuple[list[bytes], int]:
+    digests, size_bytes = [], 0
+    for part in divide(x, y, in_part, names):
+        digests.append(sha256(part))
+        size_bytes += len(part)
+    return digests, size_bytes
+
+
+async def _send_parts(
+    session: Session, peer_id: str, dataset: OpenDataset, parts: Iterator[bytes]
+) -> None:
+    for digest in dataset.about.parts:
+        part = await asyncio.to_thread(next, parts)
+        await session.put_blob(
+            peer_id,
+            part,
+            network_id=dataset.dataset_id,
+            timeout_s=TRANSFER_TIMEOUT_S,
+            digest=digest,
+        )
+
+
+async def _ask_to_keep(
+    session: Session, peer_id: str, dataset: OpenDataset, holders: Sequence[str]
+) -> None:
+    request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
+    reply = await session.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)
+    raise_refusal(reply)
+
+
+async def find(session: Session, name: str) -> OpenDataset | None:
+    """The dataset with that name or id; None if nobody keeps such a one.
+
+    Raises:
+        UsageError: several have that name.
+    """
+    return (await look_up(session, name))[0]
+
+
+async def keepers(session: Session, dataset: OpenDataset) -> list[str]:
+    """The peers that say that they keep a dataset."""
+    return (await look_up(session, dataset.dataset_id))[1]
+
+
+async def look_up(session: Session, name: str) -> tuple[OpenDataset | None, list[str]]:
+    """What `find` returns, and the peers that say that they keep it. Raises as `find`."""
+    found = await all_named(session, name)
+    if len(found) > 1:
+        raise UsageError(f"several datasets are named {name!r}: use an id, one of {sorted(found)}")
+    return next(iter(found.values()), (None, []))
+
+
+async def all_named(session: Session, name: str) -> dict[str, tuple[OpenDataset, list[str]]]:
+    """The datasets with that name or id, by id, each with the peers that say that they keep it."""
+    records = await _records(session, name)
+    if not records:  # the DHT may have lost them, or not have them yet
+        records = [
+            (dataset, keeper)
+            for dataset, holders in (await kept(session)).values()
+            for keeper in holders
+            if name in (dataset.dataset_id, dataset.about.name)
+        ]
+    found: dict[str, tuple[OpenDataset, list[str]]] = {}
+    for dataset, keeper in records:
+        holders = found.setdefault(dataset.dataset_id, (dataset, []))[1]
+        if keeper not in holders:
+            holders.append(keeper)
+    return found
+
+
+async def existing(session: Session, name: str) -> tuple[OpenDataset, list[str]]:
+    """As `look_up`; raises NotFoundError if no peer keeps it."""
+    dataset, holders = await look_up(session, name)
+    if dataset is None:
+        raise unknown(name)
+    return dataset, holders
+
+
+async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]:
+    """What the DHT has under a name or id: a dataset and who keeps it."""
+    key = dataset_key(name) if is_network_id(name) else dataset_name_key(name)
+    found = []
+    for held in await session.dht_records(key):
+        body = records_pb2.Record.FromString(held.record.payload).body
+        dataset = open_dataset(common_pb2.Signed.FromString(body))
+        found.append((dataset, peer_id_of(held.record.public_key)))
+    return found
+
+
+async def fetch(session: Session, name: str) -> tuple[OpenDataset, Assembled]:
+    """The samples and targets of a dataset, by name or id.
+
+    Raises:
+        NotFoundError: nobody keeps it.
+        UnreachableError: a part cannot be fetched now.
+        ResourceError: there is not enough space on this disk.
+    """
+    dataset, holders = await existing(session, name)
+    return dataset, await download(session, dataset, holders)
+
+
+async def fetch_near(session: Session, name: str, here: str) -> Assembled:
+    """As `fetch`, for who reads it again and again: `here`, a peer close by, keeps it from now on.
+
+    So whoever feeds a network has its data on the same machine, also after a restart.
+    """
+    dataset, holders = await existing(session, name)
+    try:
+        await _ask_to_keep(session, here, dataset, holders)
+        holders = [here]
+    except RemoteError as error:  # it has no space, or keeps nothing for others
+        logger.info("peer %s does not keep the data: %s", short(here), error)
+    return await download(session, dataset, holders)
+
+
+async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Assembled, slice]:
+    """Some samples of a dataset: whole parts, and where in them these are. Raises as `fetch`.
+
+    Raises:
+        UsageError: it has none of these samples.
+    """
+    dataset, holders = await existing(session, name)
+    samples, in_part = int(dataset.about.samples), int(dataset.about.part_samples)
+    start, stop, _ = rows.indices(samples)
+    if stop <= start:
+        raise UsageError(f"{name} has {samples} samples, and none from {start} to {stop}")
+    first = start // in_part
+    data = await download(session, dataset, holders, range(first, -(-stop // in_part)))
+    return data, slice(start - first * in_part, stop - first * in_part)
+
+
+async def download(
+    session: Session,
+    dataset: OpenDataset,
+    holders: Sequence[str],
+    parts_wanted: range | None = None,
+) -> Assembled:
+    """Fetches parts of a dataset, by default all, from these peers; raises as `fetch`."""
+    about = dataset.about
+    columns = [(it.dtype, tuple(map(int, it.shape))) for it in about.columns]
+    wanted = parts_wanted or range(len(about.parts))
+    before = wanted.start * about.part_samples
+    size = min(wanted.stop * about.part_samples, about.samples) - before
+    data = await asyncio.to_thread(Assembled, int(size), columns)
+    turns = asyncio.Semaphore(FETCHED_AT_ONCE)
+
+    async def part(number: int, digest: bytes) -> None:
+        start = number * about.part_samples
+        samples = min(about.part_samples, about.samples - start)
+        async with turns:
+            turned = number % len(holders)
+            found = await _part(session, digest, [*holders[turned:], *holders[:turned]])
+            await asyncio.to_thread(data.put, start - before, samples, found)
+
+    await all_of(part(number, about.parts[number]) for number in wanted)
+    return data
+
+
+def unknown(name: str) -> NotFoundError:
+    """The error for data of that name that does not exist."""
+    return NotFoundError(
+        f"{name!r} is not training data: use digits:train, digits:test, a text (text:FILE, "
+        "python-reference:train, python-reference:test), a file such as data.npz, a URL, or a "
+        "dataset from `p2pnet data list`"
+    )
+
+
+async def _part(session: Session, digest: bytes, holders: Sequence[str]) -> bytes:
+    why: RemoteError | None = None
+    for holder in holders:
+        try:
+            return await session.get_blob(holder, digest, timeout_s=TRANSFER_TIMEOUT_S)
+        except RemoteError as error:
+            why = error
+    raise UnreachableError(f"none of {len(holders)} peers sends a part of the dataset: {why}")
+
+
+async def kept(session: Session) -> dict[str, tuple[OpenDataset, list[str]]]:
+    """All datasets that members keep, by id, with their keepers; of up to ASKED_MAX members."""
+
+    async def ask(peer_id: str) -> data_pb2.ListDatasetsReply:
+        return await session.call(peer_id, data_pb2.ListDatasetsRequest(), timeout_s=LIST_TIMEOUT_S)
+
+    replies = await ask_each((await session.hosting())[:ASKED_MAX], ask)
+    found: dict[str, tuple[OpenDataset, list[str]]] = {}
+    for peer_id, reply in replies.items():
+        for signed in reply.datasets:
+            try:
+                dataset = open_dataset(signed)
+            except RemoteError:
+                continue
+            found.setdefault(dataset.dataset_id, (dataset, []))[1].append(peer_id)
+    return found
+
+
+async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
+    """Has all peers that keep a dataset delete it; only for who registered it.
+
+    Raises:
+        NotFoundError: nobody keeps it.
+        UsageError: somebody else registered it.
+        UnreachableError: none of its keepers can be reached.
+    """
+    dataset, holders = await existing(session, name)
+    if dataset.about.owner != owner.public_key:
+        raise UsageError(f"{name} was registered with another key than that of this data directory")
+    request = data_pb2.DropDatasetRequest(drop=sign_drop(owner, dataset.dataset_id))
+    heard = 0
+    _, unsaid = (await kept(session)).get(dataset.dataset_id, (dataset, []))
+    for peer_id in dict.fromkeys((*holders, *unsaid)):
+        try:
+            raise_refusal(await session.call(peer_id, request, timeout_s=LIST_TIMEOUT_S))
+            heard += 1
+        except RemoteError as error:
+            logger.info("peer %s did not drop the dataset: %s", short(peer_id), error)
+    if not heard:
+        raise UnreachableError(f"none of the peers that keep {name} can be reached")
+    return dataset
+
+
+def content_json(x: Array, y: Array, source: str, names: Names = NAMELESS) -> dict[str, Any]:
+    """Data that peers do not keep, as `dataset_json` has it."""
+    in_part = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
+    digests, size_bytes = _digests(x, y, in_part, names)
+    columns = ({"dtype": str(it.dtype), "shape": list(it.shape[1:])} for it in (x, y))
+    return {
+        "name": "",
+        "dataset_id": "",
+        "samples": len(x),
+        "size_bytes": size_bytes,
+        "parts": len(digests),
+        **dict(zip("xy", columns, strict=True)),
+        "source": source,
+        "owner": "",
+        "keepers": [],
+        "digest": sha256(b"".join(digests)).hex(),
+    }
+
+
+def dataset_json(dataset: OpenDataset, keepers: Sequence[str]) -> dict[str, Any]:
+    """A dataset as `p2pnet data list --json` prints it. The same data have the same `digest`."""
+    about = dataset.about
+    x, y = ({"dtype": it.dtype, "shape": list(map(int, it.shape))} for it in about.columns)
+    return {
+        "name": about.name,
+        "dataset_id": dataset.dataset_id,
+        "samples": int(about.samples),
+        "size_bytes": int(about.size_bytes),
+        "parts": len(about.parts),
+        "x": x,
+        "y": y,
+        "source": about.source,
+        "owner": peer_id_of(about.owner),
+        "keepers": sorted(keepers),
+        "digest": sha256(b"".join(about.parts)).hex(),
+    }

@@ -1,0 +1,1 @@
+"""The client's side of inference: batching, and routing requests to hosts."""

@@ -1,0 +1,222 @@
+"""Calls to single parts of a network, and the gradients that a step returns.
+
+A part is a node or a group (`p2pnet.graph.compiled`). If its host no longer has it, the call goes
+to the host that it names. For other failures the caller retries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from p2pnet.client.inference.routing import (
+    OUTPUT_TIMEOUT_S,
+    STANDBY,
+    Answer,
+    NotReached,
+    Place,
+    send_to_vnode,
+)
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.batches import fitted_all
+from p2pnet.errors import MalformedError, NotFoundError, UnreachableError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array, decode_all, dtype_name, encode_all
+from p2pnet.v1 import vnode_pb2
+
+
+class PartCalls:
+    """Calls of a client to the parts of a network. Lives on an asyncio loop.
+
+    Reuse it for all calls to a network: it caches where VNodes live.
+    """
+
+    def __init__(self, session: Session, network: NetworkInfo, graph: CompiledGraph) -> None:
+        self._session = session
+        self._network = network
+        self._graph = graph
+        self._places: dict[str, Place] = {}  # by VNode
+        self._unreached: dict[str, str] = {}  # by VNode, the host that was not reached last
+
+    async def forward(
+        self, part: str, inputs: Sequence[Array], *, after_step: int = 0
+    ) -> list[Array]:
+        """The outputs of a part, with the weights after `after_step` or later; samples first.
+
+        Raises:
+            NotReached: no answer; the next try looks up the part's host again.
+            RefusedError: the owner does not allow it, or the inputs are invalid.
+            UsageError: wrong shapes or dtypes, an unknown part, or the local node has stopped.
+        """
+        whole = self._graph.parts.get(part)
+        outputs = () if whole is None else whole.outputs
+        return await self._call_part(part, False, inputs, outputs, after_step)
+
+    async def backward(
+        self, part: str, inputs: Sequence[Array], gradients: Sequence[Array]
+    ) -> list[Array | None]:
+        """The gradients of a part's inputs for those of its outputs; None for integer inputs.
+
+        Weights do not change. Raises the same errors as `forward`.
+        """
+        wanted = self._float_inputs(part)
+        found = await self._call_part(part, True, (*inputs, *gradients), wanted)
+        return self._by_input(part, found)
+
+    async def part_gradients(self, step: int, part: str, samples: int) -> list[Array | None]:
+        """The gradients of a part's inputs, for a step that trains it alone.
+
+        Waits and raises like `input_gradients`.
+        """
+        wanted = self._float_inputs(part)
+        if not wanted:
+            return self._by_input(part, [])
+        home = self._graph.home(self._graph.parts[part].nodes[0])
+        request = vnode_pb2.GradientRequest(
+            id=vnode_pb2.StepId(network_id=self._network.network_id, step=step),
+            vnode=home,
+            part=part,
+        )
+        return self._by_input(part, await self._ask(home, request, None, wanted, samples))
+
+    def _float_inputs(self, part: str) -> list[str]:
+        whole = self._graph.parts.get(part)
+        refs = () if whole is None else whole.inputs
+        return [ref for ref in refs if self._graph.tensor(ref).dtype.startswith("float")]
+
+    def _by_input(self, part: str, found: Sequence[Array]) -> list[Array | None]:
+        """Gradients for all inputs in order, with None for integers."""
+        gradients = dict(zip(self._float_inputs(part), found, strict=True))
+        return [gradients.get(ref) for ref in self._graph.parts[part].inputs]
+
+    async def input_gradients(self, step: int, samples: int) -> dict[str, Array]:
+        """The gradients of the network's float inputs in a step, by name.
+
+        Only for networks with `experts: train`. Waits for a step in progress; of applied steps only
+        the last ones are kept. Raises the same errors as `forward`.
+        """
+        graph = self._graph
+        names = [name for name, spec in graph.inputs.items() if spec.dtype.startswith("float")]
+        found = await asyncio.gather(*(self._input_gradient(step, name, samples) for name in names))
+        return dict(zip(names, found, strict=True))
+
+    async def _input_gradient(self, step: int, name: str, samples: int) -> Array:
+        graph = self._graph
+        homes = [
+            graph.home(node)
+            for node, slot in graph.consumers(name)
+            if graph.gradient_flows(node, slot)
+        ]
+        try:
+            places = [await self._place(home) for home in homes]
+            if len({epoch for _, epoch in places}) > 1:
+                raise NotReached(f"VNodes that take {name} are being moved")
+            # A host answers for all of its VNodes, so each is asked once. All places must be of the
+            # same epoch; otherwise a consumer's gradient might be missing, or counted twice.
+            hosts = {host: home for home, (host, _) in zip(homes, places, strict=True)}
+            asked = (self._gradient_at(home, name, step, samples) for home in hosts.values())
+            parts = await asyncio.gather(*asked)
+        except NotReached:
+            for home in homes:
+                self._places.pop(home, None)
+            raise
+        total = parts[-1]
+        for part in reversed(parts[:-1]):
+            total = total + part
+        return total
+
+    async def _gradient_at(self, vnode: str, name: str, step: int, samples: int) -> Array:
+        """A network input's gradient, summed over its consumers on that VNode's host."""
+        request = vnode_pb2.GradientRequest(
+            id=vnode_pb2.StepId(network_id=self._network.network_id, step=step),
+            vnode=vnode,
+            input=name,
+        )
+        (found,) = await self._ask(vnode, request, None, (name,), samples)
+        return found
+
+    async def _call_part(
+        self,
+        name: str,
+        backward: bool,
+        tensors: Sequence[Array],
+        wanted: Sequence[str],
+        after_step: int = 0,
+    ) -> list[Array]:
+        part = self._graph.parts.get(name)
+        if part is None:
+            raise UsageError(f"network {self._network.name} has no part {name!r}")
+        arrays = fitted_all(self._graph, part.taken(backward=backward), tensors)
+        heads, payload = encode_all(arrays)
+        request = vnode_pb2.PartRequest(
+            network_id=self._network.network_id,
+            part=name,
+            backward=backward,
+            tensors=heads,
+            after_step=after_step,
+        )
+        home = self._graph.home(part.nodes[0])
+        return await self._ask(home, request, memoryview(payload), wanted, len(arrays[0]))
+
+    async def _ask(
+        self,
+        vnode: str,
+        request: vnode_pb2.PartRequest | vnode_pb2.GradientRequest,
+        payload: memoryview | None,
+        wanted: Sequence[str],
+        samples: int,
+    ) -> list[Array]:
+        """Sends a request to a VNode's host; checks and decodes the tensors of its answer."""
+        reply, data = await self._send(vnode, request, payload)
+        heads = [reply.tensor] if reply.HasField("tensor") else reply.tensors
+        said = [(tuple(head.shape), dtype_name(head)) for head in heads]
+        specs = map(self._graph.tensor, wanted)
+        if said != [((samples, *spec.shape), spec.dtype) for spec in specs]:
+            shapes = ", ".join(f"{dtype}{list(shape[:16])}" for shape, dtype in said) or "nothing"
+            what = f"{shapes} instead of {', '.join(wanted)}"
+            raise NotReached(f"a host sent an invalid answer: {what}", vnode)
+        try:
+            return decode_all(heads, data)
+        except MalformedError as error:
+            raise NotReached(f"a host sent an invalid answer: {error}", vnode) from None
+
+    async def _place(self, vnode: str) -> Place:
+        if vnode not in self._places:
+            try:
+                rows = await self._session.where_is(self._network, (vnode,))
+            except (NotFoundError, UnreachableError) as error:
+                raise NotReached(str(error), vnode) from None
+            # After a host's death its copy goes on at once, but records name the first for a while.
+            failed = self._unreached.pop(vnode, None)
+            able = [row for row in rows if row.vnode == vnode and (failed or row.role != STANDBY)]
+            if able:
+                row = min(able, key=lambda row: (row.peer_id == failed, row.role == STANDBY))
+                self._places[vnode] = (row.peer_id, row.epoch)
+        if vnode not in self._places:
+            raise NotReached(f"the DHT does not say where {vnode} lives", vnode)
+        return self._places[vnode]
+
+    async def _send(
+        self,
+        vnode: str,
+        request: vnode_pb2.PartRequest | vnode_pb2.GradientRequest,
+        payload: memoryview | None,
+    ) -> Answer:
+        place = await self._place(vnode)
+
+        def moved(there: Place) -> None:
+            self._places[vnode] = there
+
+        # Another host has no gradients of the step.
+        follow = moved if isinstance(request, vnode_pb2.PartRequest) else None
+        session, limit_s = self._session, OUTPUT_TIMEOUT_S
+        try:
+            return await send_to_vnode(
+                session, vnode, place, request, payload, timeout_s=limit_s, moved=follow
+            )
+        except MalformedError as error:
+            raise NotReached(str(error), vnode, place[0]) from None
+        except NotReached:
+            self._places.pop(vnode, None)
+            self._unreached[vnode] = place[0]
+            raise

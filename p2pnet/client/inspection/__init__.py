@@ -1,0 +1,1 @@
+"""Read-only views of a swarm: status, events, traces, DHT lookups and diagnosis."""

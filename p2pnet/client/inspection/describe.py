@@ -1,0 +1,105 @@
+"""Converts replies to the JSON that the command line prints. Scripts depend on its keys."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import MutableSequence
+from typing import Any
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.client.networks import access_of
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.records.credentials import authorities_of
+from p2pnet.v1 import control_pb2, gossip_pb2, orchestrator_pb2
+
+
+def fields(source: object, names: str) -> dict[str, Any]:
+    """Fields that JSON has by the same names; repeated ones of a message become lists."""
+    found = {name: getattr(source, name) for name in names.split()}
+    return {name: list(it) if isinstance(it, MutableSequence) else it for name, it in found.items()}
+
+
+def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
+    """A member as `p2pnet members --json` prints it."""
+    advert = gossip_pb2.Advert.FromString(row.advert.payload)
+    lent = advert.capabilities
+    authorities = authorities_of(lent.credentials, advert.peer_id, wall_ms())
+    capabilities = (
+        "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
+        "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s"
+    )
+    return {
+        "peer_id": advert.peer_id,
+        "state": row.state,
+        "addrs": list(advert.addrs),
+        "capabilities": fields(lent, capabilities),
+        "trust": "registered" if authorities else "untrusted",
+        "authorities": list(authorities),
+        "vnodes": lent.vnodes,
+        "grpc": list(advert.grpc_targets),
+        "round_trip_s": row.round_trip_s or None,
+    }
+
+
+def where_json(row: control_pb2.WhereIsRow) -> dict[str, Any]:
+    """A VNode's host as `p2pnet whereis --json` prints it."""
+    return fields(row, "vnode peer_id addrs epoch role expires_in_s cid")
+
+
+def status_json(
+    reply: orchestrator_pb2.StatusReply, graph: CompiledGraph | None = None
+) -> dict[str, Any]:
+    """A network as `p2pnet status --json` prints it; raises MalformedError for an invalid graph.
+
+    `graph`: that of the reply, if it is at hand.
+    """
+    graph = graph or CompiledGraph.from_json(reply.graph)
+    hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
+    standbys: dict[str, list[str]] = {}
+    lanes: dict[str, dict[str, list[int]]] = {}
+    for location in reply.locations:
+        if location.standby:
+            standbys.setdefault(location.vnode, []).append(location.host)
+        if location.lanes:
+            lanes.setdefault(location.vnode, {})[location.host] = list(location.lanes)
+    vnodes = []
+    for location in reply.locations:
+        if location.standby:
+            continue
+        health = hosted.get(location.vnode)
+        vnodes.append(
+            {
+                "vnode": location.vnode,
+                "peer_id": location.host,
+                "standbys": standbys.get(location.vnode, []),
+                "lanes": lanes.get(location.vnode, {}),
+                "epoch": location.epoch,
+                "step": health.step if health else reply.committed_step,  # where it begins
+                "instantiated": bool(health and health.instantiated),
+                "error": health.error if health else "",
+            }
+        )
+    return {
+        **fields(reply, "network_id name state detail waits_for epoch step committed_step"),
+        "orchestrator": reply.orchestrator,
+        **fields(graph, "learning micro_batches lanes staleness clip_norm replicas experts"),
+        "access": access_of(reply, graph).shown(),
+        "check": graph.check_mode,
+        "repeated": round(graph.repeated, 4),
+        "vnodes": vnodes,
+        "relocations": [
+            {
+                **fields(move, "vnode epoch reason seconds"),
+                "from": move.from_host,
+                "to": move.to_host,
+            }
+            for move in reply.relocations
+        ],
+        "traffic": [
+            {"from": edge.source, "to": edge.vnode, "bytes_per_s": round(edge.bytes_per_s)}
+            for edge in reply.traffic
+            if math.isfinite(edge.bytes_per_s)
+        ],
+        "steps_decided": reply.steps_decided,
+        "orchestrator_bytes": reply.step_bytes,
+    }

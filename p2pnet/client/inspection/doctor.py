@@ -1,0 +1,309 @@
+"""Finds out what keeps a node on this machine from working, and what to do about it."""
+
+from __future__ import annotations
+
+import platform
+import shutil
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from p2pnet import __version__
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.datadir import closed_to_us
+from p2pnet.base.file_systems import why_exposed
+from p2pnet.base.keys import short
+from p2pnet.base.text import counted
+from p2pnet.base.units import AUTO, format_size
+from p2pnet.bootstrap.probe import probe
+from p2pnet.bootstrap.sources import read_all
+from p2pnet.client.inspection.node_health import RESTART, why_restart
+from p2pnet.errors import P2PNetError, RemoteError, ResourceError
+from p2pnet.net.interfaces import machine_ips
+from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
+from p2pnet.node.cgroups import own_limits
+from p2pnet.node.dial_back import accepts
+from p2pnet.node.hardware import choose_device, local_capabilities
+from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
+
+DISK_BYTES_MIN = 1 << 30
+MEMORY_BYTES_MIN = 256 << 20
+PROBES_AT_ONCE = 16
+WRITTEN_MS = 1_766_000_000_000  # December 2025: no right clock shows less
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """What was found of one thing.
+
+    `advice` says what to do, if anything; `fatal`: it keeps the node from working.
+    """
+
+    check: str
+    detail: str
+    advice: str = ""
+    fatal: bool = False
+
+    def json(self) -> dict[str, Any]:
+        """As `p2pnet doctor --json` prints it."""
+        return {
+            "check": self.check,
+            "ok": not self.advice,
+            "fatal": self.fatal,
+            "detail": self.detail,
+            "advice": self.advice,
+        }
+
+
+def of_machine(data_dir: Path) -> list[Finding]:
+    """Clock, disk, memory, limits of a container, ports and the device."""
+    return [
+        Finding("version", f"p2pnet {__version__}, Python {platform.python_version()}"),
+        _system(platform.system(), platform.release()),
+        _clock(wall_ms()),
+        _disk(data_dir.expanduser()),
+        *_memory(),
+        _port(),
+        _network(),
+        _device(),
+    ]
+
+
+def _system(name: str, release: str) -> Finding:
+    """Whether p2pnet is made for this system: see docs/systems.md."""
+    if "microsoft" in release.lower():
+        return Finding("system", "Linux in Windows (WSL), which others reach only through Windows")
+    if name == "Linux":
+        return Finding("system", "Linux")
+    advice = "tell us what fails: p2pnet is tested on Linux alone" if name == "Darwin" else (
+        "run p2pnet in WSL 2, see docs/systems.md"
+    )  # fmt: skip
+    return Finding("system", name, advice)
+
+
+def _clock(now_ms: int) -> Finding:
+    if now_ms < WRITTEN_MS:
+        return Finding(
+            "clock", "this machine's clock is years behind", "run `timedatectl set-ntp true`", True
+        )
+    return Finding("clock", "plausible; nodes tolerate an hour's error")
+
+
+def _disk(path: Path) -> Finding:
+    there = next(it for it in (path, *path.parents) if it.exists())
+    if there == path and (closed := closed_to_us(path)):
+        why, _, advice = closed.partition(": ")
+        return Finding("disk", why, advice, True)
+    if exposed := why_exposed(there):
+        why, _, advice = exposed.rpartition("keys: ")
+        return Finding("disk", f"{why}keys", advice, True)
+    try:
+        free = shutil.disk_usage(there).free
+        probe = there / f".p2pnet-{wall_ms()}"
+        probe.write_bytes(b"")
+        probe.unlink()
+    except OSError as error:
+        why = f"{there} cannot be written: {error.strerror}"
+        return Finding("disk", why, "choose another directory with --data-dir", True)
+    advice = "" if free >= DISK_BYTES_MIN else "free some space: states and logs need it"
+    return Finding("disk", f"{format_size(free)} free in {there}", advice)
+
+
+def _memory() -> Iterable[Finding]:
+    found, limits = local_capabilities(), own_limits()
+    lent = found.memory_bytes
+    advice = "" if lent >= MEMORY_BYTES_MIN else "end other programs, or lend more with --memory"
+    yield Finding("memory", f"{format_size(lent)} and {found.cpus:g} CPUs can be lent", advice)
+    if limits.cpus is not None or limits.memory_bytes is not None:
+        cpus = "all" if limits.cpus is None else f"{limits.cpus:g}"
+        memory = "all" if limits.memory_bytes is None else format_size(limits.memory_bytes)
+        yield Finding("container", f"this container may use {cpus} CPUs and {memory} of memory")
+
+
+def _port() -> Finding:
+    async def listen() -> int:
+        (listener, *others) = await trio.open_tcp_listeners(0)
+        port = int(listener.socket.getsockname()[1])
+        for it in (listener, *others):
+            await it.aclose()
+        return port
+
+    try:
+        trio.run(listen)
+    except OSError as error:
+        advice = "let p2pnet listen: a sandbox or security policy forbids it"
+        return Finding("ports", f"no port can be opened: {error.strerror}", advice, True)
+    return Finding("ports", "ports can be opened")
+
+
+def _network() -> Finding:
+    """Which peers this machine can reach at all."""
+    versions = {ip.version for ip in machine_ips()}
+    if not versions:
+        return Finding(
+            "network",
+            "this machine has no address that others could reach",
+            "connect it to a network; a running node then prints how to join it",
+        )
+    if versions == {6}:
+        detail = "IPv6 only: peers that have only IPv4 cannot be reached, nor reach this machine"
+        return Finding("network", detail)
+    return Finding("network", "IPv4 and IPv6" if versions == {4, 6} else "IPv4")
+
+
+def _device() -> Finding:
+    try:
+        device = trio.run(choose_device, AUTO, local_capabilities().devices)
+    except ResourceError as error:
+        return Finding("device", str(error), "compute on the CPU: --device cpu")
+    return Finding("device", f"computes on {device.title}")
+
+
+def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[Finding]:
+    """Each peer to start from, and why it cannot be reached.
+
+    Args:
+        members: the peer ids of the running node and of those that it sees alive.
+    """
+    peers = read_all(sources, optional="all")
+    found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
+    has_joined = len(members) > 1
+    if not (peers.addrs or peers.ways_in or peers.problems):
+        advice = "name one with --bootstrap, unless this is the first node of a swarm"
+        return [
+            Finding("bootstrap", "no peers to start from are given", "" if has_joined else advice)
+        ]
+    results: dict[str, Finding] = {}
+
+    async def test(addr: str, turns: trio.CapacityLimiter) -> None:
+        end = parse(addr)
+        result = Finding("bootstrap", f"{short(end.peer_id)} answers at {end.where}")
+        try:
+            async with turns:
+                if hole := await probe(addr):
+                    result = Finding("bootstrap", hole.problem, hole.advice)
+        except RemoteError as error:
+            result = Finding("bootstrap", str(error), _why_not(end))
+            # A closed swarm admits the node, but not this probe.
+            if end.peer_id in members and await accepts(end.host, end.port):
+                result = Finding("bootstrap", f"{short(end.peer_id)} is a member")
+        results[addr] = result
+
+    async def test_all() -> None:
+        turns = trio.CapacityLimiter(PROBES_AT_ONCE)
+        async with trio.open_nursery() as nursery:
+            for addr in peers.addrs:
+                nursery.start_soon(test, addr, turns)
+
+    trio.run(test_all)
+    found += [results[addr] for addr in peers.addrs]
+    if not (has_joined or peers.ways_in) and all(finding.advice for finding in found):
+        advice = "see above, or name others with --bootstrap"
+        found.append(Finding("bootstrap", "none of them can be joined", advice, fatal=True))
+    return found
+
+
+def _why_not(end: Endpoint) -> str:
+    """What to do about a peer that does not answer."""
+    version = {"ip4": 4, "ip6": 6}.get(end.kind)
+    ours = {ip.version for ip in machine_ips()}
+    if version is None or version in ours or is_loopback(end.host):
+        return "check that it runs, its address, and the firewalls between you"
+    return (
+        f"this machine has no IPv{version}: name an address of IPv{10 - version}, which that peer "
+        "prints if it has one, or a peer that has both"
+    )
+
+
+def of_program(node: InfoReply) -> list[Finding]:
+    """Whether a running node needs a restart, and its internal errors."""
+    found = []
+    if why := why_restart(node):
+        found.append(Finding("program", why, RESTART, fatal=bool(node.needs_restart)))
+    if node.internal_errors:
+        detail = f"{node.internal_errors} since its start; the last: {node.last_internal_error}"
+        found.append(Finding("errors", detail, "see the tracebacks in the node's output"))
+    return found
+
+
+def of_swarm(
+    me: str, members: Sequence[dict[str, Any]], *, announces: bool = False
+) -> list[Finding]:
+    """How others reach a running node, and each other. `announces`: it runs with --announce."""
+    mine = next((row for row in members if row["peer_id"] == me), None)
+    others = [row for row in members if row["peer_id"] != me and row["state"] == "alive"]
+    if not others:
+        return [Finding("members", "this node knows no other member", "check the bootstrap peers")]
+    found = [Finding("members", f"{len(others)} others are here")]
+    lent = {} if mine is None else mine["capabilities"]
+    relays = " and ".join(map(short, lent.get("relays", ())))
+    match lent.get("reach"):
+        case "direct":
+            found.append(Finding("reach", "others reach this machine directly"))
+        case "relayed" if relays:
+            found.append(Finding("reach", f"others reach this machine through {relays}"))
+        case "relayed":
+            advice = (
+                "open or forward its two ports (see --announce), or wait for a member that relays"
+            )
+            found.append(Finding("reach", "others cannot dial this machine", advice, fatal=True))
+        case _ if announces:
+            found.append(Finding("reach", "others dial the address of --announce"))
+        case _:
+            found.append(Finding("reach", "not known yet: ask again in a few seconds"))
+    kinds = Counter(_reach_of(row["capabilities"]) for row in others)
+    advice = "they need a member that can be dialled and relays" if kinds[_NO_RELAY] else ""
+    detail = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
+    return [*found, Finding("others", detail, advice)]
+
+
+_NO_RELAY = "unreachable (no relay)"
+
+
+def _reach_of(capabilities: dict[str, Any]) -> str:
+    reach = str(capabilities["reach"] or "unknown")
+    return _NO_RELAY if reach == "relayed" and not capabilities["relays"] else reach
+
+
+def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
+    """What the running node's test connections say about its ports and about relaying."""
+    tried = [port for port in checked.ports if port.tried]
+    closed = [port.port for port in tried if 2 * port.reached < port.tried]
+    if closed and checked.public:
+        detail = f"members cannot dial TCP {_ports(closed)} of this machine"
+        advice = (
+            "allow incoming connections there, in its own firewall and in any before it; --listen "
+            "and --grpc-port fix the ports"
+        )
+        yield Finding("firewall", detail, advice)
+    elif tried and not closed:
+        yield Finding("firewall", f"members can dial TCP {_ports([port.port for port in tried])}")
+    for route in checked.relays:
+        if not route.works:
+            detail = f"a test connection through {short(route.peer_id)} does not reach this machine"
+            yield Finding("relay", detail, "ask that member's operator to run `p2pnet doctor`")
+        else:
+            yield Finding("relay", f"a test connection came through {short(route.peer_id)}")
+    if lost := [short(route.peer_id) for route in checked.relayed if not route.works]:
+        detail = f"a test connection through this node does not reach {' and '.join(lost)}"
+        yield Finding("relaying", detail, "if that lasts, have them run `p2pnet doctor`")
+    elif checked.relayed:
+        members = counted(len(checked.relayed), "member")
+        yield Finding("relaying", f"for {members}; a test connection reached each")
+    elif checked.not_relaying:
+        yield Finding("relaying", f"for nobody: {checked.not_relaying}")
+    else:
+        yield Finding("relaying", "for nobody at present")
+
+
+def _ports(ports: Sequence[int]) -> str:
+    return f"port{'s' if len(ports) > 1 else ''} {' and '.join(map(str, ports))}"
+
+
+def unreachable(error: P2PNetError) -> Finding:
+    """A node runs here, but does not answer."""
+    return Finding("node", str(error), "restart it with `p2pnet join`", fatal=True)

@@ -1,0 +1,131 @@
+"""Reads a node's events, and traces of what happened to a network on all nodes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator, Mapping
+from datetime import datetime
+from typing import Any
+
+from p2pnet.base.hlc import Timestamp, parse_timestamp
+from p2pnet.base.keys import short
+from p2pnet.base.text import printable
+from p2pnet.client.inspection.timeline import (
+    Happening,
+    Timeline,
+    out_of_order,
+    parse_happening,
+    timeline_of,
+)
+from p2pnet.client.session import Session
+from p2pnet.errors import MalformedError, UnreachableError, UsageError
+from p2pnet.v1 import control_pb2
+
+FOLLOW_TIMEOUT_S = 24 * 3600.0
+KEPT_TIMEOUT_S = 60.0
+_SHOWN_MAX = 8  # items of a list, in text
+
+_AGO = re.compile(r"(\d{1,6})([smhd])")
+_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_NOT_SAID = ("network", "network_id")
+_CALLED = {"epoch": "claim"}  # fields that keep an older name
+
+
+def since_of(text: str, wall_ms: int) -> str:
+    """Parses a duration before now (90s, 10m, 2h, 1d) or a timestamp; returns a timestamp.
+
+    Raises:
+        UsageError: it is neither.
+    """
+    ago = _AGO.fullmatch(text)
+    if ago is not None:
+        return str(Timestamp(max(0, wall_ms - int(ago[1]) * _SECONDS[ago[2]] * 1000), 0))
+    try:
+        return str(parse_timestamp(text)) if text else ""
+    except MalformedError:
+        raise UsageError(
+            f"{text[:40]!r} is not a duration: use 90s, 10m or 2h, or the `at` of an event"
+        ) from None
+
+
+async def events(
+    session: Session, *, follow: bool = False, since: str = "", network: str = ""
+) -> AsyncGenerator[Happening]:
+    """Yields the node's stored events; with `follow` then an event `following`, and new events.
+
+    Args:
+        since: a timestamp; only later events.
+        network: only events of this network, by name or id.
+
+    Raises:
+        UsageError: the local node has stopped.
+    """
+    request = control_pb2.EventsRequest(follow=follow, since=since)
+    timeout_s = FOLLOW_TIMEOUT_S if follow else KEPT_TIMEOUT_S
+    try:
+        async with session.control_stream(request, timeout_s) as stream:
+            async for reply in stream:
+                event = parse_happening(reply.json, "here")
+                names = (event.fields.get("network"), event.fields.get("network_id"))
+                if not network or network in names or event.event == "following":
+                    yield event
+    except UnreachableError as error:
+        raise UsageError(f"the local node does not answer: {error}") from None
+
+
+async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
+    """What happened to a network: as `p2pnet trace --json` prints it, and as a timeline.
+
+    Raises:
+        NotFoundError: no such network.
+    """
+    network = await session.find(name)
+    request = control_pb2.TraceRequest(network_id=network.network_id)
+    reply = await session.ask_node(request)
+    timeline = timeline_of(parse_happening(line) for line in reply.json)
+    rows = [
+        {"ms": ms, **event.to_json()}
+        for event, ms in zip(timeline.happenings, timeline.times_ms(), strict=True)
+    ]
+    shown = {
+        "network_id": network.network_id,
+        "name": network.name,
+        "events": rows,
+        "silent": list(reply.silent),
+        "clock_ahead_ms": dict(timeline.ahead_ms),
+        "out_of_order": out_of_order(timeline.happenings),
+    }
+    return shown, timeline
+
+
+def time_of(wall_ms: int) -> str:
+    """A node's wall clock time as text, in this machine's time zone."""
+    try:
+        return datetime.fromtimestamp(wall_ms / 1000).isoformat(" ", "milliseconds")
+    except (OverflowError, OSError, ValueError):
+        return "(no date)"
+
+
+def fields_text(fields: Mapping[str, Any]) -> str:
+    """An event's fields as one line of text, with short peer ids."""
+    said = [
+        f"{_CALLED.get(name, name.replace('_', ' '))} {value_text(value)}"
+        for name, value in fields.items()
+        if name not in _NOT_SAID and value not in ("", None)
+    ]
+    network = fields.get("network")
+    text = ", ".join([value_text(network), *said] if network else said)
+    return printable(text)
+
+
+def value_text(value: Any) -> str:
+    """A field's value as text; may contain what is not printable."""
+    if isinstance(value, dict):
+        value = [f"{name} on {value_text(inner)}" for name, inner in value.items()]
+    if isinstance(value, list):
+        shown = " ".join(value_text(each) for each in value[:_SHOWN_MAX])
+        return f"{shown} and {len(value) - _SHOWN_MAX} more" if value[_SHOWN_MAX:] else shown
+    text = str(value)
+    if re.fullmatch(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
+        return short(text)
+    return text[:200]

@@ -1,0 +1,1 @@
+"""The client's side of training: feeding batches, resuming runs, and detached jobs."""

@@ -1,0 +1,353 @@
+"""Sends batches, split into micro-batches, and decisions to the hosts of VNodes.
+
+Each edge gets its micro-batches in order, step by step, and the number in transit is limited. If a
+host is busy, the sender retries for a while; so a slow host slows down the feeder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from itertools import product
+from typing import Any
+
+from p2pnet.base.backoff import Backoff
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.batches import PartsBatch, StepBatch, split
+from p2pnet.client.training.feeder import STALL_MAX_S
+from p2pnet.client.training.feeder_events import FeedFailed, FeedStep, SendDecision
+from p2pnet.errors import BatchError, LocalError, RemoteError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET, TRAIN
+from p2pnet.hops.frames import Buffer
+from p2pnet.hops.refusals import Meaning, meaning
+from p2pnet.hops.spans import Tracing
+from p2pnet.hops.tensors import AUTO, RAW, Array, codec_of, encode, encode_all
+from p2pnet.v1 import common_pb2, vnode_pb2
+
+HOPS_MAX = 32  # in transit at a time
+HOP_TIMEOUT_S = 5.0
+SLOWEST_BYTES_PER_S = 128 << 10  # slower connections are too slow for training
+BUSY_S = 15.0  # how long to retry while a host is busy and nothing is decided, plus a slow step
+BUSY_PAUSE_S = 0.01  # between tries; doubles up to BUSY_PAUSE_MAX_S
+BUSY_PAUSE_MAX_S = 0.5
+HOLD_S = 0.002  # a decision waits so long for a batch that carries it: a hop a host less
+
+Request = vnode_pb2.TrainRequest | vnode_pb2.PartsRequest | vnode_pb2.DecidedRequest
+
+
+class BatchSender:
+    """Feeds one network's VNodes. Lives on the session's loop.
+
+    Args:
+        on_failed: called if a host was unreachable, or refused.
+        on_error: called if a batch is invalid or the local node has stopped; this ends the run.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        network: NetworkInfo,
+        graph: CompiledGraph,
+        on_failed: Callable[[FeedFailed], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self._session = session
+        self._network = network
+        self._graph = graph
+        fed = (node for name in (*graph.inputs, TARGET) for node, _ in graph.consumers(name))
+        # VNodes whose hosts are told decisions.
+        self._decision_vnodes = (
+            graph.vnodes()
+            if graph.experts == TRAIN or graph.copied
+            else tuple(dict.fromkeys(map(graph.home, fed)))
+        )
+        self._on_failed = on_failed
+        self._on_error = on_error
+        self._patience_s = BUSY_S + graph.slow_step_s
+        self._decided = 0, 0  # epoch and step
+        self._decided_at = 0.0
+        self._epoch = 0
+        self._steps: asyncio.Queue[FeedStep] = asyncio.Queue()  # limited by the window
+        self._worker: asyncio.Task[None] | None = None
+        self._room = asyncio.Semaphore(HOPS_MAX)
+        self._bytes = 0  # in transit
+        self._hops: dict[asyncio.Task[None], int] = {}  # task -> step
+        self._newest: dict[tuple[str, str], asyncio.Task[None]] = {}  # hop, by host and receiver
+        self._held: tuple[SendDecision, asyncio.TimerHandle] | None = None
+        self._unsent_decisions: dict[str, SendDecision] = {}  # the newest, by host
+        self._decision_tasks: dict[asyncio.Task[None], None] = {}  # one per host
+
+    def feed(self, out: FeedStep) -> None:
+        """Queues a batch; cancels messages that it makes obsolete."""
+        self._note_decision(out.epoch, out.decided_step)
+        if out.epoch != self._epoch:
+            self._stop()
+            self._epoch, self._steps = out.epoch, asyncio.Queue()
+        for hop, step in self._hops.items():
+            if step <= out.decided_step:
+                hop.cancel()
+        if self._held is not None:
+            told, _ = self._held
+            if told.epoch != out.epoch or told.step <= out.decided_step:
+                self._drop_held_decision()
+        self._steps.put_nowait(out)
+        if self._worker is None:
+            self._worker = self._spawn(self._send_batches(self._steps))
+
+    def send_decision(self, decided: SendDecision) -> None:
+        """Tells hosts a decision, unless a batch that includes it follows within HOLD_S.
+
+        Only the newest decision is sent. If callers may train the network (`experts: train`), all
+        hosts are told at once, since callers may ask for the result next.
+        """
+        self._note_decision(decided.epoch, decided.step)
+        self._drop_held_decision()
+        if self._graph.experts == TRAIN:
+            self._send_decision_to_all(decided)
+            return
+        timer = asyncio.get_running_loop().call_later(HOLD_S, self._send_decision_to_all, decided)
+        self._held = decided, timer
+
+    def _note_decision(self, epoch: int, step: int) -> None:
+        if (epoch, step) != self._decided:
+            self._decided, self._decided_at = (epoch, step), asyncio.get_running_loop().time()
+
+    def _drop_held_decision(self) -> None:
+        if self._held is not None:
+            self._held[1].cancel()
+            self._held = None
+
+    def _send_decision_to_all(self, decided: SendDecision) -> None:
+        self._held = None
+        for host in dict.fromkeys(
+            host for vnode in self._decision_vnodes for host in decided.lineup.living(vnode)
+        ):
+            if host not in self._unsent_decisions:
+                task = self._spawn(self._send_decisions_to(host))
+                self._decision_tasks[task] = None
+                task.add_done_callback(self._decision_tasks.pop)
+            self._unsent_decisions[host] = decided
+
+    async def flush(self) -> None:
+        """Waits until hosts have received the last decision.
+
+        With a single host it only waits until the decision is sent, since messages stay in order.
+        """
+        if len(self._decision_tasks) > 1:
+            await asyncio.wait(list(self._decision_tasks))
+        elif self._decision_tasks:
+            await asyncio.sleep(0)  # lets the task send it
+
+    async def close(self) -> None:
+        """Cancels everything that is being sent."""
+        self._drop_held_decision()
+        tasks = [*self._hops, *self._decision_tasks, *([self._worker] if self._worker else [])]
+        self._stop()
+        for task in self._decision_tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _stop(self) -> None:
+        if self._worker is not None:
+            self._worker.cancel()
+            self._worker = None
+        for hop in self._hops:
+            hop.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Starts a task; if it raises an error, the run ends."""
+
+        def done(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._on_error(error if isinstance(error, Exception) else LocalError(str(error)))
+
+        task = asyncio.ensure_future(work)
+        task.add_done_callback(done)
+        return task
+
+    def _host(self, out: FeedStep, node: str, lane: int = 0) -> str:
+        return out.lineup.host(self._graph.home(node), lane)
+
+    # Batches
+
+    async def _send_batches(self, steps: asyncio.Queue[FeedStep]) -> None:
+        while True:
+            out = await steps.get()
+            content = out.batch.content
+            if isinstance(content, PartsBatch):
+                await self._feed_parts(out, content)
+            else:
+                assert isinstance(content, StepBatch)
+                await self._feed_all(out, content)
+
+    async def _feed_all(self, out: FeedStep, content: StepBatch) -> None:
+        parts, lanes = split(content, self._graph.micro_batches), self._graph.lanes
+        in_lane = len(parts) // lanes
+        # One of each lane at a time, so that all hosts can begin.
+        for place, lane in product(
+            range(in_lane), range(lanes) if out.lanes is None else out.lanes
+        ):
+            index = lane * in_lane + place
+            part = parts[index]
+            for name, array in (*part.inputs.items(), (TARGET, part.target)):
+                tensor, payload = await self._encode(name, array)
+                for node, slot in self._graph.consumers(name):
+                    request = vnode_pb2.TrainRequest(
+                        id=self._id(out, index, out.lineup.attempts[lane]),
+                        vnode=node,
+                        direction=vnode_pb2.DIRECTION_FORWARD,
+                        source=name,
+                        slot=slot,
+                        tensor=tensor,
+                        decided_step=out.decided_step,
+                        batch_samples=len(content.target),
+                        norms=out.norms,
+                    )
+                    await self._send(out, self._host(out, node, lane), node, request, payload)
+
+    async def _feed_parts(self, out: FeedStep, apart: PartsBatch) -> None:
+        """Tells every host of the step, and sends the parts' batches to their hosts."""
+        at: dict[str, list[str]] = {self._host(out, it): [] for it in self._graph.vnodes()}
+        for part in apart.batches:
+            at[self._host(out, self._graph.parts[part].nodes[0])].append(part)
+        for host, parts in at.items():
+            heads, payload = encode_all([it for part in parts for it in apart.batches[part]])
+            left = iter(heads)
+            batches = [
+                vnode_pb2.PartBatch(part=part, tensors=[next(left) for _ in apart.batches[part]])
+                for part in parts
+            ]
+            request = vnode_pb2.PartsRequest(
+                id=self._id(out), parts=batches, decided_step=out.decided_step, norms=out.norms
+            )
+            what = ", ".join(parts) or f"the host of {self._graph.name}"
+            await self._send(out, host, what, request, payload)
+
+    def _id(self, out: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
+        return vnode_pb2.StepId(
+            network_id=self._network.network_id,
+            epoch=out.epoch,
+            step=out.step,
+            micro_batch=micro_batch,
+            attempt=attempt,
+        )
+
+    async def _encode(self, name: str, array: Array) -> tuple[common_pb2.Tensor, Buffer]:
+        """Encodes an array: raw without a copy, or with a lossy codec in another thread."""
+        codec = codec_of(self._graph.codec_of(name))
+        if codec in (AUTO, RAW) or array.dtype.kind != "f":
+            return encode(array, RAW)
+        return await asyncio.to_thread(encode, array, codec)
+
+    async def _send(
+        self, out: FeedStep, host: str, what: str, request: Request, payload: Buffer
+    ) -> None:
+        """Starts to send a request, once fewer than HOPS_MAX are in transit."""
+
+        def done(task: asyncio.Task[None]) -> None:
+            del self._hops[task]
+            self._room.release()
+
+        await self._room.acquire()
+        before = self._newest.get((host, what))
+        task = self._spawn(self._hop(out, host, what, request, payload, before))
+        self._newest[host, what] = task
+        self._hops[task] = out.step
+        task.add_done_callback(done)
+
+    async def _hop(
+        self,
+        out: FeedStep,
+        host: str,
+        what: str,
+        request: Request,
+        payload: Buffer,
+        before: asyncio.Task[None] | None,
+    ) -> None:
+        size_bytes, began_ns = memoryview(payload).nbytes, time.time_ns()
+        self._bytes += size_bytes
+        try:
+            await self._send_with_retries(out, out.step, host, what, request, payload, before)
+        finally:
+            self._bytes -= size_bytes
+        if Tracing.spans is not None:
+            step = Tracing.spans.step(self._network.network_id, out.step)
+            if step is not None:
+                hop = step.below(what, request.SerializeToString(deterministic=True).hex())
+                hop.ended(f"hop to {what}", began_ns, {"bytes": size_bytes})
+
+    # Decisions
+
+    async def _send_decisions_to(self, host: str) -> None:
+        told: SendDecision | None = None
+        try:
+            while self._unsent_decisions[host] is not told:
+                told = self._unsent_decisions[host]
+                request = vnode_pb2.DecidedRequest(
+                    network_id=self._network.network_id,
+                    epoch=told.epoch,
+                    step=told.step,
+                    norms=told.norms,
+                )
+                what = f"the host of {self._graph.name}"
+                await self._send_with_retries(told, told.step + 1, host, what, request, None)
+        finally:
+            del self._unsent_decisions[host]
+
+    # Both
+
+    async def _send_with_retries(
+        self,
+        out: FeedStep | SendDecision,
+        step: int,
+        host: str,
+        what: str,
+        request: Request,
+        payload: Buffer | None,
+        before: asyncio.Task[None] | None = None,
+    ) -> None:
+        """Sends a request with retries; calls `on_failed` for `step` if it fails.
+
+        A busy host computes earlier steps, and has not failed as long as they are decided. It has
+        no room before it has taken the message `before` this one.
+
+        Raises:
+            BatchError: the batch is invalid.
+            LocalError: the local node has stopped.
+        """
+
+        def failed(reason: str, newer_epoch: int = 0) -> None:
+            self._on_failed(FeedFailed(out.epoch, step, host, reason, newer_epoch))
+
+        loop = asyncio.get_running_loop()
+        began, backoff = loop.time(), Backoff(BUSY_PAUSE_S, BUSY_PAUSE_MAX_S)
+        patience_s = self._patience_s
+        while True:
+            timeout_s = HOP_TIMEOUT_S + self._bytes / SLOWEST_BYTES_PER_S
+            try:
+                reply, _ = await self._session.hop(host, request, payload, timeout_s=timeout_s)
+            except RemoteError as error:
+                failed(f"cannot send a batch to {what}: {error}")
+                return
+            if not reply.HasField("refusal"):
+                return
+            refusal = reply.refusal
+            means = meaning(refusal.code)
+            # The orchestrator has just said that the VNode is there: the host hears of it, too.
+            early = refusal.code == common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
+            if not (early or means is Meaning.AGAIN):
+                break
+            if loop.time() >= max(began, self._decided_at) + patience_s:
+                # Perhaps its steps are only slower than thought.
+                self._patience_s = max(patience_s, min(2 * patience_s, STALL_MAX_S))
+                break
+            await asyncio.sleep(backoff.failed())
+            if before is not None:
+                await asyncio.wait([before])
+        # Whoever hosts it next would say the same. Why it is closed is for the orchestrator to say.
+        if means is Meaning.NEVER and refusal.code != common_pb2.REFUSAL_CODE_CLOSED:
+            raise BatchError(f"network {self._network.name}: {refusal.detail}")
+        stale = refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
+        failed(f"{what} refused a batch: {refusal.detail}", refusal.epoch if stale else 0)

@@ -1,0 +1,212 @@
+"""Checks and converts batches for a network's graph. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from p2pnet.data.fitting import check_has_input, fitted
+from p2pnet.data.labels import listed, tidy
+from p2pnet.errors import UsageError
+from p2pnet.graph.attestations import output_name
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.hops.tensors import LOSSY, Array, short_digest, through
+
+PARTS_MAX = 256  # trained alone in one step
+
+
+@dataclass(frozen=True, slots=True)
+class StepBatch:
+    """The batch of one step: arrays, samples first."""
+
+    inputs: dict[str, Array]
+    target: Array
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all arrays."""
+        return sum(array.nbytes for array in (*self.inputs.values(), self.target))
+
+
+@dataclass(frozen=True, slots=True)
+class PartsBatch:
+    """The batch of a step of single parts.
+
+    For each part it has the inputs, then the gradients of the outputs, samples first.
+    """
+
+    batches: Mapping[str, Sequence[Array]]
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all arrays."""
+        return sum(array.nbytes for arrays in self.batches.values() for array in arrays)
+
+
+def as_array(value: Any) -> Array:
+    """Converts a torch.Tensor, or anything that numpy accepts, to an array."""
+    if hasattr(value, "detach"):  # without importing torch
+        value = value.detach().cpu().numpy()
+    return np.asarray(value)
+
+
+def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
+    """An array, and the names of its columns if `x` is a DataFrame of pandas or polars.
+
+    Raises:
+        UsageError: some of these have no numbers.
+    """
+    array, names = as_array(x), [*getattr(x, "columns", ())]
+    if not names or not all(isinstance(name, str) for name in names):
+        return array, ()
+    columns = tuple(map(tidy, names))
+    if array.dtype.kind != "O":
+        return array, columns
+    found, texts = [], []
+    for at, name in enumerate(columns):  # numbers and truth, or text
+        try:
+            found.append(array[:, at].astype(np.float64))
+        except (TypeError, ValueError):
+            texts.append(name)
+    if texts:
+        raise UsageError(f"there are no numbers in the columns {listed(texts)}: leave them out")
+    return np.column_stack(found), columns
+
+
+def joined(how: Callable[[list[Array]], Array], xs: Sequence[Any]) -> Any:
+    """Joins samples, input by input if they have several: dicts by name, or tuples."""
+    if isinstance(xs[0], Mapping):
+        return {name: how([as_array(x[name]) for x in xs]) for name in xs[0]}
+    if isinstance(xs[0], tuple):
+        return tuple(how([as_array(it) for it in parts]) for parts in zip(*xs, strict=True))
+    return how([as_array(x) for x in xs])
+
+
+def named(graph: CompiledGraph, x: Any) -> dict[str, Array]:
+    """The network's inputs by name.
+
+    `x` is an array if there is one input; otherwise a dict by name, or a tuple in alphabetical
+    order of the names.
+
+    Raises:
+        UsageError: an input is missing or unknown.
+    """
+    names = list(graph.inputs)
+    if isinstance(x, Mapping):
+        given = {str(name): as_array(value) for name, value in x.items()}
+    else:
+        # torch's DataLoader makes lists of tuples.
+        values = x if isinstance(x, tuple) or (isinstance(x, list) and len(names) > 1) else (x,)
+        if len(values) != len(names):
+            raise UsageError(
+                f"network {graph.name} has the inputs {', '.join(names)}: pass a dict with an "
+                f"array for each, or a tuple in this order, instead of {len(values)} array(s)"
+            )
+        given = {name: as_array(value) for name, value in zip(names, values, strict=True)}
+    for name in given:
+        check_has_input(graph, name)
+    for name in names:
+        if name not in given:
+            raise UsageError(f"network {graph.name} also needs the input {name!r}")
+    return given
+
+
+def checked(graph: CompiledGraph, inputs: dict[str, Array], target: Array) -> StepBatch:
+    """Checks a batch against the graph.
+
+    Raises:
+        UsageError: says what was expected.
+    """
+    inputs = {name: fitted(graph, name, array) for name, array in inputs.items()}
+    target = fitted(graph, TARGET, target)
+    missing = [name for name in graph.inputs if name not in inputs]
+    if missing:
+        raise UsageError(f"network {graph.name} also needs the input {missing[0]!r}")
+    sizes = sorted({len(target), *(len(array) for array in inputs.values())})
+    if len(sizes) != 1 or not sizes[0]:
+        raise UsageError(f"a batch needs equally many inputs and targets, at least 1, not {sizes}")
+    samples, parts = sizes[0], graph.micro_batches
+    if samples > graph.batch_max:
+        raise UsageError(
+            f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
+            f"reserve memory, but this one has {samples}"
+        )
+    if samples < parts:
+        raise UsageError(
+            f"a batch of {samples} samples cannot be split into the {parts} micro-batches of "
+            f"{graph.name}: use larger batches, leave out a smaller last one, or submit the "
+            "network with fewer micro_batches"
+        )
+    return StepBatch(inputs, target)
+
+
+def checked_parts(graph: CompiledGraph, batches: Mapping[str, Sequence[Array]]) -> PartsBatch:
+    """Checks batches of single parts against the graph; their sizes may differ.
+
+    Raises:
+        UsageError: says what was expected.
+    """
+    found = {}
+    for name, arrays in batches.items():
+        part = graph.parts.get(name)
+        if part is None:
+            raise UsageError(f"network {graph.name} has no part {name!r}")
+        found[name] = fitted_all(graph, part.taken(backward=True), arrays)
+    if not 1 <= len(found) <= PARTS_MAX:
+        raise UsageError(f"a step trains 1 to {PARTS_MAX} parts, not {len(found)}")
+    return PartsBatch(found)
+
+
+def split(content: StepBatch, micro_batches: int) -> list[StepBatch]:
+    """Splits a batch without copying: N // M samples each, and one more in the first N % M."""
+    targets = np.array_split(content.target, micro_batches)
+    inputs = {name: np.array_split(array, micro_batches) for name, array in content.inputs.items()}
+    return [
+        StepBatch({name: parts[index] for name, parts in inputs.items()}, target)
+        for index, target in enumerate(targets)
+    ]
+
+
+def answers(target: Array) -> int:
+    """How many answers a batch has, as losses count them."""
+    return len(target) if target.dtype.kind == "f" else target.size
+
+
+def digests(graph: CompiledGraph, content: StepBatch) -> dict[str, bytes]:
+    """The digests of a batch by name, as hosts state what they got."""
+    found = {}
+    for index, part in enumerate(split(content, graph.micro_batches)):
+        for name, array in (*part.inputs.items(), (TARGET, part.target)):
+            codec = graph.codec_of(name)
+            lossy = codec in LOSSY and array.dtype.kind == "f"
+            sent = through(array, codec) if lossy else np.ascontiguousarray(array)
+            found[output_name(index, name)] = short_digest(sent)
+    return found
+
+
+def fitted_all(graph: CompiledGraph, refs: Sequence[str], tensors: Sequence[Array]) -> list[Array]:
+    """Checks a batch of the outputs `refs`, or of their gradients; returns contiguous arrays.
+
+    Raises:
+        UsageError: says what was expected.
+    """
+    if len(tensors) != len(refs):
+        raise UsageError(f"expected {len(refs)} tensors ({', '.join(refs)}), not {len(tensors)}")
+    for ref, tensor in zip(refs, tensors, strict=True):
+        spec = graph.tensor(ref)
+        if not tensor.ndim or tensor.dtype.name != spec.dtype or tensor.shape[1:] != spec.shape:
+            raise UsageError(
+                f"{ref} must be {spec.dtype}{list(spec.shape)} per sample, "
+                f"not {tensor.dtype.name}{list(tensor.shape[1:])}"
+            )
+    sizes = sorted({len(tensor) for tensor in tensors})
+    if len(sizes) != 1 or not 1 <= sizes[0] <= graph.batch_max:
+        raise UsageError(
+            f"a batch of {graph.name} has 1 to {graph.batch_max} samples, equally many in each "
+            f"tensor, but these have {sizes}"
+        )
+    return [np.ascontiguousarray(tensor) for tensor in tensors]

@@ -1,0 +1,154 @@
+"""The commits that a network's owner can return to, and who has fed them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair
+from p2pnet.client.connection import Patience
+from p2pnet.client.inspection.explain import history_of, read_log
+from p2pnet.client.networks import NetworkInfo, check_owner
+from p2pnet.client.session import Session, ask_each
+from p2pnet.client.training import jobs
+from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log.history import History
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms, sign_job
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
+from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.v1 import log_pb2
+from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS, BlobRef
+from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest
+
+LOOK_TIMEOUT_S = 10.0
+RATE_S = 30.0
+States = Mapping[str, BlobRef]
+
+
+async def kept(session: Session, network: NetworkInfo) -> list[dict[str, Any]]:
+    """The commits whose states are kept, as `p2pnet revert NAME --list --json` prints them."""
+    history = await history_of(session, network)
+    return [
+        {
+            "step": step,
+            "feeder": commit.feeder or None,
+            "loss": commit.loss if commit.samples else None,
+        }
+        for step, commit in sorted(history.restorable.items())
+    ]
+
+
+async def revert(
+    session: Session, network: NetworkInfo, owner: KeyPair, step: int | None = None
+) -> int:
+    """Returns to an earlier commit, by default the one before the last; returns its step.
+
+    A training job that began after it is stopped, and the learning rate is that of then.
+
+    Raises:
+        UsageError: `owner` is not its owner, or there is no such commit.
+        NotFoundError: its states are not kept.
+        RemoteError: there is no orchestrator, or the log cannot be written.
+    """
+    check_owner(network, owner, "undo its commits")
+    history = await history_of(session, network)
+    step = _chosen(network.name, history, step)
+    states = history.restorable[step].states
+    if lost := await _lost(session, states, network.state_url):
+        raise NotFoundError(
+            f"nobody who is here has the state of {lost[0]} after step {step}: choose another step "
+            f"of `p2pnet revert {network.name} --list`"
+        )
+    job = history.job
+    if job is not None and job.end is None and step < job.begin.after_step:
+        await jobs.stop(session, network, owner)
+    await session.change_access(network, owner, {}, revert_to=step)
+    graph = CompiledGraph.from_json((await session.status(network)).graph)
+    then = rate_of(await _terms_then(session, network, step), graph)
+    if then != rate_of(history.terms, graph):
+        run = sign_job(owner, network.network_id, wall_ms(), run=log_pb2.JobBegin(lr=then))
+        patience = Patience(f"the orchestrator of {network.name}", RATE_S)
+        # Hosts that are just taking up the earlier commit would not hear of it.
+        while (state := (await session.status(network)).state) not in ("ready", "training"):
+            await patience.wait(UnreachableError(f"it is {state}"))
+        while True:
+            try:
+                await jobs.write(session, network, run)
+                break
+            except UsageError as error:  # whoever trains it has not heard yet that this is undone
+                await patience.wait(error)
+    return step
+
+
+def rate_of(terms: TrainingTerms, graph: CompiledGraph) -> float:
+    """The learning rate, but for a schedule."""
+    return float(terms.optimizer(graph.optimizer.config, 0)["lr"])
+
+
+async def rate(session: Session, network: NetworkInfo, graph: CompiledGraph) -> float:
+    """The learning rate that holds now, but for a schedule; raises RemoteError."""
+    return rate_of((await history_of(session, network)).terms, graph)
+
+
+async def _terms_then(session: Session, network: NetworkInfo, step: int) -> TrainingTerms:
+    """The learning rate and schedule when the last commit of that step was made."""
+    terms = then = NO_TERMS
+    for each in await read_log(session, network):
+        if each.void:
+            continue
+        if each.entry.HasField("job"):
+            terms = terms.after(each.entry.job.terms)
+        elif each.entry.HasField("commit") and each.entry.commit.step == step:
+            then = terms
+    return then
+
+
+async def _lost(session: Session, states: States, state_url: str) -> list[str]:
+    """The VNodes whose states cannot be had now; asks for no more than their beginnings."""
+    if state_url:
+        if not is_state_there(state_url):  # only its hosts can see it
+            return []
+        written = await asyncio.to_thread(open_state(state_url, BLOBS_BYTES_MAX).written_at)
+        return [vnode for vnode, ref in states.items() if ref.digest.hex() not in written]
+
+    async def is_there(vnode: str) -> bool:
+        for holder in states[vnode].holders:
+            with suppress(RemoteError):
+                if await _holds(session, holder, states[vnode].digest):
+                    return True
+        return False
+
+    there = await ask_each(states, is_there)
+    return [vnode for vnode in states if not there.get(vnode)]
+
+
+async def _holds(session: Session, holder: str, digest: bytes) -> bool:
+    async with session.stream(holder, "Blob/Get", BlobChunk, timeout_s=LOOK_TIMEOUT_S) as stream:
+        await stream.write(BlobGetRequest(digest=digest))
+        await stream.done_writing()
+        first = await stream.read(timeout_s=LOOK_TIMEOUT_S)
+    return first is not None and first.refusal.code in (0, REFUSAL_CODE_NO_ACCESS)
+
+
+def _chosen(name: str, history: History, asked: int | None) -> int:
+    """The step to return to; says which ones there are, if there is none like that."""
+    steps = history.earlier
+    if not steps:
+        raise UsageError(f"{name} has no earlier commit whose states are kept")
+    if asked is None:
+        before = history.before
+        return steps[-1] if before is None else int(before.step)
+    if asked in steps:
+        return asked
+    here = 0 if history.commit is None else int(history.commit.step)
+    if asked >= here:
+        raise UsageError(f"the last commit of {name} is of step {here}: choose an earlier one")
+    near = [*[it for it in steps if it < asked][-1:], *[it for it in steps if it > asked][:1]]
+    nearest = "nearest is" if len(near) == 1 else "nearest are"
+    raise NotFoundError(
+        f"no commit of step {asked} of {name} is kept: the {nearest} {' and '.join(map(str, near))}"
+    )

@@ -1,0 +1,356 @@
+"""Training data as users name it: a file, a URL, or a dataset that peers keep."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.keys import KeyPair
+from p2pnet.client import datasets
+from p2pnet.client.session import Session
+from p2pnet.client.training.batches import as_array, table_of
+from p2pnet.data import corpora
+from p2pnet.data.arrays import Samples, as_numbers
+from p2pnet.data.column_selection import ALL, ColumnsError
+from p2pnet.data.corpora import TEXT, is_text, open_text
+from p2pnet.data.datasets import is_local, open_samples
+from p2pnet.data.downloads import URLS, downloaded, name_in
+from p2pnet.data.fitting import (
+    check_learnable,
+    fit,
+    holds_text,
+    sequence_length,
+    sequences,
+)
+from p2pnet.data.fitting import reads_tokens as reads_tokens
+from p2pnet.data.images import Pictures, has_pictures
+from p2pnet.data.labels import NAMELESS, Names, ordered, read_labels, renumbered
+from p2pnet.data.references import files_of, is_pattern, parse_reference, rows_of, with_choice
+from p2pnet.data.shards import Assembled
+from p2pnet.errors import UsageError
+from p2pnet.features.language.import_export import tokenizer_of
+from p2pnet.features.language.text.conversations import LINES, Talks, is_talks
+from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array
+from p2pnet.records.datasets import OpenDataset
+
+KEPT = "mem://"  # before a dataset's id, as a URL
+_PART = 1 << 20  # characters
+
+
+class TrainingData:
+    """The data that `ref` names. What is not kept by peers is opened at once, and so checked.
+
+    `arrays`: samples and targets; None: not fetched yet, or only a network says how large they are.
+    `names`: what their numbers stand for. `unread`: why columns of a table have to be chosen, which
+    a network may know. `files`: of pictures, one each.
+
+    Args:
+        needs_labels: else the samples alone will do.
+
+    Raises:
+        UsageError: it does not exist, or has another form.
+    """
+
+    def __init__(
+        self, ref: str, samples: Samples | None = None, *, needs_labels: bool = True
+    ) -> None:
+        self.ref, self._rows = rows_of(ref)
+        self.arrays: tuple[Array, Array] | None = None
+        self.names = NAMELESS
+        self.unread: ColumnsError | None = None
+        self.files: tuple[str, ...] = ()
+        self._given, self._needs_labels = ref, needs_labels
+        self._kept: Assembled | None = None
+        self._raw = None
+        if samples is None and not is_text(self.ref):
+            self._raw = _raw(ref, needs_labels=needs_labels)
+        if isinstance(self._raw, Pictures):
+            self.names = Names(self._raw.classes)
+            self.files = tuple(map(str, self._raw.files[self._rows or slice(None)]))
+        if self._raw is not None:
+            return
+        if samples is None and is_text(self.ref):
+            self.arrays = text_samples(self.ref)
+        elif samples is None and is_local(ref):
+            try:
+                samples = open_samples(ref, needs_labels=needs_labels)
+            except ColumnsError as error:
+                self.unread = error
+            self._rows = None  # they are these
+        elif samples is None and parse_reference(ref).choice != ALL:
+            place = parse_reference(ref).place
+            raise UsageError(
+                f"{place} is no file, so its columns are chosen already: leave out --label and "
+                "--columns, and name those of another file behind it: 'new.csv#label=price'"
+            )
+        if samples is not None:
+            self.arrays, self.names = (samples.x, samples.y), samples.names
+
+    def with_columns(self, columns: Sequence[str]) -> TrainingData:
+        """The same, with these columns of a table; raises `unread` if there are none to choose."""
+        if self.unread is None:
+            return self
+        if not columns or parse_reference(self._given).choice.columns:
+            raise self.unread
+        ref = with_choice(self._given, columns=columns)
+        return TrainingData(ref, needs_labels=self._needs_labels)
+
+    async def inputs(self, session: Session, graph: CompiledGraph) -> Array:
+        """The samples alone, for `fit_input` once columns are ordered; raises as `samples`."""
+        return (await self._rows_for(session, graph))[0]
+
+    def about(self) -> dict[str, Any] | None:
+        """What `p2pnet data show` says of it; None: peers keep it, and must be asked."""
+        self.with_columns(())
+        if isinstance(self._raw, Pictures):
+            self._use(self._raw.samples())
+        if self._raw is not None:
+            raise _needs_network(self.ref)
+        if self.arrays is None:
+            return None
+        self._check_whole()
+        return datasets.content_json(*self.arrays, self.ref, self.names)
+
+    async def samples(
+        self, session: Session, graph: CompiledGraph | None = None
+    ) -> tuple[Array, Array]:
+        """Samples and targets, for a network if given.
+
+        Raises:
+            UsageError: they do not fit.
+            NotFoundError: no peer keeps a dataset of that name.
+        """
+        x, y = await self._rows_for(session, graph)
+        return (x, y) if graph is None else fit(graph, x, y)
+
+    async def _rows_for(self, session: Session, graph: CompiledGraph | None) -> tuple[Array, Array]:
+        """The chosen samples and targets; for a network, a text as sequences of its tokens."""
+        rows = await self._choose(session, graph)
+        assert self.arrays is not None
+        x, y = self.arrays
+        if graph is None or not holds_text(str(x.dtype), x.shape[1:]):
+            return x, y
+        if not graph.tokenizer:
+            return sequences(graph, x, y)
+        tokenizer = await tokenizer_of(session, graph)
+        tokens = await asyncio.to_thread(_tokens, np.append(x, y[-1:]), tokenizer)
+        x, y = corpora.samples(tokens, sequence_length(graph))
+        return self._some(x, y, rows)
+
+    def _some(self, x: Array, y: Array, rows: slice) -> tuple[Array, Array]:
+        """Raises UsageError if a slice leaves no samples."""
+        if not len(x[rows]):
+            raise UsageError(f"{self._given} selects no samples: choose another [START:STOP]")
+        return x[rows], y[rows]
+
+    async def _choose(self, session: Session, graph: CompiledGraph | None) -> slice:
+        """Has `arrays` be what is wanted, and returns what is left to choose of the samples.
+
+        Those of a text are as long as the network's input, in its own tokens.
+        """
+        await self._make(session, graph)
+        rows, later = self._rows or slice(None), slice(None)
+        if self._rows is not None and await self._has_text(session):
+            if graph is None:
+                self._check_whole()
+            elif graph.tokenizer:
+                rows, later = later, rows
+            else:
+                length = sequence_length(graph)
+                ends = (rows.start, rows.stop)
+                rows = slice(*(None if end is None else end * length for end in ends))
+        if self.arrays is None:
+            name = self.ref.removeprefix(KEPT)
+            self._kept, part = await datasets.fetch_rows(session, name, rows)
+            self.arrays = self._kept.x[part], self._kept.y[part]
+            self.names = self._kept.names
+        elif rows != slice(None):
+            self.arrays = self._some(*self.arrays, rows)
+        self._rows = later if later != slice(None) else None
+        return later
+
+    async def _make(self, session: Session, graph: CompiledGraph | None) -> None:
+        """Makes samples for a network of conversations or pictures."""
+        self.with_columns(())
+        raw = self._raw
+        if isinstance(raw, Pictures):
+            wanted = () if graph is None else next(iter(graph.inputs.values())).shape
+            self._use(await asyncio.to_thread(raw.samples, wanted))
+        elif raw is not None:
+            if graph is None:
+                raise _needs_network(self.ref)
+            length = sequence_length(graph)
+            tokenizer = await tokenizer_of(session, graph)
+            self._use(Samples(*await asyncio.to_thread(raw.samples, tokenizer, length)))
+
+    def _use(self, samples: Samples) -> None:
+        self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
+
+    async def _has_text(self, session: Session) -> bool:
+        if self.arrays is not None:
+            return holds_text(str(self.arrays[0].dtype), self.arrays[0].shape[1:])
+        dataset, _ = await datasets.existing(session, self.ref.removeprefix(KEPT))
+        column = dataset.about.columns[0]
+        return holds_text(column.dtype, tuple(column.shape))
+
+    def _check_whole(self) -> None:
+        """Raises UsageError for a part of a text."""
+        if self._rows is not None:
+            raise UsageError(
+                f"only a network divides a text into samples: take all of {self.ref} here, and "
+                "choose samples when you train with it"
+            )
+
+    async def find_names(self, session: Session) -> Names:
+        """`names`, also of data that peers keep."""
+        if self.arrays is None and self._raw is None:
+            name = self.ref.removeprefix(KEPT)
+            return (await datasets.fetch_rows(session, name, slice(1)))[0].names
+        return self.names
+
+    async def by(self, session: Session, known: Names, whose: str) -> TrainingData:
+        """The same data with the numbers that `known` gives to classes and columns.
+
+        `whose` these are, for errors.
+
+        Raises:
+            UsageError: there are other classes; names them.
+        """
+        names = await self.find_names(session)
+        if all(given in ((), meant) for given, meant in zip(names, known, strict=True)):
+            return self
+        if isinstance(self._raw, Pictures):
+            self._raw.number_by(known.classes, whose)
+            self.names = Names(known.classes)
+            return self
+        x, y = await self.samples(session)
+        if names.classes:
+            y = renumbered(y, names.classes, known.classes, whose)
+        x = ordered(x, names.columns, known.columns, whose)
+        again = TrainingData("", Samples(x, y, known))
+        again.ref, again._kept = self.ref, self._kept
+        return again
+
+    async def register(self, session: Session, owner: KeyPair, name: str) -> OpenDataset:
+        """Has peers keep the data; `name` may be empty. Raises as `kept_datasets.register`."""
+        await self._make(session, None)
+        if self.arrays is None:
+            raise UsageError(f"{self.ref!r} is neither a file, a URL nor a text")
+        self._check_whole()
+        x, y = self.arrays
+        return await datasets.register(session, owner, name, x, y, self.ref, self.names)
+
+    async def kept(
+        self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
+    ) -> tuple[str, int]:
+        """The id of a dataset that peers keep, and how many samples a network gets from it.
+
+        What the network cannot take is refused now, and not by a job. `held_out`: it is not trained
+        on, so it may have one class.
+        """
+        await self._make(session, graph)
+        if self.arrays is None and self._rows is None and not graph.tokenizer:
+            dataset, holders = await datasets.existing(session, self.ref.removeprefix(KEPT))
+            first = await datasets.download(session, dataset, holders, range(1))
+            _, y = fit(graph, first.x, first.y)
+            if not held_out and len(dataset.about.parts) == 1:  # the first may be sorted by class
+                check_learnable(y)
+        else:
+            x, y = await self.samples(session, graph)
+            if not held_out:
+                check_learnable(y)
+            if graph.tokenizer:  # whoever feeds the job has no tokenizer
+                dataset = await datasets.register(session, owner, "", x, y, self.ref)
+            else:
+                dataset = await self.register(session, owner, "")
+        column = dataset.about.columns[0]
+        length = sequence_length(graph) if holds_text(column.dtype, tuple(column.shape)) else 1
+        return dataset.dataset_id, int(dataset.about.samples) // length
+
+
+Data = str | TrainingData | tuple[Any, Any] | list[Any]
+"""Training data: as `--data` names it, or samples and targets, arrays or tensors."""
+
+
+async def opened(data: Data) -> TrainingData:
+    """Opens training data; raises as `TrainingData`."""
+    if isinstance(data, tuple | list):
+        if isinstance(data[0], Mapping):
+            raise UsageError(
+                "peers keep samples for one input: a network with several is trained by `train`, "
+                "while this program runs"
+            )
+        (x, columns), y = table_of(data[0]), as_array(data[1])
+        if x.shape[:1] != y.shape[:1]:
+            raise UsageError(f"there are {len(x)} samples, but {len(y)} targets")
+        classes: tuple[str, ...] = ()
+        if y.dtype.kind in "OUS":
+            y, classes = read_labels(_as_text(y))
+        x, y = (
+            as_numbers("the data", key, it) if it.dtype.kind == "f" else it
+            for key, it in (("x", x), ("y", y))
+        )
+        names = Names(classes, columns)
+        return TrainingData("", Samples(x, y, names))
+    return await asyncio.to_thread(TrainingData, data) if isinstance(data, str) else data
+
+
+def _as_text(labels: Array) -> Array:
+    """Labels as text; "" where pandas has none."""
+    if labels.dtype.kind != "O":
+        return labels.astype(str)
+    none = ("None", "nan", "<NA>", "NaT")
+    texts = [
+        it if isinstance(it, str) else "" if str(it) in none else str(it)
+        for it in labels.reshape(-1)
+    ]
+    return np.array(texts).reshape(labels.shape)
+
+
+def _raw(ref: str, *, needs_labels: bool) -> Talks | Pictures | None:
+    """What only a network says how to make samples of; None: it is something else."""
+    place = parse_reference(ref).place
+    if not place.startswith(URLS) and has_pictures(place):
+        return Pictures(place, needs_labels=needs_labels)
+    if place.startswith(URLS) and not is_pattern(place):
+        if name_in(place).suffix.lower() not in LINES:
+            return None
+        with downloaded(place) as path:
+            return Talks([path])
+    if is_pattern(place) and Path(place).suffix.lower() in LINES:
+        if place.startswith("s3://"):
+            raise UsageError(f"{place}: name one file of conversations, or fetch them first")
+        return Talks([Path(it) for it in files_of(place, LINES)])
+    path = Path(place).expanduser()
+    return Talks([path]) if is_talks(path) else None
+
+
+def _needs_network(ref: str) -> UsageError:
+    return UsageError(
+        f"only a network says how to make samples of {ref}: name the file when you train with it"
+    )
+
+
+def _tokens(text: Array, tokenizer: Tokenizer) -> Array:
+    """A text in the tokens of a published model, a part after another."""
+    words = text.tobytes().decode("utf-8", "replace")
+    parts = (words[begin : begin + _PART] for begin in range(0, len(words), _PART))
+    return np.concatenate([np.array(tokenizer.encode(part), np.int64) for part in parts])
+
+
+def text_samples(ref: str) -> tuple[Array, Array]:
+    """The bytes of a text, and for each the next one; see `p2pnet.data.corpora.open_text`.
+
+    After `text:` there may be a URL, too.
+    """
+    url = ref.removeprefix(TEXT)
+    with downloaded(url) if url.startswith(URLS) else nullcontext() as path:
+        tokens = open_text(f"{TEXT}{path}" if path else ref, np.uint8)
+    return tokens[:-1], tokens[1:]

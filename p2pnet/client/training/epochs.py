@@ -1,0 +1,204 @@
+"""The batches of each epoch, of whatever a program gives to `train`. Without importing torch."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+import numpy as np
+
+from p2pnet.client.training.batches import joined
+from p2pnet.client.training.data_sources import Data, TrainingData
+from p2pnet.client.training.jobs import steps_in_epoch, usual_batch
+from p2pnet.data.arrays import read_samples
+from p2pnet.data.datasets import batches, sample_order, steps_of
+from p2pnet.data.fitting import check_learnable
+from p2pnet.errors import UsageError
+from p2pnet.hops.tensors import Array
+
+if TYPE_CHECKING:
+    from p2pnet.client.open_network import OpenNetwork
+
+Batches = Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]]
+Epochs = Callable[[int], Batches]
+
+
+@dataclass(frozen=True, slots=True)
+class EpochBatches:
+    """The batches of each epoch.
+
+    Attributes:
+        steps: how many an epoch has; 0: nobody knows yet.
+        samples: all of them, with their targets, if the batches are made of these.
+    """
+
+    of: Epochs
+    steps: int = 0
+    samples: tuple[Any, Array] | None = None
+
+    def __call__(self, epoch: int) -> Batches:
+        """Those of an epoch, from 1."""
+        return self.of(epoch)
+
+
+async def epochs_of(
+    network: OpenNetwork, given: Any, epochs: int, size: int | None = None, seed: int | None = None
+) -> EpochBatches:
+    """The batches of each epoch, of what a program gives to `train`.
+
+    Args:
+        given: `Batches`, `Epochs` or `Data`, or what other libraries call a dataset.
+        size: of batches that are made here; None: the usual one.
+        seed: of the order of samples; by default 0.
+
+    Raises:
+        UsageError: it does not fit, or can be read only once.
+    """
+    if isinstance(given, EpochBatches):
+        return given
+    given = await _opened(given)
+    graph = await network.graph()
+    smallest = graph.micro_batches
+    if is_data(given):
+        x, y = await network.samples(given)
+        check_learnable(y)
+        number, order = size or usual_batch(graph), seed or 0
+        return EpochBatches(
+            lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
+            steps_in_epoch(graph, len(y), number),
+            (x, y),
+        )
+    if not is_dataset(given) and not (size is None and seed is None):
+        raise UsageError(
+            "batches have their own size and order: leave out batch_size and seed, or pass all "
+            "samples and targets, (x, y)"
+        )
+    if callable(given) and not is_dataset(given):
+        return EpochBatches(given)
+    size = size or usual_batch(graph)
+    of = by_epoch(given, epochs, size, smallest, seed or 0)
+    count = _length(given)
+    return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)
+
+
+async def all_samples(
+    network: OpenNetwork, given: Any, *, held_out: bool = True
+) -> tuple[Any, Array]:
+    """All samples and targets of what a program gives to `train`, in their order.
+
+    `held_out`: see `OpenNetwork.samples`.
+    """
+    given = await _opened(given)
+    if is_data(given):
+        return await network.samples(given, held_out=held_out)
+    if isinstance(given, AsyncIterable):
+        found = [batch async for batch in given]
+    else:
+        found = await asyncio.to_thread(_gathered, given)
+    if not found:
+        raise UsageError("there is no data to judge by")
+    xs, ys = zip(*found, strict=True)
+    return joined(np.concatenate, xs), joined(np.concatenate, ys)
+
+
+def _gathered(given: Any) -> list[tuple[Any, Any]]:
+    """Its batches, in their order."""
+    if is_dataset(given):
+        samples = map(given.__getitem__, range(len(given))) if _length(given) else iter(given)
+        return [_stacked([(x, y)]) for x, y in samples]
+    batches_of: Any = given if callable(given) else by_epoch(given, 1, 1, 1)
+    return list(batches_of(1))
+
+
+async def _opened(given: Any) -> Any:
+    """A dataset of Hugging Face's library as the table that it is; all else stays."""
+    kind = type(given)
+    if kind.__module__.partition(".")[0] != "datasets":
+        return given
+    if isinstance(given, Mapping):
+        raise UsageError(f"this is a {kind.__name__}: choose one of {', '.join(map(str, given))}")
+    if not hasattr(given, "to_parquet"):
+        return given
+    table = io.BytesIO()
+    await asyncio.to_thread(given.to_parquet, table)
+    table.seek(0)
+    samples = await asyncio.to_thread(read_samples, Path("the dataset.parquet"), None, table)
+    labels = [it.names for it in given.features.values() if type(it).__name__ == "ClassLabel"]
+    if len(labels) == 1:  # numbers, which have names beside the table
+        samples = samples._replace(names=samples.names._replace(classes=tuple(labels[0])))
+    return TrainingData("", samples)
+
+
+def _length(given: Any) -> int:
+    try:
+        return len(given)
+    except TypeError:  # a stream, or a loader of one
+        return 0
+
+
+def is_data(given: object) -> TypeGuard[Data]:
+    """Whether it is all samples and targets, and not batches of them."""
+    if isinstance(given, tuple | list) and len(given) == 2:
+        return not all(isinstance(part, tuple | list) and len(part) == 2 for part in given)
+    return isinstance(given, str | TrainingData)
+
+
+def is_dataset(given: object) -> bool:
+    """Whether it is a `torch.utils.data.Dataset`, which has single samples."""
+    kinds = type(given).__mro__
+    return any(
+        it.__module__.startswith("torch.utils.data") and it.__name__ == "Dataset" for it in kinds
+    )
+
+
+def by_epoch(given: Any, epochs: int, size: int, smallest: int, seed: int = 0) -> Epochs:
+    """The batches of each epoch; `size`, `smallest` and `seed`: if there are single samples.
+
+    Raises:
+        UsageError: it can be read only once, but is needed more often.
+    """
+    if is_dataset(given):
+        return lambda epoch: _batched(given, epoch, size, smallest, seed)
+    comes = isinstance(given, Iterable | AsyncIterable) or hasattr(given, "__getitem__")
+    if hasattr(given, "shape") or not comes:
+        raise UsageError(
+            f"a {type(given).__name__} alone is nothing to learn from: pass samples and targets, "
+            "(x, y), or batches of them"
+        )
+    if epochs > 1 and isinstance(given, Iterator | AsyncIterator):
+        raise UsageError(
+            f"a {type(given).__name__} can be read once, but {epochs} epochs need it as often: "
+            "pass a function that returns the batches of an epoch, `lambda epoch: ...`, or a list"
+        )
+    return lambda epoch: given
+
+
+def _batched(
+    dataset: Any, epoch: int, size: int, smallest: int, seed: int
+) -> Iterator[tuple[Any, Array]]:
+    """Samples of a dataset in batches, in the order that `p2pnet.data.datasets.batches` has."""
+    has_places = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    order = sample_order(len(dataset), seed, epoch).tolist() if has_places else ()
+    samples = (dataset[place] for place in order) if has_places else iter(dataset)
+    waiting: list[tuple[Any, Any]] = []
+    for sample in samples:
+        if not isinstance(sample, tuple | list) or len(sample) != 2:
+            raise UsageError(
+                f"a sample of the dataset is a {type(sample).__name__}, not a pair (x, y): pass "
+                "batches of such pairs"
+            )
+        waiting.append((sample[0], sample[1]))
+        if len(waiting) == size:
+            yield _stacked(waiting)
+            waiting = []
+    if len(waiting) >= max(1, smallest):
+        yield _stacked(waiting)
+
+
+def _stacked(samples: list[tuple[Any, Any]]) -> tuple[Any, Array]:
+    xs, ys = zip(*samples, strict=True)
+    return joined(np.stack, xs), joined(np.stack, ys)

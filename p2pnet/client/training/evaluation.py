@@ -1,0 +1,130 @@
+"""Judges a network by data that it is not trained on."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import numpy as np
+
+from p2pnet.client.connection import Patience
+from p2pnet.client.inference.routing import NotReached, Passes
+from p2pnet.client.training.batches import named
+from p2pnet.client.training.feeder_shell import CLASSIFIES
+from p2pnet.data.fitting import fitted
+from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.hops.tensors import Array
+from p2pnet.v1 import log_pb2
+from p2pnet.vnode.executor import ComputeThread
+
+CLASSES_MAX = 1000  # of which is counted how often each is taken for each other
+LIMIT_S = 120.0  # for an answer from the network's hosts
+
+
+async def evaluate(
+    passes: Passes,
+    x: Any,
+    y: Array,
+    step: int,
+    seen: Callable[[Array, Array], object] = lambda output, target: None,
+) -> log_pb2.JobScore:
+    """The mean loss, and the correct answers, with the weights after `step`.
+
+    The network's hosts compute its outputs, this machine only the loss.
+
+    Args:
+        x: an array, or for several inputs arrays by name.
+        seen: gets the outputs and their targets, a part after another.
+
+    Raises:
+        UsageError: the data does not fit.
+        RemoteError: the hosts do not answer.
+    """
+    graph = passes.graph
+    if not len(y):
+        raise UsageError("there is no data to judge by")
+    found = log_pb2.JobScore(step=step)
+    inputs = named(graph, x)
+    total = 0.0
+    with closing(ComputeThread()) as compute:
+        from p2pnet.vnode.training.stage_runner import StageRunner  # torch
+
+        runner = StageRunner(graph, (graph.loss.id,))
+        await compute.run(runner.do_make, graph.loss.id, None)
+        sources = [edge.source for edge in runner.stages[0].inputs]
+        for number, first in enumerate(range(0, len(y), graph.batch_max)):
+            part = slice(first, first + graph.batch_max)
+            batch = {name: fitted(graph, name, array[part]) for name, array in inputs.items()}
+            target = fitted(graph, TARGET, y[part])
+            output = await _output(passes, batch, step)
+            arrays = [target if it == TARGET else output for it in sources]
+            _, metrics = await compute.run(runner.do_forward, 0, number + 1, 0, arrays, len(output))
+            assert metrics is not None
+            total += metrics.loss * metrics.samples
+            found.correct += metrics.correct
+            found.answers += metrics.samples
+            seen(output, target)
+    found.loss = total / found.answers
+    return found
+
+
+async def _output(passes: Passes, inputs: dict[str, Array], step: int) -> Array:
+    patience = Patience(f"the hosts of {passes.graph.name}", LIMIT_S)
+    while True:
+        try:
+            return await passes.try_once(inputs, after_step=step)
+        except NotReached as error:
+            await patience.wait(error)
+
+
+def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
+    """A score, as `p2pnet jobs --json` prints it."""
+    classifies = graph.loss.type in CLASSIFIES
+    return {
+        "step": int(score.step),
+        "loss": score.loss,
+        "accuracy": score.correct / score.answers if classifies and score.answers else None,
+    }
+
+
+class Errors:
+    """What outputs and targets say beside the loss.
+
+    For classes: how often each is taken for each other. For numbers: how far they are off.
+    """
+
+    def __init__(self, graph: CompiledGraph) -> None:
+        self._classes = self._values = 0
+        self._off = 0.0
+        self._axis: int | None = None
+        self._tells_tokens = False
+        if graph.loss.type in CLASSIFIES:
+            self._tells_tokens = graph.loss.config["class_dim"] == -1
+            self._axis = -1 if self._tells_tokens else 1
+            shape = graph.tensor(graph.output).shape
+            self._classes = shape[-1 if self._tells_tokens else 0]
+        few = self._classes if self._classes <= CLASSES_MAX else 0
+        self._confusion = np.zeros((few, few), np.int64)
+
+    def add(self, output: Array, target: Array) -> None:
+        """Counts a part."""
+        if self._axis is None:
+            if output.shape == target.shape:
+                self._off += float(np.abs(output.astype(np.float64) - target).sum())
+                self._values += target.size
+        elif self._confusion.size:
+            said, right = output.argmax(self._axis).reshape(-1), target.reshape(-1)
+            known = (right >= 0) & (right < self._classes)  # the loss ignores others, too
+            np.add.at(self._confusion, (right[known], said[known]), 1)
+
+    def figures(self, score: log_pb2.JobScore) -> dict[str, Any]:
+        """What there is to say, by name; None: not of this kind of network."""
+        return {
+            "perplexity": math.exp(min(score.loss, 700.0)) if self._tells_tokens else None,
+            "mean_absolute_error": self._off / self._values if self._values else None,
+            "confusion": self._confusion.tolist() or None,
+        }

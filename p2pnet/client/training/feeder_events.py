@@ -1,0 +1,248 @@
+"""Events and effects of `TrainingCore` (`p2pnet.client.training.feeder`).
+
+`TrainingRun` or the simulator carries out the effects. Times are in seconds, peers are peer ids,
+steps count from 1. A stream is a call of `Orchestrator/Train`, with a number from the core; events
+of older streams are ignored.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from p2pnet.base.core import Tick
+from p2pnet.errors import P2PNetError
+from p2pnet.graph.shards import Lineup
+from p2pnet.v1 import orchestrator_pb2
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The batch of a step. The core only counts its bytes."""
+
+    content: object
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    """A decided step. The loss is the mean over `samples`; `correct` counts classifications.
+
+    If not `known`, the step counts but its result was lost: the loss is NaN, and `samples` is 0.
+    """
+
+    step: int
+    loss: float
+    correct: int
+    samples: int
+    known: bool = True
+
+
+# Events
+
+
+@dataclass(frozen=True, slots=True)
+class OrchestratorFound:
+    """The network's orchestrator, and its epoch as far as known. Also starts a run."""
+
+    peer: str
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class NotFound:
+    """No orchestrator was found."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class StreamOpened:
+    """The orchestrator accepted the stream."""
+
+    stream: int
+
+
+@dataclass(frozen=True, slots=True)
+class EventReceived:
+    """The orchestrator sent an event."""
+
+    stream: int
+    event: orchestrator_pb2.TrainEvent
+
+
+@dataclass(frozen=True, slots=True)
+class StreamEnded:
+    """The stream has ended, or could not be opened."""
+
+    stream: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """The graph's settings for its feeder. Comes after `Started`, before the first batch.
+
+    `window`: how many undecided steps are allowed at a time, at least 1. `norms`: for how many
+    decided steps the VNodes need the gradients' norms; 0 without clipping. `lanes`: into how many
+    lanes a step is divided. `slow_step_s`: how long a batch can take on slow machines.
+    `keeps_more`: the last commit may turn out to have lies of a host, so batches are kept until
+    there is another one.
+    """
+
+    window: int
+    norms: int
+    lanes: int = 1
+    slow_step_s: int = 0
+    keeps_more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class BatchGiven:
+    """The next step's batch. Not before `Started`, and not while the core is `full`."""
+
+    batch: Batch
+
+
+@dataclass(frozen=True, slots=True)
+class NoMore:
+    """There are no more batches: commit, and end."""
+
+
+@dataclass(frozen=True, slots=True)
+class FeedFailed:
+    """A host was unreachable, or refused a batch or decision that `step` needs.
+
+    `newer_epoch`: the newer epoch that the host knows, or 0.
+    """
+
+    epoch: int
+    step: int
+    host: str
+    reason: str
+    newer_epoch: int = 0
+
+
+Event = (
+    OrchestratorFound | NotFound | StreamOpened | EventReceived | StreamEnded | Pace | BatchGiven
+    | NoMore | FeedFailed | Tick
+)  # fmt: skip
+
+
+# Effects
+
+
+@dataclass(frozen=True, slots=True)
+class FindOrchestrator:
+    """Look for the network's orchestrator; answer once, with `OrchestratorFound` or `NotFound`.
+
+    There is one search at a time.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class OpenStream:
+    """Close the previous stream and open one; answer with `StreamOpened` or `StreamEnded`."""
+
+    stream: int
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
+class CloseStream:
+    """Close a stream; its later events are ignored."""
+
+    stream: int
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send a command to the orchestrator, in order, once the stream is open."""
+
+    stream: int
+    command: orchestrator_pb2.TrainCommand
+
+
+@dataclass(frozen=True, slots=True)
+class FeedStep:
+    """Send a batch to the VNodes that take inputs, after the batches of earlier steps.
+
+    Every step up to `decided_step` is decided: cancel what is still being sent for those, or for
+    another epoch. For `norms` see `TrainRequest` in `vnode.proto`. `lanes`: send only these, as
+    they have moved since.
+    """
+
+    epoch: int
+    step: int
+    batch: Batch
+    lineup: Lineup
+    decided_step: int
+    norms: tuple[float, ...] = ()
+    lanes: tuple[int, ...] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SendDecision:
+    """Tell a decision to the hosts that take inputs, since no batch is sent to them now."""
+
+    epoch: int
+    step: int
+    lineup: Lineup
+    norms: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class SendDigests:
+    """Tell the orchestrator the digests of a step's batch, which is being checked."""
+
+    epoch: int
+    step: int
+    batch: Batch
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """The network is ready for batches, from the one after `step` on."""
+
+    step: int
+    graph: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Deliver:
+    """The result of a step; there is one for every step, in order."""
+
+    result: StepResult
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The network recovers from a failure."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A message for the user."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """All batches are committed and the run has ended."""
+
+    done: orchestrator_pb2.TrainDone
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """The run has failed; all who wait for it get this error."""
+
+    error: P2PNetError
+
+
+Effect = (
+    FindOrchestrator | OpenStream | CloseStream | Send | FeedStep | SendDecision | SendDigests
+    | Started | Deliver | Recovery | Notice | Finished | GiveUp
+)  # fmt: skip

@@ -1,0 +1,463 @@
+"""`TrainingRun`, which feeds a network, and the figures of an epoch.
+
+This is the shell of `TrainingCore` (`p2pnet.client.training.feeder`): it has the stream to the
+orchestrator, finds new orchestrators, and returns results to callers.
+`p2pnet.client.training.batch_sender` sends the batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import deque
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.base.waits import Wait
+from p2pnet.client.connection import raise_refusal
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training import feeder_events as ev
+from p2pnet.client.training.batch_sender import BatchSender
+from p2pnet.client.training.batches import (
+    PartsBatch,
+    StepBatch,
+    answers,
+    checked,
+    checked_parts,
+    digests,
+)
+from p2pnet.client.training.feeder import TrainingCore
+from p2pnet.errors import (
+    LocalError,
+    NotFoundError,
+    P2PNetError,
+    RefusedError,
+    RemoteError,
+    UsageError,
+)
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import SOME
+from p2pnet.hops.otlp import begin_tracing
+from p2pnet.hops.spans import Fields, Tracing
+from p2pnet.hops.tensors import Array
+from p2pnet.v1 import orchestrator_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+STREAM_TIMEOUT_S = 7 * 24 * 3600.0
+STATUS_S = 3.0
+COPYING_S = 5.0
+COPYING = "all steps are done: what was learned goes to other machines, so that it stays"
+
+
+class TrainingRun:
+    """Feeds batches to a network, as many steps at a time as it can use.
+
+    Create it inside a running event loop.
+
+    Args:
+        on_notice: called with messages for the user; by default they are logged.
+        for_job: this node orchestrates the network, and feeds its job.
+
+    Raises from every method:
+        UsageError: a batch is invalid, or the owner has closed the network.
+        RemoteError: no orchestrator was found for too long, or the network failed.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        network: NetworkInfo,
+        on_notice: Callable[[str], None] | None = None,
+        *,
+        for_job: bool = False,
+    ) -> None:
+        begin_tracing()
+        loop = asyncio.get_running_loop()
+        self.recoveries: list[str] = []  # the reason of each
+        self._session = session
+        self._network = network
+        self._on_notice = on_notice or logger.warning
+        self._core = TrainingCore(network.network_id, network.name, for_job=for_job)
+        self._driver = Driver[ev.Event, ev.Effect, None](
+            self._core, self._carry_out, handled=self._free_waiting
+        )
+        self._graph: CompiledGraph | None = None
+        self._results: dict[int, asyncio.Future[ev.StepResult]] = {}
+        self._asked = 0  # the newest step with a batch
+        self._fed_ns: dict[int, int] = {}  # when a step's batch was first sent, if steps are traced
+        self._turn = asyncio.Lock()  # keeps batches in the order of the calls
+        self._room = asyncio.Event()
+        self._started: asyncio.Future[None] = loop.create_future()
+        self._over: asyncio.Future[pb.TrainDone] = loop.create_future()
+        self._commands: asyncio.Queue[pb.TrainCommand] = asyncio.Queue()
+        self._stream_task: asyncio.Task[None] | None = None
+        self._sender: BatchSender | None = None
+        self._tasks = TaskSet(f"training {network.name}")
+        self._wait = Wait(f"the training of {network.name}", explain=self._why_waiting)
+        self._wait.restart()
+        newest = session.newest(network)
+        self._driver.feed(ev.OrchestratorFound(newest.orchestrator, newest.epoch))
+
+    async def start(self) -> CompiledGraph:
+        """Waits until the network is ready to be trained; returns its graph."""
+        if not self._started.done():
+            await self._unless_over(self._started)
+        assert self._graph is not None
+        return self._graph
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended."""
+        return self._over.done()
+
+    @property
+    def asked(self) -> int:
+        """The step of the last batch."""
+        return self._asked
+
+    async def step(self, inputs: dict[str, Array], target: Array) -> ev.StepResult:
+        """Trains one step; returns when it is decided."""
+        return await (await self.give(inputs, target))
+
+    async def give(self, inputs: dict[str, Array], target: Array) -> asyncio.Future[ev.StepResult]:
+        """Queues the next step's batch; the future has the result once the step is decided."""
+        return await self._queue(checked(await self.start(), inputs, target))
+
+    async def give_parts(
+        self, batches: Mapping[str, Sequence[Array]]
+    ) -> asyncio.Future[ev.StepResult]:
+        """Like `give`, for a step that trains single parts.
+
+        `batches` has for each part its inputs, then the gradients of its outputs.
+        """
+        return await self._queue(checked_parts(await self.start(), batches))
+
+    async def _queue(self, content: StepBatch | PartsBatch) -> asyncio.Future[ev.StepResult]:
+        async with self._turn:
+            while self._core.full and not self._over.done():
+                self._room.clear()
+                await self._unless_over(self._room.wait())
+            self._raise_if_over()
+            self._asked += 1
+            step = self._asked
+            result: asyncio.Future[ev.StepResult] = asyncio.get_running_loop().create_future()
+            if not self._results:
+                self._wait.restart()
+            self._results[step] = result
+            self._driver.feed(ev.BatchGiven(ev.Batch(content, content.size_bytes)))
+        return result
+
+    async def flush(self) -> None:
+        """Waits until the hosts know of the decisions whose results were delivered here."""
+        if self._sender is not None:
+            await self._sender.flush()
+
+    async def finish(self) -> pb.TrainDone:
+        """Commits what was trained and ends the run."""
+        await self.start()
+        self._raise_if_over()
+        self._driver.feed(ev.NoMore())
+        slow = asyncio.get_running_loop().call_later(COPYING_S, self._on_notice, COPYING)
+        try:
+            done = await asyncio.shield(self._over)
+        finally:
+            slow.cancel()
+        await self.close()
+        return done
+
+    async def close(self) -> None:
+        """Ends the run without waiting; the orchestrator still commits decided steps."""
+        if not self._over.done():
+            self._end(LocalError("the training run was closed"))
+        await self._tasks.close()
+        if self._sender is not None:
+            await self._sender.close()
+
+    async def _unless_over(self, waited_for: asyncio.Future[T] | Coroutine[Any, Any, T]) -> T:
+        """Awaits something; raises the run's error if the run ends first."""
+        future = asyncio.ensure_future(waited_for)
+        try:
+            await asyncio.wait((future, self._over), return_when=asyncio.FIRST_COMPLETED)
+            if not future.done():
+                self._raise_if_over()
+            return future.result()
+        finally:
+            if future is not self._started:
+                future.cancel()
+
+    def _raise_if_over(self) -> None:
+        if self._over.done():
+            self._over.result()
+            raise LocalError("the training run is finished")
+
+    def _end(self, error: Exception) -> None:
+        if not self._over.done():
+            futures: list[asyncio.Future[Any]] = [self._over, *self._results.values()]
+            for waiting in futures:
+                if not waiting.done():
+                    waiting.set_exception(error)
+                    waiting.exception()  # marks it as retrieved: nobody may wait for it
+            self._results.clear()
+        self._wait.end()
+        self._driver.close()
+
+    async def _why_waiting(self) -> str:
+        """Why no step is decided, by the orchestrator."""
+        orchestrator = self._session.newest(self._network).orchestrator
+        request = pb.StatusRequest(network_id=self._network.network_id)
+        try:
+            status = await self._session.call(orchestrator, request, timeout_s=STATUS_S)
+            raise_refusal(status)
+        except P2PNetError as error:
+            return f"its orchestrator does not answer: {error}"
+        usual = (
+            "its hosts compute a step" if status.state == "training" else f"it is {status.state}"
+        )
+        return status.detail or usual
+
+    def _progressed(self) -> None:
+        """The run waits from now on, if a step is not decided yet."""
+        if self._results:
+            self._wait.restart()
+        else:
+            self._wait.end()
+
+    # The core
+
+    def _free_waiting(self) -> None:
+        if not self._core.full:
+            self._room.set()
+
+    def _carry_out(self, effect: ev.Effect) -> None:
+        match effect:
+            case ev.OpenStream():
+                self._close_stream()
+                self._commands = asyncio.Queue()
+                self._stream_task = self._tasks.spawn(self._run_stream(effect, self._commands))
+            case ev.CloseStream():
+                self._close_stream()
+            case ev.Send():
+                self._commands.put_nowait(effect.command)
+            case ev.FeedStep():
+                assert self._sender is not None
+                if Tracing.spans is not None:
+                    self._fed_ns.setdefault(effect.step, time.time_ns())
+                self._sender.feed(effect)
+            case ev.SendDecision():
+                assert self._sender is not None
+                self._sender.send_decision(effect)
+            case ev.SendDigests():
+                self._tasks.spawn(self._send_digests(effect))
+            case ev.FindOrchestrator():
+                self._tasks.spawn(self._find_orchestrator())
+            case ev.Started():
+                self._run_started(effect)
+                self._progressed()
+            case ev.Deliver():
+                self._trace(effect.result)
+                result = self._results.pop(effect.result.step, None)
+                if result is not None and not result.done():
+                    result.set_result(effect.result)
+                self._progressed()
+            case ev.Recovery():
+                self.recoveries.append(effect.reason)
+            case ev.Notice():
+                self._on_notice(effect.text)
+            case ev.Finished():
+                self._over.set_result(effect.done)
+                self._driver.close()
+            case ev.GiveUp():
+                self._end(effect.error)
+
+    def _trace(self, result: ev.StepResult) -> None:
+        """Writes the span that contains all that hosts did for a step."""
+        began_ns = self._fed_ns.pop(result.step, 0)
+        if not began_ns or Tracing.spans is None:
+            return
+        if (place := Tracing.spans.step(self._network.network_id, result.step)) is not None:
+            fields: Fields = {"network": self._network.name, "step": result.step}
+            place.ended("step", began_ns, fields)
+
+    def _run_started(self, started: ev.Started) -> None:
+        graph = CompiledGraph.from_json(started.graph)
+        self._graph, self._asked = graph, started.step
+        self._sender = BatchSender(
+            self._session, self._network, graph, self._driver.feed, self._end
+        )
+        norms = graph.staleness + 1 if graph.clip_norm else 0
+        more = graph.checked == SOME
+        self._driver.feed(ev.Pace(graph.window, norms, graph.lanes, graph.slow_step_s, more))
+        self._started.set_result(None)
+
+    async def _send_digests(self, effect: ev.SendDigests) -> None:
+        content, commands = effect.batch.content, self._commands
+        if isinstance(content, StepBatch) and self._graph is not None:
+            found = await asyncio.to_thread(digests, self._graph, content)
+            count = answers(content.target)
+            fed = pb.TrainFed(epoch=effect.epoch, step=effect.step, digests=found, answers=count)
+            commands.put_nowait(pb.TrainCommand(fed=fed))
+
+    # The stream to the orchestrator
+
+    async def _run_stream(
+        self, to: ev.OpenStream, commands: asyncio.Queue[pb.TrainCommand]
+    ) -> None:
+        try:
+            async with self._session.stream(
+                to.peer, "Orchestrator/Train", pb.TrainEvent, timeout_s=STREAM_TIMEOUT_S
+            ) as stream:
+
+                async def send() -> None:
+                    while True:
+                        await stream.write(await commands.get())
+
+                self._driver.feed(ev.StreamOpened(to.stream))
+                sender = asyncio.ensure_future(send())
+                try:
+                    while (event := await stream.read()) is not None:
+                        self._driver.feed(ev.EventReceived(to.stream, event))
+                        if self._stream_task is not asyncio.current_task() or self._over.done():
+                            return
+                finally:
+                    sender.cancel()
+                    await asyncio.gather(sender, return_exceptions=True)
+            self._driver.feed(ev.StreamEnded(to.stream, "the orchestrator closed the stream"))
+        except (RemoteError, NotFoundError) as error:
+            self._driver.feed(ev.StreamEnded(to.stream, str(error)))
+        except P2PNetError as error:  # the local node has stopped
+            self._end(error)
+
+    def _close_stream(self) -> None:
+        talking, self._stream_task = self._stream_task, None
+        if talking is not None and talking is not asyncio.current_task():
+            talking.cancel()
+
+    async def _find_orchestrator(self) -> None:
+        try:
+            found = await self._session.locate(self._network)
+        except RefusedError as error:  # the network is closed
+            self._end(UsageError(str(error)))
+        except RemoteError as error:
+            self._driver.feed(ev.NotFound(str(error)))
+        except P2PNetError as error:  # the local node has stopped
+            self._end(error)
+        else:
+            self._driver.feed(ev.OrchestratorFound(found.orchestrator, found.epoch))
+
+
+# Epochs
+
+CLASSIFIES = ("CrossEntropyLoss", "NLLLoss")
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedBatch:
+    """A queued batch: its number of samples, its step, and its future result."""
+
+    samples: int
+    step: int
+    result: asyncio.Future[ev.StepResult]
+
+
+async def in_flight(
+    give: Callable[[Any, Any], Awaitable[QueuedBatch]],
+    window: int,
+    batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
+) -> AsyncGenerator[tuple[int, ev.StepResult], None]:
+    """Queues batches with `give`; yields the number of samples and the result of each, in order.
+
+    One batch more than the network can use (`window`) is queued, so that the network never waits.
+    If a batch fails, the results of earlier ones are still yielded before the error is raised.
+    """
+    waiting: deque[QueuedBatch] = deque()
+    problem: Exception | None = None
+    async with aclosing(async_batches(batches)) as coming:
+        while problem is None:
+            try:
+                waiting.append(await give(*await anext(coming)))
+            except StopAsyncIteration:
+                break
+            except Exception as error:
+                problem = error
+            while waiting and (problem or len(waiting) > window):
+                first = waiting.popleft()
+                yield first.samples, await first.result
+    for first in waiting:
+        yield first.samples, await first.result
+    if problem is not None:
+        raise problem
+
+
+async def async_batches(
+    batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
+) -> AsyncGenerator[tuple[Any, Any], None]:
+    """Yields the batches, from either kind of iterable; raises UsageError for what is no pair."""
+    if isinstance(batches, AsyncIterable):
+        async for batch in batches:
+            yield _pair(batch)
+    else:
+        for batch in batches:
+            yield _pair(batch)
+
+
+def _pair(batch: Any) -> tuple[Any, Any]:
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        parts = f" of {len(batch)}" if isinstance(batch, tuple | list) else ""
+        raise UsageError(
+            f"a batch is a pair (x, y), not a {type(batch).__name__}{parts}: of several inputs x "
+            "is a dict by name"
+        )
+    return batch[0], batch[1]
+
+
+class Epoch:
+    """The figures of an epoch, from its steps' results without lost ones."""
+
+    def __init__(self, number: int) -> None:
+        self._number = number
+        self._began = time.monotonic()
+        self._fed = 0
+        self._answers = 0  # one per sample, or per token
+        self._loss = 0.0
+        self._correct = 0
+
+    def add(self, samples: int, result: ev.StepResult) -> None:
+        """Adds a decided step."""
+        self._fed += samples
+        if result.known:
+            self._loss += result.loss * result.samples
+            self._correct += result.correct
+            self._answers += result.samples
+
+    def row(self, graph: CompiledGraph) -> dict[str, Any]:
+        """epoch, mean loss, accuracy (None unless classes are predicted), samples_per_s.
+
+        Raises:
+            UsageError: there were no batches.
+        """
+        if not self._fed:
+            raise UsageError("there is nothing to train on: the data has no batches")
+        known = self._answers or math.nan
+        return {
+            "epoch": self._number,
+            "loss": self._loss / known,
+            "accuracy": self._correct / known if graph.loss.type in CLASSIFIES else None,
+            "samples_per_s": self._fed / (time.monotonic() - self._began),
+        }

@@ -1,0 +1,252 @@
+"""Training jobs: begins them, ends them, and says how they are."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, TypedDict
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair, peer_id_of
+from p2pnet.client import datasets
+from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, Networks, access_of
+from p2pnet.client.session import Session, ask_each
+from p2pnet.client.training.data_sources import Data
+from p2pnet.client.training.evaluation import score_json
+from p2pnet.client.training.feeder_shell import CLASSIFIES
+from p2pnet.data.datasets import steps_of
+from p2pnet.errors import P2PNetError, RefusedError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import USUAL_BATCH
+from p2pnet.graph.lr_schedule import CONSTANT, parse_schedule
+from p2pnet.log.jobs import BY_PROGRAM, KEPT_MAX, STEPS_MAX, STOPPED, begun, sign_job
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
+
+RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
+
+
+def usual_batch(graph: CompiledGraph) -> int:
+    """The size of batches, if nobody has chosen one."""
+    return min(USUAL_BATCH, graph.batch_max)
+
+
+def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
+    """The number of batches of an epoch; raises UsageError if the network cannot take them."""
+    size, least = min(batch_size, samples), graph.micro_batches
+    if size < least:
+        cause = "the data has" if samples < least else "the batch size is"
+        raise UsageError(
+            f"there is nothing to train on: a batch of {graph.name} needs a sample for each of its "
+            f"micro_batches, so at least {least}, but {cause} {size}"
+        )
+    if size > graph.batch_max and not graph.rounds:  # there, peers divide a batch
+        raise UsageError(
+            f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
+            f"reserve memory: use a smaller batch size than {batch_size}"
+        )
+    return steps_of(samples, batch_size, least)
+
+
+class TrainingOptions(TypedDict, total=False):
+    """How a network is trained: keyword arguments of `AsyncNetwork.train` and `begin_job`."""
+
+    batch_size: int | None
+    seed: int | None
+    schedule: str
+    warmup: int
+    validation: Any
+    validate_every: int | None
+    keep: str
+    stop_after: int | None
+
+
+class JobOptions(TrainingOptions, total=False):
+    """The keyword arguments of `AsyncNetwork.begin_job`; `validate` is the same as `validation`."""
+
+    epochs: int
+    lr: float | None
+    validate: Data | None
+
+
+def terms_of(
+    *,
+    epochs: int = 1,
+    batch_size: int | None = None,
+    seed: int | None = None,
+    schedule: str = CONSTANT,
+    warmup: int = 0,
+    lr: float | None = None,
+    validation: Any = None,
+    validate: Data | None = None,
+    validate_every: int | None = 0,
+    keep: str = "",
+    stop_after: int | None = 0,
+    **other: Any,
+) -> log_pb2.JobBegin:
+    """What options say, without the data; raises SpecError or UsageError, also for `other`."""
+    if other:
+        known = ", ".join(["epochs", "lr", *TrainingOptions.__annotations__])
+        raise UsageError(f"training has no option {next(iter(other))!r}: it has {known}")
+    rates = parse_schedule(schedule, warmup)
+    is_judged = validation is not None or validate is not None
+    try:
+        terms = log_pb2.JobBegin(
+            epochs=epochs,
+            batch_size=USUAL_BATCH if batch_size is None else batch_size,
+            seed=seed or 0,
+            validate_every=validate_every or 0,
+            stop_after=stop_after or 0,
+        )
+        if rates.changes:
+            terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(rates)))
+    except ValueError:  # of protobuf
+        raise UsageError(
+            "epochs, steps and the seed must be 0 or more, and not so large: use fewer digits"
+        ) from None
+    if lr is not None:
+        if not 0 <= lr < math.inf:
+            raise UsageError(f"a learning rate is a number of at least 0, not {lr}")
+        terms.lr = lr
+    what, _, count = keep.partition(":")
+    if what == "last" and count.isdecimal() and 1 <= int(count) <= KEPT_MAX:
+        terms.keep_last = int(count)
+    elif keep == "best" and is_judged:
+        terms.keep_best = True
+    elif keep:
+        raise UsageError(
+            f"training keeps `best`, which needs data to validate with, or last:1 to "
+            f"last:{KEPT_MAX}, not {keep!r}"
+        )
+    if (validate_every or stop_after) and not is_judged:
+        raise UsageError("there is no data to validate with")
+    return terms
+
+
+async def begin(
+    session: Session, network: NetworkInfo, key: KeyPair, terms: log_pb2.JobBegin, samples: int
+) -> int:
+    """Has a network trained on a dataset from now on, by itself; returns the number of steps.
+
+    Raises:
+        UsageError: another job trains it, or this user may not.
+        RemoteError: there is no orchestrator, or the log cannot be written.
+    """
+    status = await session.status(network)
+    graph = CompiledGraph.from_json(status.graph)
+    terms.dataset = await _as_listed(session, terms.dataset, access_of(status, graph).datasets)
+    in_epoch = steps_in_epoch(graph, samples, terms.batch_size)
+    terms.after_step, terms.steps = status.committed_step, in_epoch * terms.epochs
+    if terms.validation and not terms.validate_every:
+        terms.validate_every = in_epoch
+    await write(session, network, sign_job(key, network.network_id, wall_ms(), begin=terms))
+    return int(terms.steps)
+
+
+async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -> str:
+    """The id under which a charter lists the same samples: each registration has another."""
+    if not listed or dataset_id in listed:
+        return dataset_id
+    given = (await datasets.existing(session, dataset_id))[0].about
+    for listed_id in listed:
+        other = await datasets.find(session, listed_id)
+        if other and (other.about.parts, other.about.columns) == (given.parts, given.columns):
+            return listed_id
+    return dataset_id
+
+
+async def stop(session: Networks, network: NetworkInfo, key: KeyPair) -> None:
+    """Ends a network's job; what it has trained stays. Raises as `begin`."""
+    end = log_pb2.JobEnd(state=STOPPED)
+    await write(session, network, sign_job(key, network.network_id, wall_ms(), end=end))
+
+
+async def all_jobs(session: Session) -> list[dict[str, Any]]:
+    """The last job of each network that members host."""
+
+    async def job(name: str) -> dict[str, Any] | None:
+        try:
+            found = await session.look_up(name)
+            return None if found is None else job_json(await session.status(found))
+        except P2PNetError:  # it has no orchestrator now
+            return None
+
+    ids = [str(row["network_id"]) for row in await session.networks()]
+    return [row for row in (await ask_each(ids, job)).values() if row is not None]
+
+
+async def write(session: Networks, network: NetworkInfo, terms: common_pb2.Signed) -> None:
+    """Has a statement about a job written into the network's log."""
+    try:
+        await session.ask(
+            network, orchestrator_pb2.JobRequest(terms=terms), timeout_s=CANCEL_TIMEOUT_S
+        )
+    except RefusedError as error:
+        raise UsageError(f"{network.name}: {error}") from None
+
+
+def job_json(status: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
+    """The last job or run of a network as `p2pnet jobs --json` prints it; None: there was none."""
+    if not status.HasField("job"):
+        return None
+    job = status.job
+    begin = begun(log_pb2.JobTerms.FromString(job.begin.payload))
+    step = min(int(status.step - begin.after_step), int(begin.steps))
+    graph = CompiledGraph.from_json(status.graph)
+    is_run = job.end.state == BY_PROGRAM
+    is_over = job.HasField("end") and not is_run
+    going = RUNNING if status.state == "training" else INTERRUPTED if is_run else WAITING
+    scores = [score_json(it, graph) for it in job.scores]
+    return {
+        "network": status.name,
+        "network_id": status.network_id,
+        "state": job.end.state if is_over else going,
+        "detail": job.end.detail if is_over else status.detail,
+        "waits_for": [] if is_over else list(status.waits_for),
+        "feeder": status.orchestrator if begin.dataset else peer_id_of(job.begin.public_key),
+        "began": peer_id_of(job.begin.public_key),
+        "dataset": begin.dataset,
+        "epochs": begin.epochs,
+        "step": max(0, step),
+        "steps": int(begin.steps) if begin.steps < STEPS_MAX else None,
+        "model_digest": job.end.model_digest or None,
+        "scores": scores,
+        "best": best_of(scores),
+        "kept": list(map(int, job.kept)),
+    }
+
+
+def export_of(job: Mapping[str, Any]) -> str | None:
+    """The command that writes a job's best weights, if they are kept."""
+    best = job["best"]
+    if best is None or best["step"] not in job["kept"]:
+        return None
+    return f"p2pnet export {job['network']} --step {best['step']} --output FILE"
+
+
+def best_of(scores: Sequence[Mapping[str, Any]]) -> Mapping[str, Any] | None:
+    """The score with the lowest loss; None: there is none."""
+    known = [score for score in scores if not math.isnan(score["loss"])]
+    return min(known, key=lambda score: score["loss"], default=None)
+
+
+def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
+    """The epochs that are over, as `p2pnet train --json` prints them.
+
+    Their figures are of those steps that the present orchestrator has seen.
+    """
+    begin = begun(log_pb2.JobTerms.FromString(status.job.begin.payload))
+    graph = CompiledGraph.from_json(status.graph)
+    in_epoch = begin.steps // max(1, begin.epochs)
+    over = (status.step - begin.after_step) // max(1, in_epoch)
+    classifies = graph.loss.type in CLASSIFIES
+    return [
+        {
+            "epoch": row.epoch,
+            "loss": row.loss / row.answers if row.answers else math.nan,
+            "accuracy": row.correct / row.answers if classifies and row.answers else None,
+            "samples_per_s": row.steps * begin.batch_size / row.seconds if row.seconds else None,
+        }
+        for row in status.job.epochs
+        if row.epoch <= over
+    ]

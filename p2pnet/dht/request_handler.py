@@ -1,0 +1,215 @@
+"""This peer's DHT state, its answers to other peers, and rate limits for what they store."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from p2pnet.base.core import keep_latest
+from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
+from p2pnet.dht.store import ProviderStore, RecordStore
+from p2pnet.dht.wire import ADDRS_MAX, PEERS_MAX, Kind, Message
+from p2pnet.errors import MalformedError
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.net.multiaddr import GroupOf, ip_group
+from p2pnet.net.network import PeerInfo
+from p2pnet.records.keyspace import POSITION_BITS, peer_position, position
+from p2pnet.records.record import OpenRecord, open_set, serialise_set
+
+# Rate limits: a token bucket per IP group
+
+# An orchestrator renews the records of all its VNodes at once, and bulk puts arrive in one go, so
+# bursts are legitimate; a high rate over a long time is not.
+TOKENS_PER_S = 200.0
+TOKENS_MAX = 2000.0
+SENDERS_MAX = 4096
+PUT_BYTES_A_TOKEN = 4 << 10  # a put costs one token, plus one for each of these
+
+
+class SenderRates:
+    """The tokens of each sender. Senders beyond `senders_max` share one bucket."""
+
+    def __init__(
+        self,
+        *,
+        per_s: float = TOKENS_PER_S,
+        burst: float = TOKENS_MAX,
+        senders_max: int = SENDERS_MAX,
+    ) -> None:
+        self._per_s = per_s
+        self._burst = burst
+        self._senders_max = senders_max
+        self._buckets: dict[str, tuple[float, float]] = {}  # (tokens, as of when); last used last
+        self._others = (burst, 0.0)
+
+    def spend(self, sender: str, cost: float, now: float) -> bool:
+        """Spends tokens for an action of this cost; False if the sender has too few."""
+        held = self._buckets.pop(sender, None)
+        known = held is not None or self._has_room(now)
+        tokens, since = held or ((self._burst, now) if known else self._others)
+        tokens = min(self._burst, tokens + self._per_s * max(0.0, now - since))
+        may = cost <= tokens
+        left = (tokens - cost if may else tokens, now)
+        if known:
+            self._buckets[sender] = left
+        else:
+            self._others = left
+        return may
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert len(self._buckets) <= self._senders_max
+        assert all(0.0 <= tokens <= self._burst for tokens, _ in self._buckets.values())
+
+    def _has_room(self, now: float) -> bool:
+        # Only a full bucket may be forgotten: otherwise a sender could get a new one by
+        # using many other names.
+        if len(self._buckets) < self._senders_max:
+            return True
+        sender = next(iter(self._buckets))
+        tokens, since = self._buckets[sender]
+        if tokens + self._per_s * (now - since) < self._burst:
+            return False
+        del self._buckets[sender]
+        return True
+
+
+REPLICAS = 8  # how many peers store a record
+_SILENT_S = 30.0  # for this long, hints of a peer that did not answer are ignored
+_SILENT_MAX = 1024
+
+
+class Holder:
+    """The state shared by all operations: table, stores, round trips, silent peers."""
+
+    def __init__(self, peer_id: str, *, server: bool, group_of: GroupOf = ip_group) -> None:
+        self.peer_id = peer_id
+        self.server = server
+        self.group_of = group_of
+        self.table = RoutingTable(peer_id)
+        self.store = RecordStore(peer_position(peer_id))
+        self.providers = ProviderStore()
+        self.lists = Lists()
+        self.rates = SenderRates()
+        self.round_trips = RoundTrips()
+        self.records_refused = 0
+        self.records_newer = 0  # of these, written by a newer p2pnet
+        self._silent: dict[str, tuple[float, tuple[str, ...]]] = {}
+        self._stalled: Counter[str] = Counter()
+
+    def seeds(self, key: bytes) -> list[PeerInfo]:
+        """The contacts with which a lookup of `key` begins."""
+        return [contact.info for contact in self.table.closest(position(key), K)]
+
+    def hints(self, peers: Iterable[PeerInfo], now: float) -> list[PeerInfo]:
+        """The peers that an answer names, without recently silent ones; known addresses first.
+
+        A silent peer is tried again at other addresses: otherwise a liar could hide a peer by
+        naming it with false ones.
+        """
+        out: list[PeerInfo] = []
+        for peer in peers:
+            until, tried = self._silent.get(peer.peer_id, (now, ()))
+            if until > now and all(addr in tried for addr in peer.addrs):
+                continue
+            known = self.table.get(peer.peer_id)
+            if known is None or known.addrs == peer.addrs:
+                out.append(peer)
+                continue
+            addrs = known.addrs
+            addrs += tuple(addr for addr in peer.addrs if addr not in addrs)
+            out.append(PeerInfo(peer.peer_id, addrs[:ADDRS_MAX]))
+        return out
+
+    def silent(self, peer: PeerInfo, now: float) -> None:
+        """A peer did not answer at these addresses in time."""
+        self.table.remove(peer.peer_id)
+        keep_latest(self._silent, peer.peer_id, (now + _SILENT_S, peer.addrs), _SILENT_MAX)
+
+    def stalled(self, peer_id: str, requests: int) -> None:
+        """Counts a peer's overdue requests that are not given up: adds `requests` to them."""
+        self._stalled[peer_id] += requests
+        if self._stalled[peer_id] <= 0:
+            del self._stalled[peer_id]
+
+    def is_stalled(self, peer_id: str) -> bool:
+        """Whether a peer has overdue requests; such peers are asked last."""
+        return peer_id in self._stalled
+
+    def neighbourhood(self) -> int:
+        """The estimated distance of a key's holders from it, from that of our own neighbours."""
+        own = peer_position(self.peer_id)
+        if len(self.table) < K:
+            return (1 << POSITION_BITS) - 1  # with so few peers, all are neighbours
+        return self.table.closest(own, REPLICAS)[-1].position ^ own
+
+    def alive(self, peer_id: str) -> None:
+        """A peer showed a sign of life."""
+        self._silent.pop(peer_id, None)
+
+    def open(self, key: bytes, value: bytes | None, wall_ms: int) -> list[OpenRecord]:
+        """The valid records in an answer or a request; counts invalid ones.
+
+        Raises:
+            MalformedError: not a record set.
+        """
+        if value is None:
+            return []
+        records, refused = open_set(value, key, wall_ms, self._newer)
+        self.records_refused += refused
+        return records
+
+    def _newer(self) -> None:
+        self.records_newer += 1
+
+    def answer(
+        self, peer_id: str, message: Message, now: float, wall_ms: int, addr: str = ""
+    ) -> Message | None:
+        """The reply to a peer's request; None if the protocol has none.
+
+        `addr`: the peer's observed address. What the peer stores here is charged to its IP group.
+
+        Raises:
+            MalformedError: a request that no honest peer sends, or this node is not a server.
+        """
+        if not self.server:
+            raise MalformedError("this peer does not serve DHT requests")
+        key, kind = message.key, message.kind
+        if kind is Kind.PING:
+            return Message(kind)
+        if not key:
+            raise MalformedError("a DHT request has no key")
+        source = self.group_of(peer_id, addr) if addr else UNKNOWN_GROUP
+        if kind is Kind.PUT_VALUE:
+            cost = 1 + len(message.value or b"") // PUT_BYTES_A_TOKEN
+            if not self.rates.spend(source, cost, now):
+                return Message(kind, key, None, self._closer(peer_id, key, REPLICAS))
+            records = self.open(key, message.value, wall_ms)
+            taken = [record.rank for record in records if self.store.put(record, now, source)]
+            # Confirm only what was stored, read back from the store.
+            kept = [record for record in self.store.get(key, now) if record.rank in taken]
+            self.lists.add_found(kept, source)
+            echo = serialise_set(kept) if kept else None
+            return Message(kind, key, echo, self._closer(peer_id, key, REPLICAS))
+        if kind is Kind.ADD_PROVIDER:
+            for provider in message.providers:
+                # A peer can only announce itself.
+                if provider.peer_id == peer_id and self.rates.spend(source, 1, now):
+                    self.providers.add(key, provider, now, source)
+            return None
+        value: bytes | None = None
+        providers: tuple[PeerInfo, ...] = ()
+        if kind is Kind.GET_VALUE:
+            held = self.store.get(key, now)
+            value = serialise_set(held) if held else None
+        elif kind is Kind.GET_PROVIDERS:
+            providers = tuple(self.providers.get(key, now)[:PEERS_MAX])
+        # A peer that finds its record only needs the other holders besides.
+        count = REPLICAS if value is not None else PEERS_MAX
+        return Message(kind, key, value, self._closer(peer_id, key, count), providers)
+
+    def _closer(self, peer_id: str, key: bytes, count: int) -> tuple[PeerInfo, ...]:
+        """The contacts nearest to a key, for the peer that asks."""
+        closest = self.table.closest(position(key), count + 1)
+        named = [c.info for c in closest if c.peer_id != peer_id and c.addrs]
+        return tuple(named[:count])

@@ -1,0 +1,151 @@
+"""Sends the DHT's requests to peers and returns their answers.
+
+Simultaneous requests to one peer share a message, if it stores records as we do.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+from p2pnet.dht import dht_events as ev
+from p2pnet.dht import wire
+from p2pnet.dht.kademlia import Kademlia
+from p2pnet.dht.wire import RECORD_PROTOCOL, Kind, Message
+from p2pnet.errors import MalformedError, RemoteError
+from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
+
+_log = logging.getLogger(__name__)
+
+
+class Carrier:
+    """Sends the core's requests, and feeds it the results.
+
+    Args:
+        server: whether requests contain our own address.
+        protocol: the DHT's protocol id.
+        feed: takes events for the core.
+        spawn: starts a task.
+        wall_ms: the wall clock.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        core: Kademlia,
+        *,
+        server: bool,
+        protocol: str,
+        feed: Callable[..., None],
+        spawn: Callable[..., None],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._network = network
+        self._core = core
+        self._server = server
+        self._protocol = protocol
+        self._feed = feed
+        self._spawn: Callable[[Callable[..., Awaitable[None]], object], None] = spawn
+        self._wall_ms = wall_ms
+        # Requests that wait until a batch to the same peer is answered.
+        self._lines: dict[str, list[ev.SendRequest]] = {}
+        self.sent = 0
+        self.failed = 0
+
+    def send(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
+        """Sends requests to one peer.
+
+        While a batch to it is pending, further requests wait and form the next one: Nagle's rule
+        (RFC 896), which needs no timer.
+        """
+        holder = self._core.is_holder(peer_id)
+        batched: list[ev.SendRequest] = []
+        for request in requests:
+            if holder and request.message.kind is not Kind.ADD_PROVIDER:
+                batched.append(request)
+            else:
+                self._spawn(self._request, request)
+        if peer_id in self._lines:
+            self._lines[peer_id] += batched
+        else:
+            self._send_batched(peer_id, batched)
+
+    def us(self) -> PeerInfo:
+        """This node with its present addresses."""
+        return PeerInfo(self._network.peer_id, self._network.addrs()[: wire.ADDRS_MAX])
+
+    def _named(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
+        us = self.us()
+        return [wire.request_with_us(it.message, us, server=self._server) for it in requests]
+
+    def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
+        requests = [request for request in requests if self._core.is_open(request.rpc_id)]
+        if len(requests) > 1:
+            self._lines[peer_id] = requests[wire.BATCH_MAX :]
+            self._spawn(self._request_batch, requests[: wire.BATCH_MAX])
+        elif requests:
+            self._spawn(self._request, requests[0])
+
+    async def _request(self, effect: ev.SendRequest) -> None:
+        wants_reply = effect.message.kind is not Kind.ADD_PROVIDER
+        event: ev.Event
+        try:
+            request = wire.serialise(*self._named([effect]))
+            data = await self._ask(effect, self._protocol, request, wants_reply=wants_reply)
+            message = wire.parse(data) if wants_reply else None
+            event = await self._arrived(effect, message)
+        except RemoteError as error:
+            event = self._no_answer(effect, error)
+        self._feed(event)
+
+    async def _request_batch(self, effects: list[ev.SendRequest]) -> None:
+        peer_id = effects[0].peer.peer_id
+        events: list[ev.Event] = []
+        replies: list[bytes] = []
+        try:
+            batch = wire.serialise_batch(self._named(effects))
+            if len(batch) <= MESSAGE_BYTES_MAX:
+                reply = await self._ask(effects[0], RECORD_PROTOCOL, batch, wants_reply=True)
+                replies = wire.parse_batch(reply)
+            if len(replies) > len(effects):
+                raise MalformedError("a batch with more replies than requests")
+        except RemoteError as error:
+            events += [self._no_answer(effect, error) for effect in effects]
+        else:
+            for effect, data in zip(effects, replies, strict=False):
+                try:
+                    events.append(await self._arrived(effect, wire.parse(data)))
+                except RemoteError as error:
+                    events.append(self._no_answer(effect, error))
+        self._feed(*events)
+        for effect in effects[len(events) :]:  # those that did not fit into a message, one by one
+            self._spawn(self._request, effect)
+        self._send_batched(peer_id, self._lines.pop(peer_id))
+
+    async def _ask(
+        self, effect: ev.SendRequest, protocol: str, data: bytes, *, wants_reply: bool
+    ) -> bytes:
+        self.sent += 1
+        try:
+            return await self._network.request(
+                effect.peer.peer_id,
+                protocol,
+                data,
+                timeout_s=effect.timeout_s,
+                addrs=effect.peer.addrs,
+                wants_reply=wants_reply,
+            )
+        except RemoteError:
+            self.failed += 1
+            raise
+
+    async def _arrived(self, effect: ev.SendRequest, message: Message | None) -> ev.ReplyArrived:
+        peer_id = effect.peer.peer_id
+        spoken = await self._network.protocols(peer_id, timeout_s=effect.timeout_s)
+        holder, addr = RECORD_PROTOCOL in spoken, self._network.seen_at(peer_id)
+        addrs = self._network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
+        return ev.ReplyArrived(effect.rpc_id, message, holder, self._wall_ms(), addr, addrs)
+
+    def _no_answer(self, effect: ev.SendRequest, error: RemoteError) -> ev.RequestFailed:
+        _log.debug("%s to peer %s: %s", effect.message.kind.name, effect.peer.peer_id, error)
+        return ev.RequestFailed(effect.rpc_id)

@@ -1,0 +1,1 @@
+"""Features built on the core, one package each. The core finds them in `p2pnet.wiring`."""

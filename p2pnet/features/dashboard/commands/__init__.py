@@ -1,0 +1,1 @@
+"""The commands `dashboard` and `top`."""

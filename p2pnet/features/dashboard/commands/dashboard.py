@@ -1,0 +1,57 @@
+"""`p2pnet dashboard`: the swarm in a browser."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from p2pnet.base import source_code
+from p2pnet.cli.options import data_dir_option, json_option
+from p2pnet.cli.output import print_json
+from p2pnet.cli.terminal import stop_event
+
+
+@click.command()
+@click.option(
+    "--listen", "address", default="127.0.0.1:0", show_default="a free port", metavar="HOST:PORT",
+    help="Where to serve it, if the node does not.",
+)  # fmt: skip
+@click.option("--no-browser", is_flag=True, help="Only print its address.")
+@data_dir_option
+@json_option
+def dashboard(address: str, no_browser: bool, data_dir: Path, as_json: bool) -> None:
+    """Open the dashboard of the local node in a browser.
+
+    If the node does not serve it (`p2pnet join --dashboard`), this command does, until Ctrl-C.
+    JSON: {"event": "ready", "dashboard", "metrics"}.
+    """
+    import asyncio
+
+    from p2pnet.base.datadir import DataDir
+    from p2pnet.client.http_server import url_of
+    from p2pnet.features.dashboard.server import found, listen_here, serve
+
+    DataDir(data_dir).socket()  # says so if no node runs there
+
+    def show(url: str) -> None:
+        if as_json:
+            print_json({"event": "ready", "dashboard": url, "metrics": f"{url}/metrics"})
+        else:
+            click.echo(f"Watch the swarm at {url}")
+        if not no_browser:
+            click.launch(url)
+
+    async def run() -> None:
+        stop = stop_event(as_json)
+        with listen_here(address) as door:
+            show(url_of(door))
+            if not as_json:
+                click.echo("Ctrl-C ends it.")
+            await serve(data_dir, door, stop)
+
+    if url := found(data_dir):
+        show(url)
+    else:
+        source_code.pin()
+        asyncio.run(run())

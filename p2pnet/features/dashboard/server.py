@@ -1,0 +1,254 @@
+"""The dashboard of a node, its metrics and its health, over HTTP. Nothing here changes anything.
+
+It listens on loopback only, and refuses pages of other sites.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, closing, suppress
+from http.client import HTTPConnection, HTTPException
+from importlib import resources
+from pathlib import Path
+from urllib.parse import quote, urlsplit
+
+from aiohttp import web
+
+from p2pnet.base.datadir import DataDir
+from p2pnet.client.http_server import InNode, listen, parse_address, run_app, stranger
+from p2pnet.client.inspection import credits as credited
+from p2pnet.client.inspection.explain import explain
+from p2pnet.client.session import Session
+from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
+from p2pnet.features.dashboard import metrics, view_model
+from p2pnet.features.dashboard.watcher import Watch
+from p2pnet.features.governance import charters
+from p2pnet.net import identity
+from p2pnet.net.multiaddr import is_loopback
+from p2pnet.v1 import control_pb2
+
+NOTE = "dashboard.url"  # in the data dir
+PAGES_MAX = 16  # open at a time
+HEALTH_S = 2.0
+HEALTH_BYTES_MAX = 4096
+ANSWER_S = 30.0
+BEAT_S = 10.0  # so that a page that is gone is noticed
+
+_FILES = {
+    "/": ("dashboard.html", "text/html"),
+    "/dashboard.css": ("dashboard.css", "text/css"),
+    "/dashboard.js": ("dashboard.js", "text/javascript"),
+}
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
+    "connect-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; "
+    "frame-ancestors 'none'",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+}
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class Dashboard:
+    """The handlers of all requests. `in_node`: whether they run in the node's process."""
+
+    def __init__(self, session: Session, data_dir: Path, *, in_node: bool) -> None:
+        self._data_dir = data_dir
+        self._in_node = in_node
+        self._session = session
+        self._watch = Watch(session)
+        self._pages = 0
+
+    def app(self) -> web.Application:
+        """The server's routes."""
+        app = web.Application(middlewares=[_guard])
+        for path in _FILES:
+            app.router.add_get(path, _file)
+        app.router.add_get("/metrics", self.metrics)
+        app.router.add_get("/health", self.health)
+        app.router.add_get("/ready", self.ready)
+        app.router.add_get("/changes", self.changes)
+        app.router.add_get("/history", self.history)
+        app.router.add_get("/charter", self.charter)
+        app.router.add_get("/credits", self.credits)
+
+        async def close(app: web.Application) -> None:
+            self._watch.close()
+
+        app.on_cleanup.append(close)
+        return app
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        """GET /metrics, for Prometheus."""
+        seen = await metrics.look(self._session)
+        text, kind = metrics.write(seen, request.headers.get("Accept", ""), in_node=self._in_node)
+        return web.Response(body=text, headers={"Content-Type": kind})
+
+    async def health(self, request: web.Request) -> web.Response:
+        """GET /health: 200 while the node answers."""
+        info = await self._session.ask_node(control_pb2.InfoRequest(), HEALTH_S)
+        return web.json_response({"status": "ok", "peer_id": info.peer_id})
+
+    async def ready(self, request: web.Request) -> web.Response:
+        """GET /ready: 200 while it is in its swarm."""
+        async with asyncio.timeout(HEALTH_S):
+            seen = await metrics.look(self._session)
+        if seen.ready:
+            return web.json_response({"status": "ready", "members": len(seen.others) + 1})
+        return _no(503, "no other member can be reached yet")
+
+    async def changes(self, request: web.Request) -> web.StreamResponse:
+        """GET /changes: the picture, as server-sent events."""
+        if self._pages >= PAGES_MAX:
+            return _no(503, f"{PAGES_MAX} dashboards are open already: close some")
+        self._pages += 1
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        response.headers.update(_HEADERS)
+        try:
+            await response.prepare(request)
+            async with aclosing(self._watch.look()) as parts:
+                coming = asyncio.ensure_future(anext(parts))
+                try:
+                    while True:
+                        done, _ = await asyncio.wait([coming], timeout=BEAT_S)
+                        if not done:
+                            await response.write(b":\n\n")
+                            continue
+                        await response.write(f"data: {coming.result()}\n\n".encode())
+                        coming = asyncio.ensure_future(anext(parts))
+                finally:
+                    coming.cancel()
+                    await asyncio.wait([coming])
+        except (ConnectionResetError, StopAsyncIteration):  # the page asks again if it is there
+            return response
+        finally:
+            self._pages -= 1
+
+    async def history(self, request: web.Request) -> web.Response:
+        """GET /history?of=NETWORK/VNODE, from the network's signed log."""
+        of = request.query.get("of", "")
+        if not of.partition("/")[2]:
+            raise UsageError("say which VNode: /history?of=NETWORK/VNODE")
+        async with asyncio.timeout(ANSWER_S):
+            return web.json_response(view_model.history_of(await explain(self._session, of)))
+
+    async def charter(self, request: web.Request) -> web.Response:
+        """GET /charter: what holds, and what governors can sign; null if this node follows none."""
+        async with asyncio.timeout(ANSWER_S):
+            return web.json_response(await charters.whole_json(self._session, self._data_dir))
+
+    async def credits(self, request: web.Request) -> web.Response:
+        """GET /credits?of=NETWORK, as `p2pnet credits`; with `&as=csv` for spreadsheets."""
+        async with asyncio.timeout(ANSWER_S):
+            network = await self._session.find(request.query.get("of", ""))
+            rows = await credited.credits(self._session, self._data_dir, network)
+        if request.query.get("as") != "csv":
+            return web.json_response(rows)
+        name = quote(f"{network.name}-credits.csv")
+        header = {"Content-Disposition": f"attachment; filename*=UTF-8''{name}"}
+        return web.Response(text=credited.as_csv(rows), content_type="text/csv", headers=header)
+
+
+@web.middleware
+async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuses strangers, and says every error as one sentence."""
+    if no := stranger(request):
+        return _no(403, no)
+    try:
+        response = await handler(request)
+    except web.HTTPException as error:
+        return _no(error.status, f"{request.path}: {error.reason}")
+    except NotFoundError as error:
+        return _no(404, str(error))
+    except UsageError as error:
+        return _no(400 if request.path == "/history" else 503, str(error))
+    except P2PNetError as error:
+        return _no(503, str(error))
+    except TimeoutError:
+        return _no(503, "the node does not answer in time")
+    if not response.prepared:
+        response.headers.update(_HEADERS)
+    return response
+
+
+def _no(status: int, message: str) -> web.Response:
+    return web.json_response({"error": message}, status=status, headers=_HEADERS)
+
+
+async def _file(request: web.Request) -> web.Response:
+    name, kind = _FILES[request.path]
+    text = resources.files("p2pnet.features.dashboard").joinpath(name).read_text("utf-8")
+    return web.Response(text=text, content_type=kind)
+
+
+def listen_here(address: str) -> socket.socket:
+    """A socket for HOST:PORT of this machine; raises UsageError."""
+    host, _ = parse_address(address)
+    if not is_loopback(host):
+        raise UsageError(
+            f"others can reach {host}, and the dashboard is for this machine only: use "
+            "127.0.0.1:PORT, and from elsewhere `ssh -L PORT:127.0.0.1:PORT THIS_MACHINE`"
+        )
+    return listen(address, "")
+
+
+async def serve(
+    data_dir: Path, door: socket.socket, stop: asyncio.Event, *, in_node: bool = False
+) -> None:
+    """Answers requests at a listening socket until `stop`, for the node of a data dir.
+
+    Raises:
+        UsageError: no node runs there.
+    """
+    data = DataDir(data_dir)
+    # A closed swarm answers only its members.
+    session = Session(data.socket(), [identity.load(data.path / "identity")])
+    try:
+        await run_app(Dashboard(session, data.path, in_node=in_node).app(), door, stop)
+    finally:
+        await session.close()
+
+
+class NodeDashboard(InNode):
+    """The dashboard in its node's process. Its address is kept in the data dir meanwhile."""
+
+    def __init__(self, address: str, data_dir: Path) -> None:
+        self._note = data_dir.expanduser() / NOTE
+        self._noted = False
+        super().__init__(
+            "p2pnet-dashboard",
+            listen_here(address),
+            lambda door: serve(data_dir, door, asyncio.Event(), in_node=True),
+        )
+
+    def begin(self) -> None:
+        """See `InNode`."""
+        super().begin()
+        with suppress(OSError):  # a full disk
+            self._note.write_text(self.url)
+            self._noted = True
+
+    def close(self) -> None:
+        """See `InNode`."""
+        if self._noted:  # else it may be that of another node, which has the data dir
+            self._note.unlink(missing_ok=True)
+        super().close()
+
+
+def found(data_dir: Path) -> str:
+    """The address of the dashboard that the node of a data dir serves, or ""."""
+    try:
+        url = (data_dir.expanduser() / NOTE).read_text()
+        peer_id = identity.load(data_dir.expanduser() / "identity").peer_id
+        where = urlsplit(url)
+        with closing(HTTPConnection(where.hostname or "", where.port, timeout=HEALTH_S)) as asked:
+            asked.request("GET", "/health")
+            told = json.loads(asked.getresponse().read(HEALTH_BYTES_MAX))
+    except (OSError, ValueError, HTTPException, LocalError):  # it was killed, and left its note
+        return ""
+    return url if isinstance(told, dict) and told.get("peer_id") == peer_id else ""

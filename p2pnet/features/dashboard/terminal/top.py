@@ -1,0 +1,199 @@
+"""`p2pnet top`: the swarm in a terminal. The only module that uses textual."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, ClassVar
+
+from rich.text import Text
+from textual.app import App, ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import VerticalScroll
+from textual.screen import ModalScreen
+from textual.widgets import Footer, Label, Static, Tree
+from textual.widgets.tree import TreeNode
+
+from p2pnet.base.text import printable
+from p2pnet.errors import P2PNetError
+from p2pnet.features.dashboard.terminal import swarm
+
+Pictures = Callable[[], AsyncGenerator[Mapping[str, Any], None]]
+Explain = Callable[[str], Awaitable[Mapping[str, Any]]]
+
+EVERY_S = 0.2  # at most so often it is drawn
+
+Place = tuple[str, str]
+"""A network's id, and a VNode; "": the network itself, or a remark on it."""
+
+NEXT = Binding("tab", "app.focus_next", "Next part")
+
+
+class Networks(Tree[Place]):
+    """Networks, each with remarks and its VNodes below."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("up", "cursor_up", "Choose", key_display="↑↓"),
+        Binding("enter", "select_cursor", "Open"),
+        NEXT,
+    ]
+
+    def __init__(self) -> None:
+        super().__init__("", id="networks")
+        self.show_root, self.guide_depth = False, 2
+        self.border_title = "Networks"
+        self._shown: dict[str, TreeNode[Place]] = {}
+
+    def draw(self, networks: Sequence[swarm.Network]) -> None:
+        """Changes what has changed, so that the chosen line stays chosen."""
+        for gone in self._shown.keys() - {it.network_id for it in networks}:
+            self._shown.pop(gone).remove()
+        order = [it.network_id for it in networks]
+        chosen = None if self.cursor_node is None else self.cursor_node.data
+        if is_moved := [it for it in order if it in self._shown] != [*self._shown]:
+            self.root.remove_children()
+            self._shown.clear()
+        for it in networks:
+            node = self._shown.get(it.network_id)
+            if node is None:
+                node = self.root.add(_text(it.line), (it.network_id, ""), expand=True)
+                self._shown[it.network_id] = node
+                for vnode, text in it.vnodes.items():
+                    node.add_leaf(_text(text), (it.network_id, vnode))
+            _relabel(node, it.line)
+            while len(node.children) > len(it.remarks) + len(it.vnodes):
+                node.children[0].remove()
+            while len(node.children) < len(it.remarks) + len(it.vnodes):
+                node.add_leaf(_text("…"), (it.network_id, ""), before=0)
+            for child, text in zip(node.children, (*it.remarks, *it.vnodes.values()), strict=True):
+                _relabel(child, text)
+        if is_moved and chosen is not None and chosen[0] in self._shown:
+            node = self._shown[chosen[0]]
+            node = next((it for it in node.children if it.data == chosen), node)
+            self.call_after_refresh(self.move_cursor, node)  # it has no line yet
+
+
+def _relabel(node: TreeNode[Place], text: str) -> None:
+    if node.label != (label := _text(text)):
+        node.set_label(label)
+
+
+def _text(text: str) -> Text:
+    """Text that peers have written, which is neither markup nor controls the terminal."""
+    return Text(printable(text))
+
+
+class Part(VerticalScroll):
+    """Lines that can be scrolled."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("up", "scroll_up", "Scroll", key_display="↑↓"),
+        NEXT,
+    ]
+
+    def __init__(self, title: str, name: str = "") -> None:
+        self._lines = Static("", markup=False)
+        super().__init__(self._lines, id=name or title.lower())
+        self.border_title = Text(title).markup
+
+    def draw(self, lines: Sequence[str]) -> None:
+        """Replaces the lines."""
+        self._lines.update("\n".join(map(printable, lines)))
+
+
+class History(ModalScreen[None]):
+    """What the signed log says of a VNode."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,enter", "dismiss", "Close")]
+
+    def __init__(self, title: str, ask: Callable[[], Awaitable[Mapping[str, Any]]]) -> None:
+        super().__init__()
+        self._title = title
+        self._ask = ask
+
+    def compose(self) -> ComposeResult:
+        """See `Screen`."""
+        yield Part(self._title, "history")
+        yield Footer()
+
+    async def on_mount(self) -> None:
+        """Reads the log, which may take seconds."""
+        self.run_worker(self._read())
+
+    async def _read(self) -> None:
+        part = self.query_one(Part)
+        part.draw(["Reading the log…"])
+        try:
+            part.draw(swarm.history(await self._ask()))
+        except (P2PNetError, TimeoutError) as error:
+            part.draw([f"The log cannot be read: {str(error) or 'nobody answers'}"])
+
+
+class Top(App[None]):
+    """Shows the swarm until its user quits.
+
+    Args:
+        pictures: see `Watch.pictures`.
+        explain: tells the history of NETWORK/VNODE, see `history_of`; raises P2PNetError.
+    """
+
+    CSS = """
+    #about { padding: 0 1; }
+    Networks, Part {
+        height: 1fr; padding: 0 1; background: $background; scrollbar-size-vertical: 1;
+        border: none; border-top: solid $foreground 50%; border-title-color: $foreground;
+        border-title-style: bold;
+    }
+    Networks { height: 2fr; }
+    Networks:focus, Part:focus { background: $background; border-top: heavy $primary; }
+    #members Static { text-wrap: nowrap; text-overflow: ellipsis; }
+    History { align: center middle; }
+    History Part, History Part:focus { width: 90%; height: 80%; border: round $primary; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("q", "quit", "Quit", priority=True),
+        Binding("ctrl+c", "quit", show=False, priority=True),
+    ]
+    ENABLE_COMMAND_PALETTE = False
+
+    def __init__(self, pictures: Pictures, explain: Explain) -> None:
+        super().__init__(ansi_color=True)
+        self.theme = "ansi-dark"  # the terminal's own colours; none with NO_COLOR
+        self._pictures = pictures
+        self._explain = explain
+        self._picture: Mapping[str, Any] = {}
+        self._changed = False
+
+    def compose(self) -> ComposeResult:
+        """See `App`."""
+        yield Label("", id="about", markup=False)
+        yield Networks()
+        yield Part("Members")
+        yield Part("Events")
+        yield Footer()
+
+    def on_mount(self) -> None:
+        """Begins to draw."""
+        self.run_worker(self._follow())
+        self.set_interval(EVERY_S, self._draw)
+
+    async def _follow(self) -> None:
+        async for picture in self._pictures():
+            self._picture, self._changed = picture, True
+
+    def _draw(self) -> None:
+        if not self._changed:
+            return
+        self._changed, picture = False, self._picture
+        self.query_one("#about", Label).update(swarm.headline(picture))
+        self.query_one(Networks).draw(swarm.networks(picture))
+        self.query_one("#members", Part).draw(swarm.members(picture))
+        self.query_one("#events", Part).draw(swarm.events(picture))
+
+    def on_tree_node_selected(self, event: Tree.NodeSelected[Place]) -> None:
+        """Enter on a VNode opens its history."""
+        network_id, vnode = event.node.data or ("", "")
+        if vnode:
+            name = self._picture[f"network/{network_id}"]["name"]
+            ask = partial(self._explain, f"{network_id}/{vnode}")
+            self.push_screen(History(f"{name}/{vnode}", ask))

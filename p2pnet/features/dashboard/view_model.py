@@ -1,0 +1,217 @@
+"""What is shown of the swarm, as JSON that only has to be drawn. No I/O.
+
+The dashboard's page (`dashboard.js`) and `p2pnet top --json` depend on these keys.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Any
+
+from p2pnet.base.keys import short
+from p2pnet.client.inspection.describe import status_json
+from p2pnet.client.inspection.event_messages import ROUTINE, sentence
+from p2pnet.client.inspection.timeline import Happening
+from p2pnet.client.training.jobs import export_of, job_json
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.log.jobs import begun
+from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
+
+POINTS_MAX = 240  # of a curve
+
+Step = tuple[int, float | None, float | None]
+"""A decided step, its loss and its accuracy."""
+
+REACH = {"direct": "directly", "relayed": "through relays"}
+
+
+def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any]]:
+    """Members for the table: this node first, then the living.
+
+    Args:
+        rows: as `p2pnet members --json` prints them.
+    """
+    order = {"alive": 0, "suspect": 1, "failed": 2, "left": 3}
+    shown = [
+        {
+            "id": row["peer_id"],
+            "name": short(row["peer_id"]),
+            "me": row["peer_id"] == me,
+            "state": row["state"],
+            "reach": REACH.get(row["capabilities"]["reach"], ""),
+            "paused": row["capabilities"]["paused"],
+            "round_trip_ms": _ms(row["round_trip_s"]),
+            "vnodes": row["vnodes"],
+            "cpus": row["capabilities"]["cpus"],
+            "gflops": round(row["capabilities"]["matmul_gflops"]),
+            "memory_bytes": row["capabilities"]["memory_bytes"],
+            "memory_used_bytes": row["capabilities"]["memory_used_bytes"],
+        }
+        for row in rows
+    ]
+    return sorted(shown, key=lambda it: (not it["me"], order.get(it["state"], 9), it["id"]))
+
+
+def _ms(seconds: float | None) -> float | None:
+    return None if seconds is None else float(f"{seconds * 1000:.2g}")
+
+
+def mine_of(reply: control_pb2.FiguresReply) -> dict[str, Any]:
+    """What this node computes for now, and what it has done since midnight."""
+    return {
+        "hosted": [
+            {"network": it.name, "vnodes": list(it.vnodes), "step": it.step} for it in reply.hosted
+        ],
+        "today": {name: round(done) for name, done in sorted(reply.today.items())},
+    }
+
+
+def graph_of(graph: CompiledGraph) -> list[dict[str, Any]]:
+    """VNodes in topological order, with their column in the drawing and whom they hear from."""
+    columns: dict[str, int] = {}
+    rows = []
+    for vnode in graph.vnodes():
+        entries = [graph.node(entry) for entry in graph.entries(vnode)]
+        heard = (ref for it in entries for ref in it.inputs if ref != TARGET)
+        sources = dict.fromkeys(graph.home(ref) for ref in heard if ref not in graph.inputs)
+        sources.pop(vnode, None)
+        # A tied entry also hears from later VNodes.
+        before = columns if vnode == graph.loss.id else [it for it in sources if it in columns]
+        columns[vnode] = 1 + max((columns[it] for it in before), default=-1)
+        rows.append(
+            {
+                "id": vnode,
+                "type": entries[0].type,
+                "from": list(sources),
+                "column": columns[vnode],
+            }
+        )
+    return rows
+
+
+def traffic_of(
+    traffic: Iterable[pnode_pb2.EdgeTraffic], graph: Sequence[Mapping[str, Any]]
+) -> list[tuple[str, str, float]]:
+    """The edges of `graph_of` between hosts, the busiest first, and bytes a second both ways."""
+    drawn = {(source, row["id"]) for row in graph for source in row["from"]}
+    sums: dict[tuple[str, str], float] = {}
+    for it in traffic:
+        edge, back = (it.source, it.vnode), (it.vnode, it.source)
+        edge = edge if edge in drawn else back
+        if edge in drawn and 0 < it.bytes_per_s < math.inf:
+            sums[edge] = sums.get(edge, 0.0) + it.bytes_per_s
+    rows = [(*edge, float(f"{rate:.2g}")) for edge, rate in sums.items()]
+    return sorted(rows, key=lambda row: (-row[2], row))
+
+
+def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dict[str, Any]:
+    """A network, and where its VNodes are."""
+    status = status_json(reply, graph)
+    return {
+        "id": status["network_id"],
+        "name": status["name"],
+        "state": status["state"],
+        "detail": status["detail"],
+        "epoch": status["epoch"],
+        "step": status["step"],
+        "committed_step": status["committed_step"],
+        "orchestrator": status["orchestrator"],
+        "learning": status["learning"],
+        "hosts": {it["vnode"]: [it["peer_id"], *it["standbys"]] for it in status["vnodes"]},
+        "errors": {it["vnode"]: it["error"] for it in status["vnodes"] if it["error"]},
+        "training": _training_of(reply),
+    }
+
+
+def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
+    """The last job or run with terms of its own, and how the network did on unseen data."""
+    job = job_json(reply)
+    if job is None:
+        return None
+    begin = begun(log_pb2.JobTerms.FromString(reply.job.begin.payload))
+    return {
+        "state": job["state"],
+        "after_step": int(begin.after_step),
+        "epochs": job["epochs"],
+        "steps": job["steps"],
+        "scores": [(it["step"], _number(it["loss"]), it["accuracy"]) for it in job["scores"]],
+        "best": None if job["best"] is None else job["best"]["step"],
+        "export": export_of(job) or "",
+    }
+
+
+def highest(values: Sequence[float]) -> float:
+    """The top of a curve's scale, which a single bad point does not change."""
+    threes = zip(values, values[1:], values[2:], strict=False)
+    return max(values[0], min(values[-2:]), *(sorted(three)[1] for three in threes))
+
+
+def curve(steps: Sequence[Step]) -> list[Step]:
+    """The steps, or means over as many neighbours as it takes to have at most POINTS_MAX."""
+    share = math.ceil(len(steps) / POINTS_MAX) or 1
+    # By number, so that a point does not change when later ones come.
+    groups = [list(group) for _, group in groupby(steps, lambda step: step[0] // share)]
+    return [
+        (group[-1][0], _mean(loss for _, loss, _ in group), _mean(right for _, _, right in group))
+        for group in groups
+    ]
+
+
+def _mean(values: Iterable[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return float(f"{math.fsum(known) / len(known):.5g}") if known else None
+
+
+def step_of(event: Happening) -> Step | None:
+    """What a `decided` event says, if it is one of this version."""
+    step, loss, accuracy = (event.fields.get(name) for name in ("step", "loss", "accuracy"))
+    if event.event != "decided" or not isinstance(step, int):
+        return None
+    return step, _number(loss), _number(accuracy)
+
+
+def _number(value: object) -> float | None:
+    return float(value) if isinstance(value, (int, float)) and math.isfinite(value) else None
+
+
+def event_of(event: Happening, who: str) -> dict[str, Any]:
+    """An event in words. `who`: the node that tells it."""
+    return {
+        "at": str(event.at),
+        "ms": event.wall_ms,
+        "event": event.event,
+        "text": sentence(event.event, event.fields, who),
+        "routine": event.event in ROUTINE,
+    }
+
+
+def history_of(explained: Mapping[str, Any]) -> dict[str, Any]:
+    """One VNode's history, the newest first, from what `p2pnet explain --json` prints."""
+    rows = []
+    for row in reversed(explained["history"]):
+        if not row["counts"]:
+            what = f"An entry by {_name(row['orchestrator'])} that does not count: {row['void']}"
+        elif row["kind"] != "claim":
+            what = f"The network was {row['reason']}"
+        elif row["from"]:
+            what = f"Moved from {_name(row['from'])} to {_name(row['host'])}: {row['reason']}"
+        else:
+            what = f"On {_name(row['host'])}: {row['reason']}"
+        commits = row["commits"]
+        rows.append(
+            {
+                "epoch": row["epoch"],
+                "what": what,
+                "by": _name(row["orchestrator"]),
+                "commits": len(commits),
+                "last_commit": commits[-1] if commits else None,
+            }
+        )
+    return {"network": explained["name"], "vnode": explained["vnode"], "rows": rows}
+
+
+def _name(peer_id: str | None) -> str:
+    return "an unknown peer" if peer_id is None else short(peer_id)

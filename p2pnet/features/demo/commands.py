@@ -1,0 +1,108 @@
+"""`p2pnet demo`: trains a network on a local swarm and kills some of its nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from p2pnet.cli.options import Whole, json_option
+from p2pnet.cli.output import ProgressBar, print_json, print_result
+
+
+@click.command()
+@click.option("--nodes", type=Whole(3, 32), default=5, show_default=True, help="How many to start.")
+@click.option("--no-kill", is_flag=True, help="Do not kill any nodes.")
+@click.option("--liar", is_flag=True, help="Kill none, but let a host lie, which others check.")
+@click.option(
+    "--internet", is_flag=True, help="Ten hosts, seven behind home routers. Linux and root only."
+)
+@json_option
+def demo(nodes: int, no_kill: bool, liar: bool, internet: bool, as_json: bool) -> None:
+    """Train a network in a swarm on this machine, and kill three of its nodes.
+
+    The result is compared with plain torch. Exits with 1 if anything deviates, with the end of each
+    node's log. No process is left behind.
+
+    With --internet the hosts are in networks of their own on this machine, and it says which ways
+    calls take to those that nobody can dial. Then homes get slow lines, and train another network
+    in a round. That needs Linux, root, nftables and some minutes.
+
+    \b
+    JSON, one line each:
+    {"event": "said", "text"}
+    {"event": "phase", "name", "seconds"}
+    {"nodes", "killed", "condemned", "relocations", "accuracy", "vnodes", "steps",
+     "model_digest", "equals_torch", "seconds"}: the last line
+    killed: {"peer_id", "what", "seconds"}: the time until the next step was decided
+    --internet adds "hosts", a list of {"peer_id", "place"}, "ways", a list of
+    {"from", "to", "how"} with places in that list, and "round": {"hosts", "counted", "seconds"}
+    """
+    if internet and liar:
+        raise click.UsageError("--internet and --liar are two demos: choose one")
+    if internet and nodes != 5:
+        raise click.UsageError("--internet has ten hosts: leave out --nodes")
+    if nodes < 5 and not no_kill and not liar:
+        raise click.UsageError("fewer than 5 nodes cannot survive three kills: add --no-kill")
+    from p2pnet.features.demo.internet_demo import run_demo_internet
+    from p2pnet.features.demo.local_demo import run_demo
+
+    with _Screen(as_json) as screen:
+        if internet:
+            result = run_demo_internet(not no_kill, screen)
+        else:
+            result = run_demo(nodes, not no_kill and not liar, screen, liar=liar)
+    print_result(result, as_json, _text(result, screen.phases))
+
+
+def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[str]:
+    yield "\nVNodes and their hosts, from the DHT:"
+    for row in result["vnodes"]:
+        yield f"  {row['vnode']:6} {row['peer_id']}  claim {row['epoch']}"
+    if result["relocations"]:
+        yield "Relocated:"
+    for move in result["relocations"]:  # only the orchestrator of that time knew their duration
+        hosts = f"…{move['from'][-8:]} -> …{move['to'][-8:]}"
+        yield f"  {move['vnode']:6} {hosts} ({move['reason']})"
+    for kill in result["killed"]:
+        yield (
+            f"Killed: …{kill['peer_id'][-8:]}, {kill['what']}: the next step was decided "
+            f"{kill['seconds']:.1f} s later"
+        )
+    for lie in result["condemned"]:
+        yield f"Condemned: …{lie['peer_id'][-8:]}, which lied about step {lie['step']}"
+    yield "Phases: " + ", ".join(f"{name} {s:.1f} s" for name, s in phases)
+    yield f"Model digest {result['model_digest']}, bit for bit the same as plain torch."
+    yield (
+        f"Test accuracy {result['accuracy']:.4f} after {result['steps']} steps and "
+        f"{len(result['killed'])} kills, {result['seconds']:.0f} s in total."
+    )
+
+
+class _Screen(ProgressBar):
+    """Shows progress on standard error or, with --json, as one JSON line per event on stdout."""
+
+    def __init__(self, as_json: bool) -> None:
+        super().__init__(not as_json)
+        self.phases: list[tuple[str, float]] = []
+        self._json = as_json
+
+    def say(self, text: str) -> None:
+        """See `demo.Reporter`."""
+        if self._json:
+            print_json({"event": "said", "text": text})
+        else:
+            self._bar.console.print(text, highlight=False, markup=False, soft_wrap=True)
+
+    def phase(self, name: str, seconds: float) -> None:
+        """See `demo.Reporter`."""
+        self.phases.append((name, seconds))
+        if self._json:
+            print_json({"event": "phase", "name": name, "seconds": round(seconds, 2)})
+        else:
+            self.say(f"✓ {name} ({seconds:.1f} s)")
+
+    def steps(self, done: int, of: int, loss: float) -> None:
+        """See `demo.Reporter`."""
+        self.update(total=of, completed=done, description=f"loss {loss:.4f}")

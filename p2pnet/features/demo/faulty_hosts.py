@@ -1,0 +1,160 @@
+"""Hosts that compute something else than they should, for the demo and to test checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Self
+
+import numpy as np
+
+from p2pnet.errors import UsageError
+from p2pnet.graph.attestations import gradient_name, output_name
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.state import Held, to_array
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import Metrics
+
+OUTPUTS, RETURNED, HELD, STATE = "outputs", "returned gradients", "held gradients", "state"
+Spoil = Callable[[Array, Array], Array]  # takes what is right now, and what was a step before
+
+
+@dataclass(frozen=True, slots=True)
+class Lie:
+    """What a host spoils, and how; `accuses`: only when it checks others."""
+
+    what: tuple[str, ...]
+    how: Spoil
+    accuses: bool = False
+
+
+def _noise(array: Array, before: Array) -> Array:
+    return np.asarray(np.random.default_rng(array.size).standard_normal(array.shape, np.float32))
+
+
+def _one_off(array: Array, before: Array) -> Array:
+    array = array.copy()
+    array.flat[0] += 1
+    return array
+
+
+def _one_sample(array: Array, before: Array) -> Array:
+    array = array.copy()
+    array[:1] *= 1.1
+    return array
+
+
+_ALL = (OUTPUTS, RETURNED, HELD)
+_LARGER: Spoil = lambda array, before: array * array.dtype.type(1.01)  # noqa: E731
+LIES: Mapping[str, Lie] = {
+    "random": Lie(_ALL, _noise),
+    "larger": Lie(_ALL, _LARGER),
+    "flipped": Lie(_ALL, lambda array, before: -array),
+    "stale": Lie(_ALL, lambda array, before: before),
+    "zeros": Lie(_ALL, lambda array, before: np.zeros_like(array)),
+    "one-off": Lie(_ALL, _one_off),
+    "nan": Lie(_ALL, lambda array, before: np.full_like(array, np.nan)),
+    "gradients": Lie((RETURNED, HELD), _LARGER),
+    "held": Lie((HELD,), _LARGER),
+    "one-sample": Lie((OUTPUTS,), _one_sample),
+    "state": Lie((STATE,), _LARGER),
+    "accuser": Lie(_ALL, _LARGER, accuses=True),
+}
+
+
+class Liar(StageRunner):
+    """Computes what is right until it is told to lie."""
+
+    def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
+        super().__init__(graph, vnodes, device)
+        self.lies: Callable[[], tuple[str, int]] = lambda: ("", 0)
+        self._before: dict[object, Array] = {}
+
+    def beside(self, vnode: str, step: int) -> Self:
+        """See `StageRunner`."""
+        other = super().beside(vnode, step)
+        other.lies = self.lies
+        return other
+
+    def _spoils(self, what: str, step: int) -> Spoil | None:
+        name, from_step = self.lies()
+        if not name or step < from_step or what not in LIES[name].what:
+            return None
+        if LIES[name].accuses and step != self._again:
+            return None
+        return LIES[name].how
+
+    def _spoil(self, how: Spoil, about: object, array: Array) -> Array:
+        before = self._before.get(about, np.zeros_like(array))
+        self._before[about] = array
+        if array.dtype.kind != "f":
+            return array
+        return how(array, before if before.shape == array.shape else np.zeros_like(array))
+
+    def do_forward(
+        self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], batch_samples: int
+    ) -> tuple[tuple[Array, ...], Metrics | None]:
+        """See `StageRunner`."""
+        outputs, metrics = super().do_forward(stage, step, micro_batch, inputs, batch_samples)
+        if (how := self._spoils(OUTPUTS, step)) is None:
+            return outputs, metrics
+        found: dict[str, Array] = {}
+        for edge, array in zip(self.stages[stage].outputs, outputs, strict=True):
+            if edge.node not in found:
+                found[edge.node] = self._spoil(how, edge.node, array)
+                self._state(step, output_name(micro_batch, edge.node), found[edge.node])
+        if metrics is not None:
+            metrics = replace(metrics, loss=metrics.loss * 1.01)
+        return tuple(found[edge.node] for edge in self.stages[stage].outputs), metrics
+
+    def do_backward(
+        self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array | None]
+    ) -> tuple[Array | None, ...]:
+        """See `StageRunner`."""
+        found = [*super().do_backward(stage, step, micro_batch, gradients)]
+        if (how := self._spoils(RETURNED, step)) is None:
+            return tuple(found)
+        for place, edge in enumerate(self.stages[stage].gives_back):
+            if (array := found[place]) is not None:
+                found[place] = spoilt = self._spoil(how, edge, array)
+                self._state(step, gradient_name(micro_batch, edge.node, edge.slot), spoilt)
+        return tuple(found)
+
+    def _state(self, step: int, name: str, array: Array) -> None:
+        if self.statements is not None:
+            self.statements.made(self.repeats, step, name, array)
+
+    def _share(self, step: int, vnode: str, held: Held) -> None:
+        if (how := self._spoils(HELD, step)) is not None:
+            for place, lane_sum in held.sums.items():
+                for number, tensor in enumerate(lane_sum.total):
+                    right = to_array(tensor).copy()
+                    to_array(tensor)[...] = self._spoil(how, (vnode, place, number), right)
+        super()._share(step, vnode, held)
+
+    def do_apply(self, step: int, norm: float) -> None:
+        """See `StageRunner`."""
+        super().do_apply(step, norm)
+        if (how := self._spoils(STATE, step)) is not None:
+            for component in self._components.values():
+                for param in component.params.values():
+                    weights = to_array(param)
+                    weights[...] = how(weights, weights)
+
+
+def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., Liar]:
+    """For `Breakpoints.make_runner`. `lies`: the name of a lie, "" for none, and its first step."""
+
+    def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> Liar:
+        liar = Liar(graph, vnodes, device)
+        liar.lies = lies
+        return liar
+
+    return make
+
+
+def check_lie(name: str) -> None:
+    """Raises UsageError if there is no such lie."""
+    if name not in LIES:
+        raise UsageError(f"there is no lie {name[:64]!r}: use {', '.join(LIES)}")

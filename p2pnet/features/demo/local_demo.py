@@ -1,0 +1,332 @@
+"""The demo: a swarm on one machine trains a network and survives three kills.
+
+Nothing is simulated: the nodes are separate processes that talk over loopback, and are killed with
+SIGKILL. The trained weights are compared, bit for bit, with the same training in plain torch.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from importlib import resources
+from pathlib import Path
+from typing import Any, Protocol
+
+import yaml
+
+from p2pnet.base.datadir import DataDir
+from p2pnet.base.keys import short
+from p2pnet.client import Client, Network
+from p2pnet.client.local_swarm import LocalNode, LocalSwarm
+from p2pnet.client.session import Session
+from p2pnet.data.datasets import batches, open_data
+from p2pnet.errors import LocalError, P2PNetError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.v1 import control_pb2
+from p2pnet.vnode.state import model_digest
+
+EPOCHS = 12
+BATCH_SIZE = 32
+SEED = 0
+ACCURACY_MIN = 0.95
+BOOTSTRAP_DIES_AFTER = 2  # epochs
+HOST_DIES_AFTER = 5
+ORCHESTRATOR_DIES_AFTER = 8
+LIES_AFTER = 4
+
+
+class Reporter(Protocol):
+    """Shows the demo's progress."""
+
+    def say(self, text: str) -> None:
+        """Something happened."""
+
+    def phase(self, name: str, seconds: float) -> None:
+        """A phase has ended."""
+
+    def steps(self, done: int, of: int, loss: float) -> None:
+        """`done` of `of` steps are trained."""
+
+
+@dataclass
+class DemoSwarm(LocalSwarm):
+    """The nodes of the demo, which can be told to fail."""
+
+    options: tuple[str, ...] = ("--faults",)
+
+    def members_ready(self, rows: list[dict[str, Any]], report: Reporter) -> None:
+        """All are ready."""
+
+    def result(self, report: Reporter, client: Client) -> dict[str, Any]:
+        """What there is to say at the end, for `--json`, too."""
+        return {}
+
+
+def run_demo(
+    nodes: int,
+    kill: bool,
+    report: Reporter,
+    *,
+    liar: bool = False,
+    make: Callable[[Path], DemoSwarm] = DemoSwarm,
+) -> dict[str, Any]:
+    """Runs the demo; returns the result that `p2pnet demo --json` prints last.
+
+    `liar`: the network is checked, and one of its hosts lies from the middle on.
+
+    Raises:
+        P2PNetError: something failed; says what.
+    """
+    started = time.monotonic()
+    with ExitStack() as stack:
+        directory = Path(tempfile.mkdtemp(prefix="p2pnet-demo-"))
+        stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        swarm = make(directory)
+        stack.callback(swarm.close)
+        demo = _Demo(swarm, report, kill, liar)
+        try:
+            result = demo.run(nodes, stack)
+        except P2PNetError as error:
+            logs = "\n".join(
+                f"--- node {node.number} ({'alive' if node.alive else 'gone'})\n"
+                f"{swarm.log_of(node)}"
+                for node in swarm.nodes
+            )
+            raise LocalError(f"the demo failed while {demo.doing}: {error}\n{logs}") from error
+        report.say("stopping the nodes")
+    return {**result, "seconds": round(time.monotonic() - started, 1)}
+
+
+class _Demo:
+    def __init__(self, swarm: DemoSwarm, report: Reporter, kill: bool, liar: bool) -> None:
+        self.doing = "starting"
+        self._swarm = swarm
+        self._report = report
+        self._kill = kill
+        self._liar = liar
+        self._liars: list[str] = []
+        self._killed: list[dict[str, Any]] = []
+        self._killed_at = 0.0
+
+    def run(self, nodes: int, stack: ExitStack) -> dict[str, Any]:
+        with self._phase(f"starting {nodes} nodes"):
+            bootstrap = self._swarm.start_all(nodes)
+        # The client uses the last node, the second is the orchestrator; others may be killed.
+        client = stack.enter_context(Client(data_dir=self._swarm.nodes[-1].data_dir))
+        with self._phase("finding each other"):
+            self._swarm.members_ready(self._swarm.wait_for_members(client), self._report)
+        with self._phase("placing the network"):
+            network = self._submit(client)
+        x, y = open_data("digits:train")
+        with self._phase("training"):
+            self._train(client, network, x, y)
+        with self._phase("testing"):
+            accuracy = self._test(network)
+            digest = network.digest()
+            rows = network.locate()
+        with self._phase("the same in plain torch"):
+            exact = plain_torch_digest(network.graph, x, y) == digest
+        status = network.status()
+        moves = [
+            {
+                "vnode": move.vnode,
+                "from": move.from_host,
+                "to": move.to_host,
+                "seconds": round(move.seconds, 2),
+                "reason": move.reason,
+            }
+            for move in status.relocations
+        ]
+        condemned = network.quarantined()
+        self._check(accuracy, exact, moves, rows)
+        if [row["peer_id"] for row in condemned] != self._liars:
+            raise LocalError(f"the liars are {self._liars}, but condemned were {condemned}")
+        assert bootstrap.exists()
+        return {
+            "nodes": nodes,
+            "killed": self._killed,
+            "condemned": condemned,
+            "relocations": moves,
+            "accuracy": accuracy,
+            "vnodes": rows,
+            "steps": int(status.committed_step),
+            "model_digest": digest,
+            "equals_torch": exact,
+            **self._swarm.result(self._report, client),
+        }
+
+    def _submit(self, client: Client) -> Network:
+        spec = yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
+        if self._liar:
+            spec["check"] = "all"
+        first = self._orchestrator.peer_id
+        network = client.submit(spec, orchestrator=first, hosts_min=min(len(self._swarm.nodes), 6))
+        hosts = {row["peer_id"] for row in network.locate()}
+        self._report.say(f"{len(network.info.vnodes)} VNodes on {len(hosts)} hosts")
+        return network
+
+    def _train(self, client: Client, network: Network, x: Any, y: Any) -> None:
+        total = -(-len(x) // BATCH_SIZE) * EPOCHS
+
+        def on_step(step: int, loss: float) -> None:
+            self._note_recovery()
+            self._report.steps(step, total, loss)
+
+        def on_epoch(row: dict[str, Any]) -> None:
+            self._report.say(
+                f"epoch {row['epoch']}: loss {row['loss']:.4f}, accuracy {row['accuracy']:.4f}, "
+                f"{row['samples_per_s']:.0f} samples/s"
+            )
+            if self._kill and row["epoch"] == BOOTSTRAP_DIES_AFTER:
+                self._kill_bootstrap()
+            if self._kill and row["epoch"] == HOST_DIES_AFTER:
+                self._kill_in_backward(client, network)
+            if self._kill and row["epoch"] == ORCHESTRATOR_DIES_AFTER:
+                self._kill_orchestrator()
+            if self._liar and row["epoch"] == LIES_AFTER:
+                self._let_lie(client, network)
+
+        network.train(
+            lambda epoch: batches(x, y, BATCH_SIZE, SEED, epoch),
+            epochs=EPOCHS,
+            on_step=on_step,
+            on_epoch=on_epoch,
+        )
+
+    def _kill_bootstrap(self) -> None:
+        node = self._swarm.nodes[0]
+        self._killed_now(node, "bootstrap peer")
+        self._report.say(f"SIGKILL to the bootstrap peer {short(node.peer_id)}")
+
+    def _kill_orchestrator(self) -> None:
+        self._killed_now(self._orchestrator, "orchestrator")
+        self._report.say(f"SIGKILL to the orchestrator {short(self._orchestrator.peer_id)}")
+
+    @property
+    def _orchestrator(self) -> LocalNode:
+        return self._swarm.nodes[1]
+
+    def _killed_now(self, node: LocalNode, what: str) -> None:
+        self._swarm.kill(node)
+        self._killed.append({"peer_id": node.peer_id, "what": what})
+        self._killed_at = time.monotonic()
+
+    def _note_recovery(self) -> None:
+        """Reports the time since the last kill, at the first step decided after it."""
+        if self._killed and "seconds" not in self._killed[-1]:
+            seconds = round(time.monotonic() - self._killed_at, 2)
+            self._killed[-1]["seconds"] = seconds
+            self._report.say(f"the next step was decided {seconds:.1f} s after the kill")
+
+    def _kill_in_backward(self, client: Client, network: Network) -> None:
+        """Kills the host of a Linear inside its next backward pass."""
+        vnode, node = self._some_linear(network)
+
+        async def stop_and_kill() -> None:
+            step = await _break(node, "backward", vnode)
+            what = f"host of {vnode}, inside the backward pass of step {step}"
+            self._killed_now(node, what)
+            shutil.rmtree(node.data_dir)
+            self._report.say(
+                f"SIGKILL to {short(node.peer_id)} inside the backward pass of {vnode}, "
+                f"step {step}; its disk is gone too"
+            )
+
+        client.start(stop_and_kill())
+
+    def _let_lie(self, client: Client, network: Network) -> None:
+        """Has the host of a Linear make its results 1 % larger from now on."""
+        _, node = self._some_linear(network)
+        self._liars.append(node.peer_id)
+
+        async def lie() -> None:
+            await _break(node, "lie", "larger")
+            self._report.say(f"{short(node.peer_id)} makes all its results 1 % larger from now on")
+
+        client.start(lie())
+
+    def _some_linear(self, network: Network) -> tuple[str, LocalNode]:
+        """A Linear, if possible, and its host: neither the orchestrator nor the client's node."""
+        spared = (self._orchestrator.peer_id, self._swarm.nodes[-1].peer_id)
+        place = {row["vnode"]: row["peer_id"] for row in reversed(network.locate())}
+        linears_first = sorted(network.graph.nodes, key=lambda node: node.type != "Linear")
+        vnode = next(node.id for node in linears_first if place[node.id] not in spared)
+        return vnode, self._swarm.by_peer(place[vnode])
+
+    def _test(self, network: Network) -> float:
+        x, y = open_data("digits:test")
+        return float((network(x).argmax(axis=1) == y).mean())
+
+    def _check(
+        self, accuracy: float, exact: bool, moves: list[dict[str, Any]], rows: list[dict[str, Any]]
+    ) -> None:
+        self.doing = "checking the result"
+        dead = {kill["peer_id"] for kill in self._killed}
+        if self._kill and len(dead) != 3:
+            raise LocalError(f"{len(dead)} of 3 peers were killed")
+        if self._kill and not moves:
+            raise LocalError("no VNode was relocated")
+        if any(row["peer_id"] in dead for row in rows):
+            raise LocalError("the DHT says that a dead peer hosts a VNode")
+        if accuracy < ACCURACY_MIN:
+            raise LocalError(f"the test accuracy is {accuracy:.4f}, under {ACCURACY_MIN}")
+        if not exact:
+            raise LocalError("the weights differ from the same training in plain torch")
+
+    @contextmanager
+    def _phase(self, name: str) -> Iterator[None]:
+        self.doing = name
+        started = time.monotonic()
+        yield
+        self._report.phase(name, time.monotonic() - started)
+
+
+async def _break(node: LocalNode, point: str, what: str) -> int:
+    """Has a node fail at a point; returns the step at which it has."""
+    request = control_pb2.BreakRequest(point=point, vnode=what)
+    session = Session(DataDir(node.data_dir).socket())
+    try:
+        reply = await session.ask_node(request, timeout_s=60.0)
+    finally:
+        await session.close()
+    return reply.step
+
+
+def plain_torch_digest(graph: CompiledGraph, x: Any, y: Any) -> str:
+    """The `model_digest` of the same training in one process, with torch's own optimizer."""
+    import torch
+    from torch import nn
+
+    from p2pnet.vnode.layers.components import init_seed
+    from p2pnet.vnode.layers.modules import Add
+
+    torch.set_num_threads(1)
+    layers: dict[str, nn.Module] = {}
+    for node in graph.nodes:
+        torch.manual_seed(init_seed(graph.seed, node.id))
+        kind = Add if node.type == "Add" else getattr(nn, node.type)
+        layers[node.id] = kind(**node.config)
+    ours = ("class_dim", "weight")  # torch has its classes in dimension 1, and no equal weights
+    options = {key: value for key, value in graph.loss.config.items() if key not in ours}
+    loss_of = getattr(nn, graph.loss.type)(**options)
+    params = [param for layer in layers.values() for param in layer.parameters()]
+    optimizer = getattr(torch.optim, graph.optimizer.type)(params, **graph.optimizer.config)
+    for epoch in range(1, EPOCHS + 1):
+        for x_batch, y_batch in batches(x, y, BATCH_SIZE, SEED, epoch):
+            values = {"x": torch.from_numpy(x_batch)}
+            for node in graph.nodes:
+                values[node.id] = layers[node.id](*(values[ref] for ref in node.inputs))
+            loss = loss_of(values[graph.output], torch.from_numpy(y_batch))
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+    weights = {
+        f"{vnode}.{name}": tensor.detach().numpy()
+        for vnode, layer in layers.items()
+        for name, tensor in layer.state_dict().items()
+    }
+    return model_digest(weights)

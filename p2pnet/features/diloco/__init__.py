@@ -1,0 +1,1 @@
+"""Training in rounds over slow links, by DiLoCo (Douillard et al., 2023)."""

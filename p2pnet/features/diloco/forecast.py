@@ -1,0 +1,57 @@
+"""How fast peers would train a network in rounds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from p2pnet.features.diloco import round as rounds
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.orchestrator.placement.cost_model import (
+    UNMEASURED_BYTES_PER_S,
+    HostView,
+    compute_ns,
+    work_of,
+)
+
+VALUE_BYTES = 0.5  # of an update on the wire
+
+
+def forecast(
+    graph: CompiledGraph, hosts: Sequence[HostView], *, batch_size: int, step_s: float, me: str
+) -> dict[str, Any] | None:
+    """As `p2pnet plan --json` prints it; None: there are no rounds, or no peer has room.
+
+    Args:
+        step_s: what a step takes on `me`, as measured; 0: as estimated.
+    """
+    needed = sum(map(graph.memory_bytes, graph.vnodes()))
+    work = [work_of(graph, vnode, batch_size) for vnode in graph.vnodes()]
+    took_s = {
+        host.peer_id: sum(compute_ns(it, host) for it in work) / 1e9
+        for host in hosts
+        if host.memory_free_bytes >= needed or host.peer_id == me
+    }
+    if not (graph.rounds and took_s):
+        return None
+    here_s = took_s.get(me, min(took_s.values()))
+    off = step_s / here_s if step_s else 1.0  # the same everywhere, as far as anybody knows
+    speeds = {peer: batch_size / (seconds * off) for peer, seconds in took_s.items()}
+    shares = rounds.divided(batch_size, speeds, graph.micro_batches)
+    train_s = graph.rounds * max(share / speeds[peer] for peer, share in shares.items())
+    update = VALUE_BYTES * sum(map(graph.gradient_values, graph.vnodes()))
+    lines = [
+        min(host.up_bytes_per_s or UNMEASURED_BYTES_PER_S,
+            host.down_bytes_per_s or UNMEASURED_BYTES_PER_S)
+        for host in hosts if host.peer_id in shares
+    ]  # fmt: skip
+    share_s = update * (len(shares) - 1) / min(lines)  # everybody gets all updates
+    rate = batch_size * graph.rounds / (train_s + share_s)
+    return {
+        "peers": len(shares),
+        "step_ms": round(here_s * off * 1e3, 1),
+        "round_s": round(train_s + share_s, 1),
+        "sharing_s": round(share_s, 1),
+        "samples_per_s": round(rate, 1),
+        "times": round(rate * here_s * off / batch_size, 2),
+    }

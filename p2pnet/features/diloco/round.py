@@ -1,0 +1,393 @@
+"""A round of a network whose peers train apart: who takes part, and what counts. Pure.
+
+Each peer trains the whole network alone for some steps, from the last commit on. What that has
+changed is its update. Once most of them are there the round ends, and all updates together give the
+next commit: see `p2pnet.features.diloco.outer_step`.
+
+That outer step is deterministic, and every peer that is ready computes it, also those that were
+late or had no share of the batch: so being fast gives no say. The orchestrator's own result decides
+if it has one; else that of a majority.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import statistics
+from collections import Counter
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from google.protobuf.message import DecodeError
+
+from p2pnet.base import keys
+from p2pnet.base.core import Tick
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.log.history import History
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
+
+TRAINERS_MAX = 64
+STEPS_MAX, SAMPLES_MAX = 10_000, 1 << 20  # of a unit
+
+
+# Who computes how much
+
+
+def divided(
+    batch_size: int, speeds: Mapping[str, float], smallest: int = 1, most: int = TRAINERS_MAX
+) -> dict[str, int]:
+    """How many samples of a step each peer takes, so that all need the same time.
+
+    Args:
+        speeds: in any unit; 0: not known, so as fast as the others.
+        smallest: the fewest samples that the network takes. If a batch does not suffice for all,
+            the fastest peers take part.
+    """
+    known = [speed for speed in speeds.values() if speed > 0]
+    usual = statistics.median(known) if known else 1.0
+    rates = {peer: speeds[peer] or usual for peer in sorted(speeds)}
+    places = min(most, max(1, batch_size // smallest))
+    chosen = sorted(rates, key=lambda peer: -rates[peer])[:places]
+    total = math.fsum(rates[peer] for peer in chosen)
+    exact = {peer: batch_size * rates[peer] / total for peer in sorted(chosen)}
+    found = {peer: max(smallest, int(share)) for peer, share in exact.items()}
+    left = batch_size - sum(found.values())
+    for peer in sorted(exact, key=lambda peer: found[peer] - exact[peer])[: max(0, left)]:
+        found[peer] += 1
+    return found
+
+
+# What a peer has trained
+
+
+def base_of(
+    step: int, states: Mapping[str, common_pb2.BlobRef], told: Iterable[common_pb2.Signed]
+) -> bytes:
+    """What a round begins with: SHA-256 of a commit's step and states, and of how to train.
+
+    `told`: the job, and what else is said of that.
+    """
+    whole = hashlib.sha256(str(step).encode())
+    for vnode in sorted(states):
+        whole.update(b"\0" + vnode.encode() + b"\0" + states[vnode].digest)
+    for signed in told:
+        whole.update(keys.sha256(signed.payload))
+    return whole.digest()
+
+
+def told_in(history: History) -> tuple[common_pb2.Signed, ...]:
+    """The job of a network's log, and what else is said of how to train."""
+    job = () if history.job is None else (history.job.signed,)
+    return (*job, *history.terms.signed)
+
+
+def base_in(history: History, commit: log_pb2.Commit) -> bytes:
+    """See `base_of`: of a commit of a network's log."""
+    return base_of(int(commit.step), commit.states, told_in(history))
+
+
+def open_unit(
+    signed: common_pb2.Signed, network_id: str, bases: Container[bytes], trainer: str = ""
+) -> tuple[str, pnode_pb2.Unit]:
+    """Who has trained a unit, and the unit.
+
+    Args:
+        trainer: whose unit it repeats; "": nobody's.
+
+    Raises:
+        MalformedError, ForgedError: it is not one of a round that begins with one of `bases`.
+    """
+    peer = keys.verify(keys.UNIT, signed)
+    try:
+        unit = pnode_pb2.Unit.FromString(signed.payload)
+    except DecodeError:
+        raise MalformedError("what a peer has trained in a round cannot be read") from None
+    if (unit.network_id, unit.trainer) != (network_id, trainer) or unit.base not in bases:
+        raise ForgedError("a peer shows something else than what it had to train")
+    if not (0 < unit.steps <= STEPS_MAX and 0 < unit.samples <= SAMPLES_MAX):
+        raise MalformedError("a peer has trained no steps, or too many")
+    if len(unit.update.digest) != 32 or not math.isfinite(unit.loss):
+        raise MalformedError("a peer has trained something without an update or a loss")
+    return peer, unit
+
+
+# The course of a round
+
+PATIENCE = 1.0  # how long the rest is waited for: its share of the work, times the time so far
+GRACE_S = 5.0
+STALL_S = 600.0  # without a step, or an answer
+NO_MAJORITY = "no majority of the peers has the same result"
+INVALID = "its update is invalid"
+
+
+@dataclass(frozen=True, slots=True)
+class Working:
+    """A peer trains, and has done so many steps."""
+
+    peer: str
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Finished:
+    """A peer has an update of so many samples. `unsure`: it only counts once it is `Checked`."""
+
+    peer: str
+    samples: int
+    unsure: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """Others have trained the same as a peer. `why`: its update does not count."""
+
+    peer: str
+    why: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """A peer does not take part, or does not answer now."""
+
+    peer: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class Folded:
+    """A peer has the states after the round, of this digest.
+
+    Or it has none yet, as it cannot fetch the updates of `missing`. `invalid`: those that it has
+    left out.
+    """
+
+    peer: str
+    digest: bytes = b""
+    missing: tuple[str, ...] = ()
+    invalid: tuple[str, ...] = ()
+
+
+Event = Working | Finished | Checked | Failed | Folded | Tick
+
+
+@dataclass(frozen=True, slots=True)
+class Fold:
+    """The updates of these peers count, and no others: all `Round.peers` are to fold them."""
+
+    peers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """The round is over: `holders` have the same new states."""
+
+    holders: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """The round has no result: another one begins with the same commit."""
+
+    why: str
+
+
+Effect = Fold | Commit | GiveUp
+
+
+class Phase(Enum):
+    """How far a round is."""
+
+    TRAINING = auto()
+    FOLDING = auto()
+    OVER = auto()
+
+
+@dataclass(slots=True)
+class Part:
+    """What a peer has done in a round. `why`: why it does not count."""
+
+    samples: int  # in each step
+    steps: int = 0
+    update: int = 0  # the samples of its update; 0: it has none yet, or a false one
+    unsure: bool = False
+    why: str = ""
+    heard_at: float = 0.0  # that it has got further
+
+
+@dataclass(slots=True)
+class Round:
+    """One round of the peers that take part.
+
+    Args:
+        shares: how many samples of a step each takes; see `divided`.
+        me: the orchestrator's node.
+        idle: peers that are ready but have no share.
+        verified: no majority stands in for `me` while that is present.
+    """
+
+    shares: Mapping[str, int]
+    began: float
+    me: str = ""
+    idle: Collection[str] = ()
+    verified: bool = False
+    phase: Phase = Phase.TRAINING
+    parts: dict[str, Part] = field(init=False)
+    counted: tuple[str, ...] = ()  # whose updates are folded
+    _until: float | None = None
+    _absent: set[str] = field(default_factory=set)
+    _votes: dict[str, Folded] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.parts = {
+            peer: Part(share, heard_at=self.began) for peer, share in sorted(self.shares.items())
+        }
+
+    @property
+    def peers(self) -> tuple[str, ...]:
+        """Everybody who computes the outer step."""
+        return (*self.parts, *self.idle)
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """See `p2pnet.base.core.Core`."""
+        if self.phase is Phase.OVER:
+            return []
+        if isinstance(event, Failed):
+            self._absent.add(event.peer)
+        elif isinstance(event, Working | Finished | Folded):
+            self._absent.discard(event.peer)
+        match event:
+            case Working(peer, steps) if self.phase is Phase.TRAINING:
+                part = self.parts[peer]
+                if steps != part.steps or part.why:
+                    part.steps, part.why, part.heard_at = steps, "", now
+            case Checked(peer, why):
+                part = self.parts[peer]
+                part.unsure = False
+                if why:
+                    part.update, part.why = 0, why
+                    if peer in self.counted:
+                        return self._fold_others((peer,), now) or self._give_up(why)
+                elif self.phase is Phase.TRAINING:
+                    self._wait_for_rest(now)
+            case Finished(peer, samples, unsure) if not self.parts[peer].update:
+                part = self.parts[peer]
+                part.update, part.unsure, part.why, part.heard_at = samples, unsure, "", now
+                if self.phase is Phase.FOLDING:
+                    self.parts[peer].why = "came too late"
+                else:
+                    self._wait_for_rest(now)
+            case Failed(peer, why) if peer in (self.counted or self.parts):
+                self.parts[peer].why = why
+            case Folded(peer) if self.phase is Phase.FOLDING:
+                self._votes[peer] = event
+                if peer in self.counted:
+                    self.parts[peer].why = ""
+        if self.phase is Phase.TRAINING:
+            return self._training(now)
+        return self._folding(now)
+
+    def deadline(self) -> float | None:
+        """See `p2pnet.base.core.Core`."""
+        if self.phase is Phase.OVER:
+            return None
+        times = [part.heard_at + STALL_S for part in self._working() if not part.unsure]
+        if self._until is not None:
+            times.append(self._until)
+        return min(times, default=None)
+
+    def check(self) -> None:
+        """See `p2pnet.base.core.Core`."""
+        assert all(self.parts[peer].update for peer in self.counted)
+        assert self.phase is Phase.TRAINING or self.counted or self.phase is Phase.OVER
+
+    def _wait_for_rest(self, now: float) -> None:
+        """Sets a deadline once half of the work is there.
+
+        To wait costs all others as much of the time as it takes, and gains the share of the rest.
+        """
+        whole = sum(part.samples for part in self.parts.values() if not part.why)
+        left = sum(part.samples for part in self._working()) / whole
+        if left <= 0.5:
+            self._until = now + (now - self.began) * left * PATIENCE + GRACE_S
+
+    def _working(self) -> list[Part]:
+        if self.phase is not Phase.TRAINING:
+            return []
+        parts = self.parts.values()
+        return [part for part in parts if (not part.update or part.unsure) and not part.why]
+
+    def _training(self, now: float) -> list[Effect]:
+        for part in self._working():
+            if now >= part.heard_at + STALL_S and not part.unsure:
+                part.why = "stands still"
+        done = {it: part for it, part in self.parts.items() if part.update and not part.unsure}
+        is_late = self._until is not None and now >= self._until
+        if self._working() and not is_late:
+            return []
+        if not done:
+            why = next((part.why for part in self.parts.values() if part.why), "nobody is here")
+            return self._give_up(why)
+        for part in self._working():
+            part.why = f"is late: {part.steps} steps were done"
+            if part.unsure:
+                part.why = "was not checked in time"
+        return self._fold(tuple(done), now)
+
+    def _fold(self, peers: tuple[str, ...], now: float) -> list[Effect]:
+        self.phase, self.counted, self._until = Phase.FOLDING, peers, now + STALL_S
+        self.began = now
+        self._votes.clear()
+        return [Fold(peers)]
+
+    def _fold_others(self, without: Collection[str], now: float) -> list[Effect]:
+        left = tuple(peer for peer in self.counted if peer not in without)
+        return self._fold(left, now) if left else []
+
+    def _folding(self, now: float) -> list[Effect]:
+        present = [peer for peer in self.peers if peer not in self._absent]
+        votes = {peer: self._votes[peer] for peer in present if peer in self._votes}
+        has_own = self.me in votes and bool(votes[self.me].digest)
+        voters = [self.me] if has_own or (self.verified and self.me in present) else present
+        cast = [votes[peer] for peer in voters if peer in votes]
+        assert self._until is not None
+        for digest, count in Counter(vote.digest for vote in cast).items():
+            if digest and 2 * count > len(voters):
+                # The trainers get a moment to finish, or they would have to download the result.
+                rest = sum(peer in present and peer not in votes for peer in self.counted)
+                wait_s = (now - self.began) * rest / len(self.counted) * PATIENCE + GRACE_S
+                if sum(vote.digest == digest for vote in votes.values()) > 1:
+                    self._until = min(self._until, now + wait_s)
+                return [] if rest and now < self._until else self._commit(digest, votes)
+        is_final = len(cast) == len(voters) or now >= self._until
+        lacking = {peer: sum(peer in vote.missing for vote in cast) for peer in self.counted}
+        needed = len(cast) / 2 if is_final else (len(voters) + 1) / 2
+        if unusable := [peer for peer, count in lacking.items() if count and count >= needed]:
+            return self._drop(unusable, cast, now)
+        if not is_final:
+            return []
+        return self._give_up(NO_MAJORITY if cast else "nobody is left")
+
+    def _drop(self, unusable: Sequence[str], votes: Sequence[Folded], now: float) -> list[Effect]:
+        """Folds again without updates that most voters cannot use."""
+        for peer in unusable:
+            is_invalid = any(peer in vote.invalid for vote in votes)
+            self.parts[peer].why = INVALID if is_invalid else "its update could not be fetched"
+        if len(self.counted) == 1:
+            return self._give_up("no update can be used")
+        largest = max(unusable, key=lambda peer: self.parts[peer].update)
+        return self._fold_others(unusable, now) or self._fold((largest,), now)
+
+    def _commit(self, digest: bytes, votes: Mapping[str, Folded]) -> list[Effect]:
+        holders = tuple(peer for peer, vote in votes.items() if vote.digest == digest)
+        for peer in self.counted:
+            if peer in votes and votes[peer].digest not in (b"", digest):
+                self.parts[peer].why = "has another result than the others"
+            elif peer in votes[holders[0]].invalid:
+                self.parts[peer].why = INVALID
+        self.phase = Phase.OVER
+        return [Commit(holders)]
+
+    def _give_up(self, why: str) -> list[Effect]:
+        self.phase = Phase.OVER
+        return [GiveUp(why)]

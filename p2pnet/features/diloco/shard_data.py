@@ -1,0 +1,92 @@
+"""The shard of a dataset that a peer trains on in rounds, for trainers, verifiers and audits."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Sequence
+
+import numpy as np
+
+from p2pnet.data.fitting import fit, holds_text, sequence_length
+from p2pnet.data.shards import Assembled
+from p2pnet.errors import RefusedError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.hops.tensors import Array
+from p2pnet.records.datasets import OpenDataset
+
+SHARD_BYTES_MAX = 256 << 20  # of a larger dataset each peer takes other parts
+
+Data = tuple[Array, Array]
+
+
+def parts_of(dataset: OpenDataset, peer: str) -> Sequence[int]:
+    """The parts of a dataset that a peer trains on: all if it is small, else some of its own."""
+    parts, size_bytes = range(len(dataset.about.parts)), int(dataset.about.size_bytes)
+    count = max(1, SHARD_BYTES_MAX * len(parts) // max(1, size_bytes))
+    if count >= len(parts):
+        return parts
+    return sorted(
+        parts, key=lambda part: hashlib.sha256(dataset.about.parts[part] + peer.encode()).digest()
+    )[:count]
+
+
+async def load_shard(
+    graph: CompiledGraph, dataset: OpenDataset, peer: str, fetch: Callable[[int], Awaitable[bytes]]
+) -> Data:
+    """A peer's samples and targets, from the parts that `fetch` returns by number.
+
+    Raises:
+        RefusedError: the network cannot take them (code BAD_REQUEST).
+        ForgedError: a part is not as the dataset describes it.
+    """
+    columns = [(column.dtype, tuple(map(int, column.shape))) for column in dataset.about.columns]
+    in_part = int(dataset.about.part_samples)
+    xs, ys = [], []
+    try:
+        for rows in _row_ranges(graph, dataset, peer):
+            parts = range(rows.start // in_part, -(-rows.stop // in_part))
+            first, end = parts.start * in_part, min(parts.stop * in_part, dataset.about.samples)
+            stored = await asyncio.to_thread(Assembled, end - first, columns)
+            for part in parts:
+                start = part * in_part
+                content = await fetch(part)
+                await asyncio.to_thread(
+                    stored.put, start - first, min(in_part, end - start), content
+                )
+            wanted = slice(rows.start - first, rows.stop - first)
+            xs.append(stored.x[wanted])
+            ys.append(stored.y[wanted])
+        return await asyncio.to_thread(fit, graph, _joined(xs), _joined(ys))
+    except UsageError as error:
+        raise RefusedError(str(error), code=BAD_REQUEST) from None
+
+
+def select_shard(graph: CompiledGraph, dataset: OpenDataset, peer: str, data: Data) -> Data:
+    """What `load_shard` returns, for whoever has all samples as `fit` makes them."""
+    size = _rows_per_sample(graph, dataset)
+    ranges = _row_ranges(graph, dataset, peer)
+    x, y = ([array[rows.start // size : rows.stop // size] for rows in ranges] for array in data)
+    return _joined(x), _joined(y)
+
+
+def _row_ranges(graph: CompiledGraph, dataset: OpenDataset, peer: str) -> list[range]:
+    """The stored rows of a peer's shard. Of a text it has the sequences that lie within a part."""
+    parts, total = parts_of(dataset, peer), int(dataset.about.samples)
+    if len(parts) == len(dataset.about.parts):
+        return [range(total)]
+    size, in_part = _rows_per_sample(graph, dataset), int(dataset.about.part_samples)
+    bounds = ((part * in_part, min((part + 1) * in_part, total)) for part in parts)
+    aligned = (range(start + -start % size, stop - stop % size) for start, stop in bounds)
+    return [rows for rows in aligned if rows] or [range(min(size, total))]
+
+
+def _rows_per_sample(graph: CompiledGraph, dataset: OpenDataset) -> int:
+    """A text is stored as one row a byte."""
+    x = dataset.about.columns[0]
+    return sequence_length(graph) if holds_text(x.dtype, tuple(x.shape)) else 1
+
+
+def _joined(arrays: Sequence[Array]) -> Array:
+    return arrays[0] if len(arrays) == 1 else np.concatenate(arrays)

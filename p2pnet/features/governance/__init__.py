@@ -1,0 +1,1 @@
+"""Governance: charters, proposals, releases and services."""

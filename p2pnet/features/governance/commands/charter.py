@@ -1,0 +1,399 @@
+"""`p2pnet charter`, `propose`, `proposals`, `sign`, `object`, `fork`: people who govern a model."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import click
+
+from p2pnet.base.units import parse_duration
+from p2pnet.cli.networks import access_of, may_export_option, may_infer_option, may_train_option
+from p2pnet.cli.options import (
+    AnyPath,
+    Asked,
+    Parsed,
+    Verbs,
+    Whole,
+    client_options,
+    data_dir_option,
+    json_option,
+)
+from p2pnet.cli.output import show_key
+from p2pnet.errors import NotFoundError, UsageError
+
+charter_option = click.option(
+    "--charter", "charter_id", default="", metavar="ID",
+    help="Default: the one that you last began, signed, forked to, or named to `charter show`.",
+)  # fmt: skip
+why_option = click.option(
+    "--why", default="", metavar="TEXT", help="Shown to everybody; up to 200 characters."
+)
+
+
+@click.group(cls=Verbs)
+def charter() -> None:
+    """Govern a model together: some of its governors decide for all (docs/governance.md).
+
+    KEY is a governor's public key, as `p2pnet charter key` prints it.
+    """
+
+
+@charter.command()
+@data_dir_option
+@json_option
+def key(data_dir: Path, as_json: bool) -> None:
+    """Show your public key, by which others name you as a governor; creates it if it is missing.
+
+    It is the one that signs the networks that you submit. JSON: {"governor", "file"}.
+    """
+    show_key(data_dir / "owner", "governor", as_json)
+
+
+@charter.command()
+@click.argument("name")
+@click.option(
+    "--governor", "governors", multiple=True, required=True, metavar="KEY",
+    help="Who decides; repeatable, up to 16.",
+)  # fmt: skip
+@click.option("--threshold", type=Whole(1), required=True, help="How many governors must sign.")
+@may_train_option
+@may_infer_option
+@may_export_option
+@why_option
+@client_options
+def new(
+    name: str,
+    governors: tuple[str, ...],
+    threshold: int,
+    may_train: tuple[str, ...],
+    may_infer: tuple[str, ...],
+    may_export: tuple[str, ...],
+    why: str,
+    asked: Asked,
+) -> None:
+    """Begin a charter. It holds once enough governors have signed it.
+
+    JSON: as of `proposals`.
+    """
+    access = access_of(may_train, may_infer, may_export)
+    with asked.connect() as client:
+        row = client.new_charter(name, governors, threshold, access=access, why=why)
+    lines = [f"Charter {row['charter']}", *_proposal_text(row)]
+    if row["changes"]["train"]["would_be"] == "anyone":
+        lines += [
+            "Anyone in the swarm may train its model on any data, and so ruin it. `p2pnet propose "
+            "--train owner` leaves training to the governors, `--train-on DATA` fixes the data."
+        ]
+    if row["missing"]:
+        lines += [f"Other governors: p2pnet sign {row['id']} --charter {row['charter']}"]
+    asked.print(row, lines)
+
+
+@charter.command()
+@click.argument("charter_id", metavar="[ID]", default="")
+@click.option(
+    "--release-key", "only_key", is_flag=True,
+    help="Print only the key that signs exported releases, as PEM.",
+)  # fmt: skip
+@client_options
+def show(charter_id: str, only_key: bool, asked: Asked) -> None:
+    """Show what holds. Other verbs mean this charter from then on.
+
+    JSON: {"id", "name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
+    "governors", "threshold", "train", "infer", "export", "datasets", "release", "networks",
+    "owners", "release_key", "contradiction"}; `contradiction`: another decision that cannot hold
+    beside this one, or null.
+    """
+    from p2pnet.features.governance.charters import WORDS
+
+    with asked.connect() as client:
+        if charter_id:
+            client.choose_charter(charter_id)
+        if only_key:
+            click.echo(client.release_key(), nl=False)
+            return
+        row = client.charter()
+    lines = [
+        f"{row['name']}  {row['id']}",
+        f"  decided    {_decision(row)}",
+        f"  governors  {row['threshold']} of {len(row['governors'])} decide",
+        *(f"             {governor}" for governor in row["governors"]),
+    ]
+    for what in ("train", "infer", "export", "datasets", "release", "networks"):
+        lines += [f"  {WORDS.get(what, what)}: {_term(what, row[what])}"]
+    if clash := row["contradiction"]:
+        lines += [
+            f"Governors have also signed {_decision(clash)}, which contradicts this. Ask them: a "
+            "key may be stolen."
+        ]
+    asked.print(row, lines)
+
+
+@charter.command()
+@charter_option
+@client_options
+def history(charter_id: str, asked: Asked) -> None:
+    """Show all decisions, also those before a fork.
+
+    JSON: a list of {"name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
+    "changes"}; `changes`: {"is", "would_be"} by what they change.
+    """
+    with asked.connect() as client:
+        rows = client.charter_history(charter_id)
+    lines = (
+        line
+        for row in rows
+        for line in (f"{row['name']}: {_decision(row)}", *_changes_text(row["changes"]))
+    )
+    asked.print(rows, lines)
+
+
+@click.command()
+@click.option("--release", "step", type=Whole(1), metavar="STEP",
+              help="Release the weights after this step, for who names the charter.")  # fmt: skip
+@click.option("--of", default="", metavar="NETWORK",
+              help="For --release and --train-on. Default: as last time.")  # fmt: skip
+@click.option("--as", "name", default="", metavar="NAME",
+              help="With --release: its name. Default: NETWORK-STEP.")  # fmt: skip
+@click.option("--allow", multiple=True, metavar="PEER",
+              help="With --release: only this peer may orchestrate it; repeatable. Default: as for "
+              "NETWORK.")  # fmt: skip
+@click.option("--add-governor", "add", multiple=True, metavar="KEY", help="Repeatable.")
+@click.option("--remove-governor", "remove", multiple=True, metavar="KEY", help="Repeatable.")
+@click.option("--threshold", type=Whole(1), help="How many governors must sign from then on.")
+@click.option("--train-on", "datasets", multiple=True, metavar="DATA",
+              help="Allow training only on this data, instead of that before; repeatable. A "
+              "dataset, or as for `train --data`.")  # fmt: skip
+@click.option("--train-on-any", "any_data", is_flag=True, help="Allow training on any data again.")
+@click.option("--host", "networks", multiple=True, metavar="NETWORK",
+              help="Have volunteers host this network, too; repeatable.")  # fmt: skip
+@click.option("--drop", multiple=True, metavar="NETWORK", help="No longer; repeatable.")
+@click.option(
+    "--release-key", "key_file", type=AnyPath(dir_okay=False, exists=True, path_type=Path),
+    metavar="FILE", help="The public P-256 key, as PEM, of who signs exported releases.",
+)  # fmt: skip
+@may_train_option
+@may_infer_option
+@may_export_option
+@why_option
+@click.option("--for", "for_s", type=Parsed("duration", parse_duration), default="14d",
+              show_default=True, metavar="DURATION", help="When it lapses, up to 90d.")  # fmt: skip
+@charter_option
+@client_options
+def propose(
+    step: int | None,
+    of: str,
+    name: str,
+    allow: tuple[str, ...],
+    add: tuple[str, ...],
+    remove: tuple[str, ...],
+    threshold: int | None,
+    datasets: tuple[str, ...],
+    any_data: bool,
+    networks: tuple[str, ...],
+    drop: tuple[str, ...],
+    key_file: Path | None,
+    may_train: tuple[str, ...],
+    may_infer: tuple[str, ...],
+    may_export: tuple[str, ...],
+    why: str,
+    for_s: float,
+    charter_id: str,
+    asked: Asked,
+) -> None:
+    """Propose a change of a charter, and sign it.
+
+    It holds once enough governors have signed it. New governors must sign, too: enough of those
+    until then, and enough of those from then on. JSON: as of `proposals`.
+    """
+    if datasets and any_data:
+        raise UsageError("--train-on-any allows all data: leave it out, or --train-on")
+    with asked.connect() as client:
+        row = client.propose(
+            charter_id,
+            release=step,
+            of=of,
+            name=name,
+            allow=allow,
+            add_governors=add,
+            remove_governors=remove,
+            threshold=threshold,
+            access=access_of(may_train, may_infer, may_export),
+            train_on=datasets if datasets or any_data else None,
+            host=networks,
+            drop=drop,
+            release_key=key_file or "",
+            why=why,
+            lapses_in_s=for_s,
+        )
+    asked.print(row, _proposal_text(row))
+
+
+@charter.command()
+@click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
+                type=AnyPath(exists=True, path_type=Path))  # fmt: skip
+@click.option("--step", type=Whole(1), help="Of an earlier release. Default: the last one.")
+@charter_option
+@client_options
+def verify(path: Path | None, step: int | None, charter_id: str, asked: Asked) -> None:
+    """Verify weights against the digest that governors signed.
+
+    FILE (.safetensors) or DIRECTORY is what `p2pnet export CHARTER` wrote; by default the weights
+    in the swarm are verified. Exits with 1 if they differ.
+
+    JSON: the release, {"name", "network_id", "step", "of", "model_digest"}.
+    """
+    with asked.connect() as client:
+        release = client.verify_release(path or "", charter_id, step=step)
+    asked.print(release, f"{path or 'The swarm'} has what the governors signed: {_plain(release)}")
+
+
+@charter.command()
+@click.argument("name")
+@charter_option
+@client_options
+def apply(name: str, charter_id: str, asked: Asked) -> None:
+    """Let the governors decide who may use your network, for good.
+
+    Later decisions reach its hosts by themselves; if they could not, anybody can do this again.
+    JSON: {"train", "infer", "export"}.
+    """
+    from p2pnet.features.governance.charters import WORDS
+
+    with asked.connect() as client:
+        access = client.apply_charter(name, charter_id)
+    asked.print(access, (f"{WORDS[use]}: {_term(use, who)}" for use, who in access.items()))
+
+
+@click.command()
+@charter_option
+@click.option("--all", "whole", is_flag=True, help="Also those that can no longer be decided.")
+@client_options
+def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
+    """Show what governors are asked to sign: what would change, beside what is.
+
+    JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms",
+    "lapses_at_ms", "proposer", "why", "signatures", "missing", "objections", "changes"}; `stage`:
+    open, decided, rejected, overtaken or lapsed; `missing`: which signatures; `objections`: reasons
+    by governor.
+    """
+    with asked.connect() as client:
+        rows = client.proposals(charter_id, closed=whole)
+        if rows:
+            lines = [f"{rows[0]['name']}  {rows[0]['charter']}"]
+        else:
+            lines = ["There is nothing to decide."]
+            with suppress(NotFoundError):  # its first list has lapsed
+                holds = client.charter(charter_id)
+                lines.insert(0, f"{holds['name']}  {holds['id']}")
+    asked.print(rows, chain(lines, *map(_proposal_text, rows)))
+
+
+@click.command()
+@click.argument("proposal", metavar="ID")
+@charter_option
+@client_options
+def sign(proposal: str, charter_id: str, asked: Asked) -> None:
+    """Sign a proposal, as a governor. A signature cannot be taken back.
+
+    The weights of a release are fetched and verified first. JSON: as of `proposals`.
+    """
+    with asked.connect() as client:
+        row = client.sign(proposal, charter_id)
+        client.choose_charter(row["charter"])
+    asked.print(row, _proposal_text(row))
+
+
+@click.command("object")
+@click.argument("proposal", metavar="ID")
+@click.option("--why", required=True, metavar="TEXT", help="Up to 200 characters.")
+@charter_option
+@client_options
+def object_(proposal: str, why: str, charter_id: str, asked: Asked) -> None:
+    """Say why a proposal should not be signed, as a governor.
+
+    If so many object that too few are left to sign, it is rejected. JSON: as of `proposals`.
+    """
+    with asked.connect() as client:
+        row = client.object_to(proposal, why, charter_id)
+    asked.print(row, _proposal_text(row))
+
+
+@click.command()
+@click.argument("name")
+@click.option("--of", default="", metavar="NETWORK", help="Default: the one that was trained for "
+              "the last release.")  # fmt: skip
+@click.option("--step", type=Whole(1), help="Begin with this commit. Default: the last one.")
+@charter_option
+@client_options
+def fork(name: str, of: str, step: int | None, charter_id: str, asked: Asked) -> None:
+    """Go on with a model on your own, under a charter of your own.
+
+    NAME is that of the new network and of the new charter, which keeps the history and the credits
+    of the old one. Whoever may export a network can do this; nobody needs to agree. Other verbs
+    mean the new charter from then on.
+
+    JSON: {"charter", "network_id", "name", "step", "forked_from"}.
+    """
+    with asked.connect() as client:
+        row = client.fork(name, charter_id, of=of, step=step)
+    lines = [
+        f"{name} ({row['network_id']}) goes on from step {row['step']}, under your charter "
+        f"{row['charter']}.",
+        "`proposals`, `propose` and `sign` mean that charter from now on. `p2pnet charter show "
+        f"{row['forked_from']}` returns to the one that you forked.",
+    ]
+    asked.print(row, lines)
+
+
+def _proposal_text(row: dict[str, Any]) -> Iterator[str]:
+    until = f", until {_date(row['lapses_at_ms'])}" if row["stage"] == "open" else ""
+    yield f"{row['id']}  {row['stage']}{until}{': ' if row['why'] else ''}{row['why']}"
+    yield from _changes_text(row["changes"])
+    if row["missing"]:
+        yield f"    {row['missing']}"
+    for governor, why in row["objections"].items():
+        yield f"    {governor} objects: {why}"
+
+
+def _changes_text(changes: dict[str, Any]) -> Iterator[str]:
+    from p2pnet.features.governance.charters import WORDS
+
+    for what, change in changes.items():
+        is_, would_be = change["is"], change["would_be"]
+        if isinstance(is_, list) and isinstance(would_be, list):
+            for sign, some, others in (("-", is_, would_be), ("+", would_be, is_)):
+                for it in some:
+                    if it not in others:
+                        yield f"    {WORDS.get(what, what)} {sign} {it}"
+        else:
+            yield f"    {WORDS.get(what, what)}: {_plain(is_)} -> {_plain(would_be)}"
+
+
+def _term(what: str, value: Any) -> str:
+    """What a term of a charter means."""
+    if what in ("train", "infer", "export") and value != "anyone":
+        return ", ".join(["the governors", *([] if value == "owner" else value)])
+    return "any data" if what == "datasets" and not value else _plain(value)
+
+
+def _plain(value: Any) -> str:
+    if isinstance(value, dict):  # a release
+        return f"{value['name']} ({value['network_id']}), model digest {value['model_digest']}"
+    if isinstance(value, list):
+        return ", ".join(value) or "none"
+    return "none" if value is None else str(value)
+
+
+def _decision(row: dict[str, Any]) -> str:
+    why = f": {row['why']}" if row["why"] else ""
+    return f"{row['decision'][:8]} of {_date(row['proposed_at_ms'])}{why}"
+
+
+def _date(at_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))

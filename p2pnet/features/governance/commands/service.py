@@ -1,0 +1,197 @@
+"""`p2pnet service`: lists of the networks that nodes may host, signed by governors."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+
+from p2pnet.cli.options import (
+    AnyPath,
+    Asked,
+    Verbs,
+    Whole,
+    client_options,
+    data_dir_option,
+    json_option,
+)
+from p2pnet.cli.output import print_result, show_key
+from p2pnet.errors import UsageError
+
+_FILE = AnyPath(dir_okay=False, path_type=Path)
+
+
+@click.group(cls=Verbs)
+def service() -> None:
+    """Create, sign, publish and show lists of the networks that a service serves.
+
+    KEY is a peer id, as `p2pnet service key` prints it, or 64 hexadecimal digits.
+
+    JSON of a list: {"id", "name", "version", "threshold", "governors", "networks", "owners",
+    "signatures", "valid"}; `valid`: enough governors have signed. A node that has not found its
+    list yet says {"id", "version": 0}.
+    """
+
+
+@service.command()
+@click.option("--key", "file", type=_FILE, help="The key file. Default: `governor` in --data-dir.")
+@data_dir_option
+@json_option
+def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
+    """Show a governor's public key; creates the key (mode 0600) if it is missing.
+
+    JSON: {"governor", "file"}.
+    """
+    show_key(_key_file(file, data_dir), "governor", as_json)
+
+
+@service.command()
+@click.argument("file", type=_FILE)
+@click.option("--name", required=True, help="The service's name.")
+@click.option("--threshold", type=Whole(1), required=True, help="How many governors must sign.")
+@click.option(
+    "--governor",
+    "governors",
+    multiple=True,
+    required=True,
+    metavar="KEY",
+    help="The public key of a governor, as `p2pnet service key` prints it; repeatable.",
+)
+@click.option(
+    "--network", "networks", multiple=True, metavar="ID", help="A network to serve; repeatable."
+)
+@click.option(
+    "--owner", "owners", multiple=True, metavar="KEY",
+    help="Serve all networks of this owner; repeatable.",
+)  # fmt: skip
+@click.option(
+    "--version",
+    type=Whole(1),
+    default=1,
+    show_default=True,
+    help="Must grow with each published list.",
+)
+@json_option
+def new(
+    file: Path,
+    name: str,
+    threshold: int,
+    governors: tuple[str, ...],
+    networks: tuple[str, ...],
+    owners: tuple[str, ...],
+    version: int,
+    as_json: bool,
+) -> None:
+    """Write an unsigned list of networks to serve. Once published, it replaces the previous one."""
+    from p2pnet.base.clock import wall_ms
+    from p2pnet.errors import MalformedError
+    from p2pnet.features.governance import service_file
+    from p2pnet.records.service import make_payload, open_draft
+    from p2pnet.v1.records_pb2 import SignedService
+
+    if os.path.exists(file):
+        raise UsageError(f"{file} already exists: delete it or choose another name")
+    try:
+        payload = make_payload(
+            name,
+            threshold,
+            [service_file.public_key_of(governor) for governor in governors],
+            version=version,
+            networks=networks,
+            owners=[service_file.public_key_of(owner) for owner in owners],
+            issued_at_ms=wall_ms(),
+        )
+    except MalformedError as error:
+        raise UsageError(f"invalid service: {error}") from None
+    signed = SignedService(payload=payload)
+    service_file.write(file, signed)
+    shown = service_file.to_json(open_draft(signed))
+    print_result(shown, as_json, _text(shown))
+
+
+@service.command()
+@click.argument("file", type=_FILE)
+@click.option(
+    "--key", "key_file", type=_FILE, help="The key file. Default: `governor` in --data-dir."
+)
+@data_dir_option
+@json_option
+def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> None:
+    """Add a governor's signature to a file. Works offline."""
+    from p2pnet.features.governance import service_file
+    from p2pnet.net import identity
+    from p2pnet.records.service import open_draft
+
+    path = _key_file(key_file, data_dir)
+    if not os.path.isfile(path):
+        raise UsageError(f"no key at {path}: create one with `p2pnet service key`")
+    signed = service_file.with_signature(service_file.read(file), identity.load_or_create(path))
+    service_file.write(file, signed)
+    shown = service_file.to_json(open_draft(signed))
+    print_result(shown, as_json, _text(shown))
+
+
+@service.command()
+@click.argument("file", type=_FILE)
+@client_options
+def publish(file: Path, asked: Asked) -> None:
+    """Publish a list in the swarm, once enough governors have signed it.
+
+    Exits with 1 if too few have, or its version is not new.
+    """
+    from p2pnet.client.inspection import dht as ask
+    from p2pnet.features.governance import service_file
+    from p2pnet.records.service import missing, open_draft
+
+    signed = service_file.read(file)
+    draft = open_draft(signed)
+    if len(draft.signers) < draft.threshold:
+        raise UsageError(f"{file} cannot be published yet: {missing(draft)}")
+    with asked.connect() as client:
+        published = client.run(ask.publish(client.session, signed))
+    asked.print(published, _text(published))
+
+
+@service.command()
+@click.argument("what", metavar="[ID|FILE]", default="")
+@client_options
+def show(what: str, asked: Asked) -> None:
+    """Show a service from a file or by id; by default the one that the local node serves."""
+    from p2pnet.client.inspection import dht as ask
+    from p2pnet.features.governance import service_file
+    from p2pnet.records.service import open_draft
+
+    if what and os.path.isfile(what):  # `Path` raises an error for a name that is too long
+        shown = service_file.to_json(open_draft(service_file.read(Path(what))))
+    else:
+        pin = service_file.read_pin(what) if what else None
+        with asked.connect() as client:
+            if pin is not None:
+                shown = client.run(ask.find(client.session, pin.service_id))
+            else:
+                shown = ask.check_open(client.run(ask.pinned(client.session)))
+    asked.print(shown, _text(shown))
+
+
+def _key_file(file: Path | None, data_dir: Path) -> Path:
+    return data_dir / "governor" if file is None else file
+
+
+def _text(shown: dict[str, Any]) -> Iterator[str]:
+    if not shown["version"]:
+        yield f"Service {shown['id']}: its manifest has not been found yet."
+        return
+    yield f"Service {shown['name']} ({shown['id']}), version {shown['version']}"
+    enough = "enough" if shown["valid"] else "not enough yet"
+    yield (
+        f"  signed by {len(shown['signatures'])} of {len(shown['governors'])} governors, "
+        f"{shown['threshold']} required: {enough}"
+    )
+    for governor in shown["governors"]:
+        mark = "signed" if governor in shown["signatures"] else ""
+        yield f"  governor  {governor}  {mark}".rstrip()
+    yield from (f"  network   {network_id}" for network_id in shown["networks"])
+    yield from (f"  owner     {owner}" for owner in shown["owners"])

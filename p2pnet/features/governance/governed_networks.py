@@ -1,0 +1,162 @@
+"""Brings what governors have decided into the logs of networks, where peers enforce it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair
+from p2pnet.client.networks import check_owner
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.errors import RemoteError, UsageError
+from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.features.governance.lists import find_all
+from p2pnet.log.governed import Governed, governed, owners_terms, pass_on
+from p2pnet.log.new_entries import new_access
+from p2pnet.records.access import Access
+from p2pnet.records.charter_actions import SHORT
+from p2pnet.records.proposals import version_id
+from p2pnet.records.service import Service
+from p2pnet.v1 import log_pb2, orchestrator_pb2
+
+logger = logging.getLogger(__name__)
+
+
+async def terms_for(
+    session: Session, submitter: KeyPair, charter_id: str
+) -> Mapping[str, str | list[str]]:
+    """Who may use a network that is submitted under a charter, as in a spec.
+
+    Raises:
+        UsageError: its volunteers would not host what this user submits.
+    """
+    _, seen = await find_charter(session, charter_id)
+    last = standing_list(seen)
+    if submitter.public_key not in last.owners:
+        raise UsageError(
+            f"volunteers host for {last.name} what its governors submit, and you are none: ask one "
+            "of them, or submit it without --charter, and have them `propose --host` it"
+        )
+    return access_terms(seen)
+
+
+async def apply(
+    session: Session, user: KeyPair, network: NetworkInfo, charter_id: str
+) -> Mapping[str, str | list[str]]:
+    """Has the governors of a charter say who may use a network; returns what they say.
+
+    At first only its owner can leave that to them, for good. Later anybody can pass on what they
+    have decided since.
+
+    Raises:
+        UsageError: `user` is not its owner, or it is under another charter.
+        RemoteError: there is no orchestrator, or the log cannot be written.
+    """
+    lists, seen = await find_charter(session, charter_id)
+    last = standing_list(seen)
+    status = await session.status(network)
+    if (by := _governed(status)) is None:
+        check_owner(network, user, "leave it to a charter who may use it")
+        access = Access().changed(access_terms(seen))
+        before = log_pb2.AccessTerms.FromString(status.access.payload)
+        access = replace(access, revoked=tuple(sorted(before.revoked.items())))
+        at_ms = max(wall_ms(), before.issued_at_ms + 1)
+        signed = [last.signed.SerializeToString(deterministic=True)]
+        terms = new_access(user, network.network_id, access, at_ms, charter=signed)
+        await session.write_access(network, terms)
+        return access_terms(seen)
+    decisions = await _decisions(session, lists, last)
+    if not _is_among(by, decisions):
+        raise UsageError(
+            f"{network.name} is under another charter, {by.newest.name}, for good: `p2pnet fork` "
+            "makes a copy under a new one"
+        )
+    if by.newest.version < last.version:
+        since = [version for version in reversed(decisions) if version.version > by.newest.version]
+        needed = [version for version in since if version.before_id or version == last]
+        known = [lists.of(version_id(version.payload))[0].signed for version in needed]
+        data = [signed.SerializeToString(deterministic=True) for signed in known]
+        owners = log_pb2.AccessTerms.FromString(owners_terms(status.access).payload)
+        data = [*by.lists[len(owners.charter) :], *data]
+        await session.write_access(network, pass_on(user, status.access, data))
+    return access_terms(seen)
+
+
+async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None:
+    """Passes the last decision on to all networks under a charter; warns where it has no effect."""
+    lists, seen = await find_charter(session, charter_id)
+    last = standing_list(seen)
+    assert last.charter is not None
+    restricts = last.charter.datasets or access_terms(seen) != Access().shown()
+    decisions = await _decisions(session, lists, last)
+    for network in await _candidates(session, decisions):
+        how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
+        try:
+            by = _governed(await session.status(network))
+            if by is not None and _is_among(by, decisions):
+                await apply(session, user, network, charter_id)
+            elif by is None and restricts and network.network_id in last.networks:
+                logger.warning("%s ignores the charter until its owner runs %s", network.name, how)
+        except (RemoteError, UsageError) as error:
+            logger.warning("%s lacks the decision (%s): run %s", network.name, error, how)
+
+
+async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
+    """The networks that are under a charter, as far as their orchestrators answer."""
+    lists, seen = await find_charter(session, charter_id)
+    decisions = await _decisions(session, lists, standing_list(seen))
+    found = []
+    for network in await _candidates(session, decisions):
+        try:
+            by = _governed(await session.status(network))
+        except (RemoteError, UsageError) as error:
+            logger.warning("network %s does not answer: %s", network.name, error)
+            continue
+        if by is not None and _is_among(by, decisions):
+            found.append(network)
+    return found
+
+
+async def _candidates(session: Session, decisions: Sequence[Service]) -> list[NetworkInfo]:
+    """The networks that the last two decisions list, and all that governors have submitted.
+
+    A charter does not list what was submitted under it, until that is released.
+    """
+    listed = [network_id for each in decisions[:2] for network_id in each.networks]
+    owners = {key for each in decisions for key in each.owners}
+    running = [str(row["network_id"]) for row in await session.networks()]
+    found = []
+    for network_id in dict.fromkeys((*listed, *running)):
+        try:
+            network = await session.look_up(network_id)
+        except RemoteError as error:
+            logger.warning("network %s cannot be found: %s", network_id[:SHORT], error)
+            continue
+        if network is None or network.manifest is None:
+            continue
+        if network_id in listed or network.manifest.public_key in owners:
+            found.append(network)
+    return found
+
+
+async def _decisions(session: Session, lists: Lists, last: Service) -> list[Service]:
+    """A charter's own lists, the latest first: those before a fork are another charter's."""
+    found = []
+    for each in await find_all(session, lists, last):
+        found.append(each)
+        if each.charter is not None and each.charter.HasField("origin"):
+            break
+    return found
+
+
+def _governed(status: orchestrator_pb2.StatusReply) -> Governed | None:
+    return governed(status.access) if status.HasField("access") else None
+
+
+def _is_among(by: Governed, decisions: Sequence[Service]) -> bool:
+    """Whether a network's governors are, or were, those of these decisions."""
+    known = {by.begun_as, by.newest.service_id}
+    return any(each.service_id in known or each.before_id in known for each in decisions)

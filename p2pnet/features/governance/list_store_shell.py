@@ -1,0 +1,207 @@
+"""Keeps the lists that this node has seen on its disk, and in the DHT while too few others do."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import trio
+
+from p2pnet.base.datadir import finished_files, read_whole, write_whole
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
+from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.records import proposals
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.proposals import ranks_by_key
+from p2pnet.records.record import SERVICE, OpenRecord, OwnRecords, open_record
+from p2pnet.records.service import SIGNED_BYTES_MAX, Service, parse_signed
+from p2pnet.v1 import common_pb2, records_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.dht.dht_shell import Dht
+
+# Nodes that know a list keep it in the DHT, but only as many as needed. Others look so often that
+# they see that a keeper has gone before its record expires.
+COPIES_MIN = 4
+COPIES_MAX = 12
+KEPT_TTL_S = 3600
+PUBLISHED_TTL_S = 24 * 3600
+CHECK_S = 300.0  # plus up to 50 % jitter
+PAST_CHECKS = 12  # lists that only tell a charter's history are looked for so much less often
+_SAVE_S = 2.0
+_TIMEOUT_S = 10.0
+
+_KIND = b"serv"
+_VERSION = 1
+_FILE_BYTES_MAX = SIGNED_BYTES_MAX + HEAD_BYTES
+
+logger = logging.getLogger(__name__)
+
+
+class ListKeeper:
+    """Stores `lists`. Files: `<directory>/<service id>` has the newest list of a service.
+
+    Older ones that count as well are in `<service id>.1` and so on. Runs on trio.
+    """
+
+    def __init__(
+        self,
+        dht: Dht,
+        lists: Lists,
+        keypair: KeyPair,
+        directory: Path | None,
+        *,
+        rng: random.Random,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        """Reads the files. One that cannot be read is left as it is, and named in `unreadable`."""
+        self._dht = dht
+        self.known = lists
+        self._keypair = keypair
+        self._directory = directory
+        self._rng = rng
+        self._wall_ms = wall_ms
+        self._records = OwnRecords(keypair)
+        self._kept: dict[str, bytes] = {}  # our own record in the DHT: by service, the list's bytes
+        self._said = ""
+        self.unreadable: dict[str, LocalError] = {}  # by service: why
+        for file in () if directory is None else finished_files(directory):
+            try:
+                data = read_whole(file, _FILE_BYTES_MAX) or b""
+                known = proposals.open_any(parse_signed(unseal(_KIND, _VERSION, data)))
+                lists.add_at(file.name.partition(".")[0], known)
+            except (LocalError, RemoteError) as error:
+                cure = "delete it to start with the list in the DHT"
+                why = unusable(file, error, f"cannot use {file}: {error}; {cure}")
+                self.unreadable[file.name.partition(".")[0]] = why
+                logger.warning("%s", why)
+        lists.changed.clear()
+
+    async def run(self) -> None:
+        """Writes what changes, and renews what too few others do, until cancelled."""
+        checks: dict[str, float] = {}
+        while True:
+            self.known.forget_lapsed(self._wall_ms())
+            await self.save()
+            known = dict.fromkeys(self.known.services())
+            for gone in [it for it in self._kept if it not in known]:
+                self._dht.unkeep(service_key(gone))
+                del self._kept[gone]
+            checks = {service_id: checks.get(service_id, 0.0) for service_id in known}
+            for service_id in known:
+                if checks[service_id] <= trio.current_time():
+                    wait_s = CHECK_S * self._rng.uniform(1, 1.5)
+                    wait_s *= PAST_CHECKS if self.known.is_past(service_id) else 1
+                    checks[service_id] = trio.current_time() + wait_s
+                    await self._check(service_id)
+            await trio.sleep(_SAVE_S)
+
+    def lacking(self, key: bytes, found: Sequence[OpenRecord]) -> list[OpenRecord]:
+        """The lists under a key that count, but were not found in the DHT, as records of ours."""
+        there = list(map(_payload, found))
+        known = [it for it in self.known.under(key) if it.payload not in there]
+        return [
+            open_record(self.sign(key, it, KEPT_TTL_S), key, self._wall_ms(), is_ours=True)
+            for it in known
+        ]
+
+    def sign(self, key: bytes, known: Service, ttl_s: int) -> common_pb2.Signed:
+        """A record of ours that carries a list, with all signatures that are known."""
+        ranks, copy = ranks_by_key(known), self.known.copy_of(known)
+        if key in (of_copy := ranks_by_key(copy)):  # else it was decided, and is elsewhere
+            ranks, known = of_copy, copy
+        body = known.signed.SerializeToString(deterministic=True)
+        return self._records.sign(
+            key, SERVICE, epoch=ranks[key], ttl_s=ttl_s, now_ms=self._wall_ms(), body=body
+        )
+
+    # In the DHT
+
+    async def publish(self, signed: records_pb2.SignedService) -> None:
+        """Puts a new list into the DHT; renews it from now on, also after a failure.
+
+        Raises:
+            UnreachableError: no peer has stored it so far.
+        """
+        self.known.add(signed)
+        known = self.known.copy_of(proposals.open_any(signed))
+        await self.save()
+        for place in proposals.places(known):
+            self._kept[place] = known.payload
+            key = service_key(place)
+            make = partial(self.sign, key, known, PUBLISHED_TTL_S)
+            await self._dht.publish(key, make, _TIMEOUT_S)
+
+    async def _check(self, service_id: str) -> None:
+        key = service_key(service_id)
+        try:
+            found = await self._dht.get_stored(key, _TIMEOUT_S)
+        except P2PNetError as error:
+            logger.info("the lookup of service %s failed: %s", service_id, error)
+            found = []
+        self.known.add_found(found, "others")
+        self.renew(service_id, found)
+
+    def renew(self, service_id: str, found: Sequence[OpenRecord]) -> None:
+        """Keeps a list in the DHT, or no longer, depending on how many others were found to."""
+        key, me = service_key(service_id), self._keypair.peer_id
+        others = [
+            _payload(record)
+            for record in found
+            if record.author != me and record.expires_in_s > KEPT_TTL_S / 2
+        ]
+        known = self.known.of(service_id)
+        rarest = min(known, key=lambda it: others.count(it.payload), default=None)
+        if rarest is None:
+            return
+        if self._kept.get(service_id, b"") not in (b"", *(it.payload for it in known)):
+            self._dht.unkeep(key)  # it was replaced, or decided
+            del self._kept[service_id]
+        copies, kept = others.count(rarest.payload), self._kept.get(service_id)
+        if copies < COPIES_MIN and kept != rarest.payload:
+            self._dht.keep(key, lambda: self.sign(key, rarest, KEPT_TTL_S))
+            self._kept[service_id] = rarest.payload
+        elif copies > COPIES_MAX and kept is not None:
+            self._dht.unkeep(key)
+            del self._kept[service_id]
+
+    # On disk
+
+    async def save(self) -> None:
+        """Writes what has changed; the next call retries what fails."""
+        changed = [it for it in self.known.changed if it not in self.unreadable]
+        if self._directory is None or not changed:
+            return
+        for service_id in changed:
+            known = self.known.of(service_id)
+            try:
+                await trio.to_thread.run_sync(self._write, self._directory, service_id, known)
+            except (OSError, ResourceError) as error:
+                if self._said != str(error):
+                    logger.warning("the list of a service could not be stored: %s", error)
+                self._said = str(error)
+                return
+            if self.known.of(service_id) == known:
+                self.known.changed.pop(service_id, None)
+
+    def _write(self, directory: Path, service_id: str, known: Sequence[Service]) -> None:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        names = [f"{service_id}.{n}" if n else service_id for n in range(len(known))]
+        for name, each in zip(names, known, strict=True):
+            data = each.signed.SerializeToString(deterministic=True)
+            write_whole(directory / name, seal(_KIND, _VERSION, data))
+        for file in directory.glob(f"{service_id}*"):
+            if file.name not in names:
+                file.unlink()
+
+
+def _payload(record: OpenRecord) -> bytes:
+    """What governors have signed; b"" in a record of another kind."""
+    content = record.content
+    return content.payload if isinstance(content, records_pb2.SignedService) else b""

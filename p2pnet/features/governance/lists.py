@@ -1,0 +1,92 @@
+"""Looks up the lists of a charter, at the local node and in the DHT."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.records.display_names import list_id
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.manifest import is_network_id
+from p2pnet.records.proposals import board_id, id_of
+from p2pnet.records.service import Service
+from p2pnet.v1 import records_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.client.connection import Connection
+
+_HISTORY_MAX = 10_000
+NAMES_MAX = 64
+KEYS_MAX = 16  # that a node looks up at a time
+
+
+async def find(connection: Connection, charter_id: str) -> Lists:
+    """The newest lists of a charter, also those of new governors, and what is proposed."""
+    lists, looked, found_by = Lists(), "", charter_id
+    while looked != found_by:
+        looked = found_by
+        await _find(connection, lists, looked, board_id(looked))
+        found_by = lists.newest(charter_id).found_by
+    return lists
+
+
+async def find_all(connection: Connection, lists: Lists, last: Service) -> list[Service]:
+    """All lists of a charter, the latest first, as far as somebody has them."""
+    known = lists.history(last)
+    for _ in range(_HISTORY_MAX):
+        first = known[-1].charter
+        if first is None or not first.previous:
+            break
+        await _find(connection, lists, id_of(first.previous))
+        if len(lists.history(last)) == len(known):
+            break
+        known = lists.history(last)
+    return known
+
+
+async def released(connection: Connection, named: str) -> records_pb2.Release | None:
+    """What a charter has released last; None if there is no such charter.
+
+    `named`: the charter's id; with @STEP after it, the release of that step.
+
+    Raises:
+        NotFoundError: it has released nothing, or not that step.
+    """
+    charter_id, _, step = named.partition("@")
+    if not is_network_id(charter_id):
+        return None
+    lists = await find(connection, charter_id)
+    last = lists.newest(charter_id).service
+    if last is None or last.charter is None:
+        return None
+    known = await find_all(connection, lists, last) if step else [last]
+    releases = [it.charter.release for it in known if it.charter and it.charter.HasField("release")]
+    steps = {str(release.step): release for release in reversed(releases)}
+    if found := steps.get(step or next(reversed(steps), "")):
+        return found
+    raise NotFoundError(
+        f"{last.name} has released {f'no step {step}, but ' if step else ''}"
+        + (f"step {', '.join(steps)}" if steps else "nothing yet: `p2pnet propose --release STEP`")
+    )
+
+
+async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[str, str]:
+    """The names that peers have chosen, by peer id; "" for those who want to be left out."""
+    lists = Lists()
+    wanted = {it: list_id(it) for it in peer_ids[:NAMES_MAX]}
+    places = list(wanted.values())
+    for first in range(0, len(places), KEYS_MAX):
+        with suppress(P2PNetError):  # then they have no names
+            await _find(connection, lists, *places[first : first + KEYS_MAX])
+    found = {it: lists.newest(place).service for it, place in wanted.items()}
+    return {it: service.says for it, service in found.items() if service is not None}
+
+
+async def _find(connection: Connection, lists: Lists, *places: str) -> None:
+    for held in await connection.dht_records(*map(service_key, places)):
+        record = records_pb2.Record.FromString(held.record.payload)
+        with suppress(RemoteError):  # written by a newer version
+            lists.add(records_pb2.SignedService.FromString(record.body))

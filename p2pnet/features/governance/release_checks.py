@@ -1,0 +1,134 @@
+"""Verifies the weights of a release against the model digest that its governors signed."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Iterable
+
+from p2pnet.base.units import format_size
+from p2pnet.client.inspection.explain import history_of, states_after
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.errors import ForgedError, RefusedError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.refusals import NO_ACCESS
+from p2pnet.hops.tensors import Array
+from p2pnet.log.frozen import Pin, States, frozen_states, pin_of, with_frozen
+from p2pnet.records.manifest import open_manifest
+from p2pnet.vnode.state import decode_state, hash_weights, weights_of
+
+logger = logging.getLogger(__name__)
+
+
+async def committed(
+    session: Session, network: NetworkInfo, graph: CompiledGraph, step: int | None = None
+) -> tuple[int, States]:
+    """The step and the states of a commit, by default the last one.
+
+    Those of a frozen network are the ones that it was submitted with, whatever its orchestrator
+    says.
+
+    Raises:
+        NotFoundError: no peer keeps that commit; says which there are.
+    """
+    states: States
+    if step is None:
+        last = await session.commit(network)
+        step, states = int(last.step), last.states
+    else:
+        states = await states_after(session, network, step)
+    if graph.trainable:
+        return step, states
+    genesis = (await history_of(session, network)).genesis
+    with_weights = {node.id for node in graph.nodes if node.param_shapes or node.buffers}
+    states = with_frozen(states, frozen_states(genesis))
+    return 0, {vnode: ref for vnode, ref in states.items() if vnode in with_weights}
+
+
+async def digest_of(session: Session, network: NetworkInfo, states: States) -> str:
+    """The `model_digest` of states. It fetches all of them, but holds only a few at a time."""
+    digest = hashlib.sha256()
+    for vnodes in _in_order_of_names(states):
+        weights: dict[str, Array] = {}
+        for vnode in vnodes:
+            tensors, _ = decode_state(await session.fetch(states[vnode], network.state_url))
+            weights |= await asyncio.to_thread(weights_of, vnode, tensors)
+        await asyncio.to_thread(hash_weights, digest, weights)
+    return digest.hexdigest()
+
+
+def _in_order_of_names(vnodes: Iterable[str]) -> list[list[str]]:
+    """VNodes by their tensors' names, which interleave within a group, as of `a` and `a.b`."""
+    groups: list[list[str]] = []
+    for vnode in sorted(vnodes, key=lambda vnode: f"{vnode}."):
+        if groups and vnode.startswith(f"{groups[-1][0]}."):
+            groups[-1].append(vnode)
+        else:
+            groups.append([vnode])
+    return groups
+
+
+def signed_digest(network: NetworkInfo) -> str:
+    """The model digest of a release, by the charter or else its manifest; "" for other networks."""
+    if network.release is not None:
+        return network.release.model_digest
+    pin = _pin(network)
+    return "" if pin is None else pin.model_digest
+
+
+def check_digest(network: NetworkInfo, digest: str) -> None:
+    """Raises ForgedError if a release has been signed with another model digest."""
+    if (signed := signed_digest(network)) not in ("", digest):
+        raise ForgedError(
+            f"the weights of the release {network.name} have the model digest {digest}, but "
+            f"{signed} was signed: do not use them, and tell its governors"
+        )
+
+
+async def check_states(session: Session, network: NetworkInfo, states: States) -> None:
+    """If the network is a release, fetches its states and raises as `check_digest`."""
+    if signed_digest(network):
+        check_digest(network, await digest_of(session, network, states))
+
+
+async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
+    """The graph of a release; raises ForgedError if it is not frozen."""
+    graph = CompiledGraph.from_json((await session.status(release)).graph)
+    if graph.trainable:
+        raise ForgedError(
+            f"the release {release.name} can be trained, so its weights may change: do not use it, "
+            "and tell its governors"
+        )
+    return graph
+
+
+async def check_hosted(session: Session, network: NetworkInfo) -> None:
+    """If the network is a charter's release, verifies the weights that its hosts load.
+
+    Hosts load only the states of its first claim. A pin ties these to the network's id, and
+    governors have verified them before signing. Releases of earlier versions have no pin, so their
+    weights are fetched.
+
+    Raises:
+        ForgedError: they are not those that the governors signed.
+    """
+    if network.release is None:
+        return
+    graph = await frozen_graph(session, network)
+    if (pin := _pin(network)) is not None:
+        check_digest(network, pin.model_digest)
+        return
+    try:
+        _, states = await committed(session, network, graph)
+        size = format_size(sum(ref.size_bytes for ref in states.values()))
+        logger.warning("%s was released by an earlier version: verifying %s", network.name, size)
+        await check_states(session, network, states)
+    except RefusedError as error:
+        if error.code != NO_ACCESS:
+            raise
+        logger.warning("the weights of %s cannot be verified here: %s", network.name, error)
+
+
+def _pin(network: NetworkInfo) -> Pin | None:
+    return None if network.manifest is None else pin_of(open_manifest(network.manifest))

@@ -1,0 +1,134 @@
+"""The P-256 keys that sign the files of a charter's releases, so that anybody can check them.
+
+Signatures have the format of OpenSSF's model-signing (github.com/sigstore/model-transparency): a
+Sigstore bundle with an in-toto statement, which lists the files' digests. Who checks them needs
+that program, or another one for these formats, and the public key; but nothing of p2pnet.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from base64 import b64encode
+from pathlib import Path
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.errors import MalformedError, NotFoundError, UsageError
+from p2pnet.features.governance.charters import standing_list
+from p2pnet.records.charter_actions import Governed
+
+SIGNATURE_FILE = "model.sig"  # in a directory
+_PEM_BYTES_MAX = 4096
+_STATEMENT = "application/vnd.in-toto+json"
+
+
+def read_public(path: Path) -> bytes:
+    """A public key from a PEM file, as charters name it; raises UsageError."""
+    try:
+        key = serialization.load_pem_public_key(read_whole(path, _PEM_BYTES_MAX) or b"")
+    except (ValueError, UnsupportedAlgorithm):
+        key = None
+    if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
+        raise UsageError(
+            f"{path} has no public P-256 key: `openssl ecparam -name prime256v1 -genkey -noout` "
+            "makes a private one, `openssl ec -pubout` its public one"
+        )
+    return key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+
+
+def pem_of(seen: Governed) -> str:
+    """The public key that a charter names, as PEM; raises NotFoundError."""
+    charter = standing_list(seen).charter
+    assert charter is not None
+    if not charter.release_key:
+        raise NotFoundError(
+            f"{standing_list(seen).name} names no key for releases: `p2pnet propose --release-key` "
+            "does it"
+        )
+    try:
+        key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), charter.release_key)
+    except ValueError:
+        raise MalformedError("the charter's release key is no point of P-256") from None
+    return _pem(key)
+
+
+def read_private(path: Path, seen: Governed) -> ec.EllipticCurvePrivateKey:
+    """The private key to the one that a charter names, from a PEM file.
+
+    Raises:
+        NotFoundError: the charter names none.
+        UsageError: it is another one, or cannot be read.
+    """
+    named = pem_of(seen)
+    try:
+        key = serialization.load_pem_private_key(read_whole(path, _PEM_BYTES_MAX) or b"", None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):  # TypeError: it has a password
+        raise UsageError(f"{path} has no private key, as PEM and without a password") from None
+    if not isinstance(key, ec.EllipticCurvePrivateKey) or _pem(key.public_key()) != named:
+        raise UsageError(
+            f"{path} is not the release key of {standing_list(seen).name}, whose public one "
+            "`p2pnet charter show --release-key` prints"
+        )
+    return key
+
+
+def signature_of(path: Path) -> Path:
+    """Where the signature of a file or directory is."""
+    return path / SIGNATURE_FILE if path.is_dir() else path.with_name(f"{path.name}.sig")
+
+
+def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
+    """Signs a file, or all in a directory; returns where the signature is."""
+    signature = signature_of(path)
+    files = sorted(it for it in path.rglob("*") if it.is_file()) if path.is_dir() else [path]
+    digests = {it.relative_to(path).as_posix(): _sha256(it) for it in files if it != signature}
+    whole = hashlib.sha256(b"".join(map(bytes.fromhex, digests.values()))).hexdigest()
+    statement = {
+        "_type": "https://in-toto.io/Statement/v1",
+        "subject": [{"name": path.resolve().name, "digest": {"sha256": whole}}],
+        "predicateType": "https://model_signing/signature/v1.0",
+        "predicate": {
+            "serialization": {
+                "method": "files",
+                "hash_type": "sha256",
+                "allow_symlinks": False,
+                "ignore_paths": [signature.name] if path.is_dir() else [],
+            },
+            "resources": [
+                {"name": name, "algorithm": "sha256", "digest": digest}
+                for name, digest in digests.items()
+            ],
+        },
+    }
+    payload = json.dumps(statement).encode()
+    # What is signed has the type and both lengths in front (DSSE, "PAE").
+    signed = b"DSSEv1 %d %s %d %s" % (len(_STATEMENT), _STATEMENT.encode(), len(payload), payload)
+    mark = key.sign(signed, ec.ECDSA(hashes.SHA256()))
+    bundle = {
+        "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
+        "verificationMaterial": {
+            "publicKey": {"hint": hashlib.sha256(_pem(key.public_key()).encode()).hexdigest()},
+            "tlogEntries": [],
+        },
+        "dsseEnvelope": {
+            "payload": b64encode(payload).decode(),
+            "payloadType": _STATEMENT,
+            "signatures": [{"sig": b64encode(mark).decode(), "keyid": ""}],
+        },
+    }
+    write_whole(signature, json.dumps(bundle).encode())
+    return signature
+
+
+def _pem(key: ec.EllipticCurvePublicKey) -> str:
+    return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

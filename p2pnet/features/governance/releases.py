@@ -1,0 +1,193 @@
+"""Releases and forks: the weights of a commit as a network of their own."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.client import names
+from p2pnet.client.networks import access_of
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.data.labels import NAMELESS
+from p2pnet.errors import ForgedError, NotFoundError, UsageError
+from p2pnet.features.governance.release_checks import (
+    check_states,
+    committed,
+    digest_of,
+    frozen_graph,
+)
+from p2pnet.features.language.adapters import frozen_states
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import changed, draft_of
+from p2pnet.graph.draft import FORWARD, TRAIN, Settings
+from p2pnet.graph.spec import with_access
+from p2pnet.log.frozen import Pin, states_digest
+from p2pnet.records.access import ANYONE, Access
+from p2pnet.records.manifest import Terms, open_manifest
+from p2pnet.v1.records_pb2 import Release
+
+logger = logging.getLogger(__name__)
+
+
+async def release(
+    session: Session,
+    owner: KeyPair,
+    network: NetworkInfo,
+    step: int,
+    access: Mapping[str, object],
+    name: str = "",
+    allow: Sequence[str] = (),
+) -> Release:
+    """Makes a network of the weights after a step, which nobody can change.
+
+    If there is one already, that is it.
+
+    Args:
+        access: who may use it, as in a spec.
+        name: by default the network's with `-STEP`.
+        allow: the peers that may orchestrate it; by default those that may orchestrate `network`.
+
+    Raises:
+        NotFoundError: no peer keeps these weights; says which there are.
+        UsageError: the name is taken by something else, or the swarm is too small.
+    """
+    status = await session.status(network)
+    graph = CompiledGraph.from_json(status.graph)
+    _, states = await committed(session, network, graph, step)
+    digest = await digest_of(session, network, states)
+    wanted = with_access(frozen(graph, name or f"{network.name}-{step}"), access)
+    allow = sorted(set(allow)) or _orchestrators(network)
+    made = Release(name=wanted.name, step=step, model_digest=digest, of=network.network_id)
+    taken = f"there is another network {wanted.name!r} already: choose another name with --as"
+    if (known := await session.look_up(wanted.name)) is not None:
+        made.network_id = known.network_id
+        if allow and _orchestrators(known) != allow:
+            raise UsageError(taken)
+        try:
+            await _verify_new(session, made, graph)
+        except ForgedError:
+            raise UsageError(taken) from None
+        return made
+    guarded = access_of(status, graph).export != ANYONE
+    new, kept = await frozen_states(session, network, graph, states, guarded=guarded)
+    digests = {vnode: states[vnode].digest for vnode in (*new, *kept)}
+    digests |= {vnode: sha256(data) for vnode, data in new.items() if isinstance(data, bytes)}
+    terms = Terms(tuple(allow), pin=Pin(states_digest(digests), digest).nonce)
+    known = await session.submit(
+        wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
+        state_url=network.state_url or None,
+    )  # fmt: skip
+    made.network_id = known.network_id
+    await _verify_new(session, made, graph)
+    labels = await names.find(session, network, graph)
+    if labels != NAMELESS:
+        await names.keep(session, known.network_id, owner, labels)
+    return made
+
+
+async def check_proposed(session: Session, proposed: Release) -> None:
+    """Verifies a release before a governor signs it, as far as peers keep what it was made of.
+
+    Raises:
+        ForgedError: it is not what its proposal says.
+        RefusedError: this user may not have its weights.
+        NotFoundError: there is no such network.
+    """
+    trained, graph = await session.look_up(proposed.of), None
+    if trained is not None:
+        graph = CompiledGraph.from_json((await session.status(trained)).graph)
+    await _verify_new(session, proposed, graph)
+    try:
+        if trained is None or graph is None:
+            raise NotFoundError("the network that was trained is gone")
+        _, states = await committed(session, trained, graph, proposed.step)
+    except NotFoundError as error:
+        logger.warning(
+            "%s has the proposed digest, but an unverified origin: %s",
+            proposed.name,
+            error,
+        )
+        return
+    if await digest_of(session, trained, states) != proposed.model_digest:
+        raise ForgedError(
+            f"the release {proposed.name} does not have the weights of {trained.name} after step "
+            f"{proposed.step}: `p2pnet object` to it"
+        )
+
+
+async def verify(session: Session, network: NetworkInfo, of: CompiledGraph | None = None) -> None:
+    """Raises ForgedError unless a release is frozen, with the signed digest and the layers `of`."""
+    graph = await frozen_graph(session, network)
+    if of is not None and _layers(graph) != _layers(of):
+        raise ForgedError(
+            f"the release {network.name} has other layers than {of.name}: `p2pnet object` to it"
+        )
+    await check_states(session, network, (await committed(session, network, graph))[1])
+
+
+async def _verify_new(session: Session, made: Release, of: CompiledGraph | None) -> None:
+    """As `verify`, for a release that no charter has yet."""
+    network = await session.look_up(made.network_id)
+    if network is None:
+        raise NotFoundError(
+            f"nobody who is here has the release {made.name}, so it cannot be verified: try again "
+            "when its hosts are back"
+        )
+    await verify(session, replace(network, release=made), of)
+
+
+def _layers(graph: CompiledGraph) -> CompiledGraph:
+    """What a release has in common with the network that was trained."""
+    return with_access(frozen(graph, "release"), Access().shown())
+
+
+def _orchestrators(network: NetworkInfo) -> list[str]:
+    """The peers that may orchestrate a network; none: any peer."""
+    return [] if network.manifest is None else list(open_manifest(network.manifest).orchestrators)
+
+
+_KEPT = (  # of a network's settings; the others say how it is trained
+    "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
+    "may_export", "context", "weights", "tokenizer",
+)  # fmt: skip
+
+
+def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
+    """The same network under another name, which nobody can train. Raises SpecError."""
+    experts = FORWARD if graph.experts == TRAIN else graph.experts
+    kept = {name: getattr(graph, name) for name in _KEPT}
+    nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]
+    settings = Settings(trainable=False, experts=experts, **kept)
+    return changed(graph, settings, name=name, nodes=nodes)
+
+
+async def copy_of(
+    session: Session,
+    owner: KeyPair,
+    network: NetworkInfo,
+    name: str,
+    step: int | None = None,
+    to: str | None = None,
+) -> tuple[NetworkInfo, int]:
+    """A network that goes on from a commit of another one, by default the last; and its step.
+
+    `to`: where its log and states go, as `state_url` of `Session.submit`.
+
+    Raises:
+        NotFoundError: no peer keeps it; says which there are.
+        UsageError: the name is taken, or the swarm is too small.
+        ForgedError: it is a release, and has other weights than were signed.
+    """
+    graph = CompiledGraph.from_json((await session.status(network)).graph)
+    step, states = await committed(session, network, graph, step)
+    await check_states(session, network, states)
+    graph = replace(graph, name=name)
+    fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
+    labels = await names.find(session, network, graph)
+    copied = await session.submit(graph, owner, fetch, step=step, state_url=to)
+    if labels != NAMELESS:
+        await names.keep(session, copied.network_id, owner, labels)
+    return copied, step

@@ -1,0 +1,214 @@
+"""Restricts a node to the networks of one service, whose manifest it finds in the DHT.
+
+A node without a service hosts any network. With one, it hosts only what the service's newest
+manifest lists, and nothing until it has found a manifest. The newest one is kept on disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+
+from p2pnet.dht.dht_shell import Dht
+from p2pnet.errors import P2PNetError, RemoteError, UsageError
+from p2pnet.features.governance.service_file import Pin, to_json
+from p2pnet.node.event_bus import EventBus
+from p2pnet.records.keyspace import service_key
+from p2pnet.records.proposals import board_id, id_of, open_any
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.service import Newest, Service, Verdict
+from p2pnet.v1 import records_pb2
+
+logger = logging.getLogger(__name__)
+
+REFRESH_S = 60.0  # plus up to 50 % jitter
+RETRY_S = 2.0  # until a manifest is found
+GET_TIMEOUT_S = 10.0
+PAST_AT_ONCE = 16
+
+
+class Scope:
+    """Decides which networks this node takes part in.
+
+    Runs on trio, except for `serves` and `describe`, which are thread-safe.
+    """
+
+    def __init__(
+        self,
+        pin: Pin | None,
+        dht: Dht,
+        events: EventBus,
+        *,
+        rng: random.Random,
+        every_s: float = 0.0,
+    ) -> None:
+        """Starts from the manifest that the DHT's shell has on disk.
+
+        `every_s`: only follows the list, and looks for a newer one so often.
+
+        Raises:
+            LocalError: the file cannot be read. It is not deleted.
+        """
+        assert dht.lists is not None
+        self._dht = dht
+        self._lists = dht.lists
+        self._events = events
+        self._rng = rng
+        self._newest: Newest | None = None
+        self._every_s = every_s
+        self._twins: set[int] = set()  # versions with two different lists, already reported
+        if pin is not None:
+            self._newest = Newest(pin.service_id)
+            if why := self._lists.unreadable.get(pin.service_id):
+                raise why
+            if pin.signed is not None:
+                self._lists.known.add(pin.signed)
+            self._follow(self._newest)
+
+    def serves(self, network_id: str, owner: bytes) -> str:
+        """See `dht.service.Serves`: "", or why this node takes no part in a network."""
+        return "" if self._newest is None else self._newest.serves(network_id, owner)
+
+    @property
+    def owners(self) -> frozenset[str]:
+        """The peer ids of the owners whom the lists name that count
+        (`p2pnet.features.governance.list_store`).
+        """
+        if self._newest is None:
+            return frozenset()
+        return self._lists.known.owners(self._newest.service_id)
+
+    def describe(self) -> dict[str, Any] | None:
+        """The service, as `p2pnet service show --json` prints it; None: open to any network."""
+        if self._newest is None:
+            return None
+        if self._newest.service is None:
+            return {"id": self._newest.service_id, "version": 0}
+        return to_json(self._newest.service) | {"id": self._newest.service_id}
+
+    async def run(self) -> None:
+        """Looks for newer manifests, and keeps the newest one in the DHT, until cancelled."""
+        if self._newest is None:
+            return
+        if self._newest.service is None and not self._every_s:
+            logger.warning(
+                "the manifest of service %s has not been found yet; this node hosts nothing "
+                "until then", self._newest.service_id,
+            )  # fmt: skip
+        while True:
+            await self._refresh(self._newest)
+            known = self._newest.service is not None
+            if self._every_s:
+                await trio.sleep(self._every_s)
+                continue
+            await trio.sleep(REFRESH_S * self._rng.uniform(1, 1.5) if known else RETRY_S)
+
+    async def publish(self, signed: records_pb2.SignedService) -> Service:
+        """Publishes a signed manifest in the DHT, of any service, or a proposal for a charter.
+
+        Raises:
+            UsageError: it has too few signatures, or there is the same or a higher version.
+            UnreachableError: no holder accepted it.
+        """
+        try:
+            service = open_any(signed)
+        except RemoteError as error:
+            raise UsageError(f"the manifest cannot be published: {error}") from None
+        if service.charter is None:  # else each is a version of its own
+            known = Newest(service.service_id)
+            for record in await self._dht.get(service_key(service.service_id), GET_TIMEOUT_S):
+                if isinstance(record.content, records_pb2.SignedService):
+                    known.offer(record.content)
+            if known.offer(signed) in (Verdict.OLDER, Verdict.TWIN) and known.service is not None:
+                raise UsageError(
+                    f"version {service.version} of {service.name} cannot be published: version "
+                    f"{known.service.version} already exists; choose a higher one"
+                )
+        await self._lists.publish(signed)
+        if self._newest is not None:
+            self._follow(self._newest)
+        return self._lists.known.copy_of(open_any(signed))
+
+    def _follow(self, newest: Newest) -> None:
+        """Takes the newest list that is known here, also that of new governors."""
+        looked = ""
+        while looked != newest.found_by:
+            looked = newest.found_by
+            for known in self._lists.known.of(looked):
+                self._list_found(known.signed)
+
+    async def _refresh(self, newest: Newest) -> None:
+        looked = ""
+        while looked != newest.found_by:
+            looked = newest.found_by
+            for record in await self._look(looked):
+                if isinstance(record.content, records_pb2.SignedService):
+                    self._list_found(record.content)  # also what contradicts the newest
+            self._follow(newest)
+        if newest.service is not None and newest.service.charter is not None:
+            await self._look(board_id(looked))
+            await self._complete(newest.service)
+
+    async def _look(self, place: str) -> Sequence[OpenRecord]:
+        """Finds the lists under an id, and keeps them alive."""
+        try:
+            found = await self._dht.get(service_key(place), GET_TIMEOUT_S)
+        except P2PNetError as error:
+            logger.info("the lookup of service %s failed: %s", place, error)
+            return ()
+        self._lists.renew(place, found)
+        return found
+
+    async def _complete(self, last: Service) -> None:
+        """Finds earlier lists of a charter, some at a time."""
+        for _ in range(PAST_AT_ONCE):
+            first = self._lists.known.history(last)[-1].charter
+            if first is None or not first.previous:
+                return
+            await self._look(id_of(first.previous))
+
+    def _list_found(self, signed: records_pb2.SignedService) -> None:
+        newest = self._newest
+        assert newest is not None
+        before = newest.service
+        try:
+            verdict = newest.offer(signed)
+        except RemoteError as error:  # only from the user's file: the DHT has verified its records
+            logger.warning("the manifest of the service is invalid: %s", error)
+            return
+        service = newest.service
+        if verdict is Verdict.TWIN and service is not None:
+            self._warn_of_twin(service)
+        if verdict is not Verdict.NEW or service is None:
+            return
+        if self._every_s:
+            return
+        gone = [] if before is None else [n for n in before.networks if n not in service.networks]
+        logger.info("service %s is now at version %d", service.name, service.version)
+        self._events.emit(
+            "service",
+            service=service.service_id,
+            version=service.version,
+            networks=list(service.networks),
+            no_longer=gone,
+        )
+
+    def _warn_of_twin(self, service: Service) -> None:
+        if service.version in self._twins:
+            return
+        self._twins.add(service.version)
+        if service.charter is not None:
+            logger.warning(
+                "governors of %s have signed lists that contradict each other: `p2pnet charter "
+                "show` shows both", service.name,
+            )  # fmt: skip
+            return
+        logger.warning(
+            "the governors of %s signed two different lists as version %d: this node uses the one "
+            "that it found first; publish a version %d to resolve this",
+            service.name, service.version, service.version + 1,
+        )  # fmt: skip

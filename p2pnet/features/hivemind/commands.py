@@ -1,0 +1,157 @@
+"""`p2pnet gateway`: connects a running node to other systems, such as hivemind."""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import os
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2pnet.base import source_code
+from p2pnet.cli.options import Real, Verbs, data_dir_option, json_option
+from p2pnet.cli.output import print_result
+from p2pnet.cli.terminal import print_last, stop_event
+from p2pnet.errors import UsageError
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from p2pnet.features.hivemind.gateway_process import GatewayInfo
+
+# hivemind's names, without the 8-bit types that need an extra package.
+COMPRESSIONS = ("NONE", "FLOAT16", "MEANSTD_16BIT", "QUANTILE_8BIT", "UNIFORM_8BIT")
+
+
+@click.group(cls=Verbs)
+def gateway() -> None:
+    """Connect the local node to another system, such as hivemind."""
+
+
+@gateway.command()
+@click.option(
+    "--initial-peers",
+    multiple=True,
+    metavar="MULTIADDR",
+    help="A peer of the hivemind swarm to join; repeatable. Default: start a new swarm.",
+)
+@click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    metavar="NAME",
+    help="A network to offer, by name or id; repeatable. Default: all, up to 256 with 10,000 "
+    "VNodes.",
+)
+@click.option(
+    "--listen",
+    default="/ip4/0.0.0.0/tcp/0",
+    show_default=True,
+    metavar="MULTIADDR",
+    help="Address for hivemind's peers; port 0 picks a free one, which is kept over restarts.",
+)
+@click.option(
+    "--announce",
+    multiple=True,
+    metavar="MULTIADDR",
+    help="Public address, if different from --listen; repeatable.",
+)
+@click.option("--nat", is_flag=True, help="Let hivemind probe for NAT, map ports and use relays.")
+@click.option(
+    "--compression",
+    type=click.Choice(COMPRESSIONS, case_sensitive=False),
+    default="NONE",
+    show_default=True,
+    help="Compression that hivemind's clients are asked to use for tensors; lossy, for slow links.",
+)
+@click.option(
+    "--name",
+    default="main",  # bootstrap.introduction.MAIN
+    show_default=True,
+    help="Name of this p2pnet swarm, for machines that join through the hivemind swarm.",
+)
+@data_dir_option
+@json_option
+@click.option("--patience", type=Real(0.1), default=60.0, hidden=True, metavar="S")
+@click.option("--until-eof", is_flag=True, hidden=True, help="Stop when standard input ends.")
+def hivemind(
+    initial_peers: tuple[str, ...],
+    networks: tuple[str, ...],
+    listen: str,
+    announce: tuple[str, ...],
+    nat: bool,
+    compression: str,
+    name: str,
+    data_dir: Path,
+    as_json: bool,
+    patience: float,
+    until_eof: bool,
+) -> None:
+    """Offer networks to hivemind programs, and hivemind's experts to networks.
+
+    Runs beside the node of --data-dir until Ctrl-C, one for each node. Exits with 1 if there is no
+    node, another gateway, a port is in use, or the node has been gone for a minute.
+
+    JSON: {"gateway": "hivemind", "addrs", "peer_id", "node"} when it is ready, {"event": "left"} at
+    the end.
+    """
+    if importlib.util.find_spec("hivemind") is None:
+        raise UsageError(
+            "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
+        )
+    import asyncio
+
+    import uvloop
+
+    from p2pnet.features.hivemind.gateway_process import GatewayOptions, run_gateway
+    from p2pnet.features.hivemind.swarm.daemon_shell import DaemonSettings
+
+    source_code.pin()
+    options = GatewayOptions(
+        DaemonSettings(data_dir, (listen,), announce, initial_peers, nat),
+        networks,
+        compression.upper(),
+        name,
+        patience,
+    )
+
+    def ready(info: GatewayInfo) -> None:
+        row = {"gateway": "hivemind", "addrs": list(info.addrs), "peer_id": info.peer_id}
+        print_result(row | {"node": info.node}, as_json, _introduction(info, name))
+
+    async def main() -> None:
+        stop = stop_event(as_json)
+        if until_eof:
+            loop = asyncio.get_running_loop()
+            reader = threading.Thread(target=_wait_for_eof, args=(loop, stop), daemon=True)
+            reader.start()
+        await run_gateway(options, ready, stop)
+
+    uvloop.run(main())
+    print_last('{"event": "left"}' if as_json else "Left.")
+
+
+def _introduction(info: GatewayInfo, name: str) -> Iterator[str]:
+    from p2pnet.bootstrap.introduction import MAIN
+
+    yield f"The gateway of PNode {info.node} is peer {info.peer_id} of a hivemind swarm."
+    yield "hivemind programs reach it, and join the swarm, with any of these initial_peers:"
+    yield from (f"    {addr}" for addr in info.addrs)
+    if info.addrs:
+        named = "" if name == MAIN else f"#{name}"
+        yield "Other machines join this p2pnet swarm through it with:"
+        yield f"    p2pnet join --bootstrap hivemind:{info.addrs[-1]}{named}"
+    yield "See docs/hivemind.md for what it offers. Ctrl-C stops it."
+
+
+def _wait_for_eof(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    while os.read(0, 1024):
+        pass
+    try:
+        loop.call_soon_threadsafe(stop.set)
+    except RuntimeError:  # the loop is already closed
+        logging.getLogger(__name__).debug("standard input ended after the gateway")

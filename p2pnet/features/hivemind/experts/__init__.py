@@ -1,0 +1,1 @@
+"""Serves networks to hivemind as experts, and calls hivemind's experts."""

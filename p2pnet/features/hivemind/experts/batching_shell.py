@@ -1,0 +1,120 @@
+"""Runs `batching`: concatenates concurrent calls to an expert, and splits the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from itertools import count
+
+import numpy as np
+
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import RefusedError
+from p2pnet.features.hivemind.experts.batching import (
+    Asked,
+    Batching,
+    Ended,
+    Event,
+    Gone,
+    Lane,
+    Refuse,
+    Send,
+)
+from p2pnet.features.hivemind.experts.uids import CallError
+from p2pnet.hops.tensors import Array
+
+Work = Callable[[Sequence[Array]], Awaitable[Sequence[Array]]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    tensors: Sequence[Array]
+    work: Work
+    answer: asyncio.Future[Sequence[Array]]
+
+
+class Joiner:
+    """Joins concurrent calls into batches. Use it only on its event loop."""
+
+    def __init__(self) -> None:
+        self._batching = Batching()
+        self._numbers = count(1)
+        self._calls: dict[int, _Call] = {}
+        self._tasks = TaskSet("calls of experts")
+
+    async def ask(self, lane: Lane, tensors: Sequence[Array], work: Work) -> Sequence[Array]:
+        """Runs `work` on the tensors (samples first), perhaps together with other callers'.
+
+        Raises:
+            CallError: the queue is full.
+        """
+        call = next(self._numbers)
+        answer: asyncio.Future[Sequence[Array]] = asyncio.get_running_loop().create_future()
+        self._calls[call] = _Call(tensors, work, answer)
+        size_bytes = sum(tensor.nbytes for tensor in tensors)
+        try:
+            self._feed(Asked(call, lane, len(tensors[0]), size_bytes))
+            return await answer
+        finally:
+            self._calls.pop(call, None)
+            self._feed(Gone(call))
+
+    async def close(self) -> None:
+        """Cancels calls in progress."""
+        await self._tasks.close()
+
+    def _feed(self, event: Event) -> None:
+        for effect in self._batching.handle(event):
+            match effect:
+                case Send():
+                    calls = [self._calls[call] for call in effect.calls]
+                    self._tasks.spawn(self._send(effect.lane, calls))
+                case Refuse():
+                    self._calls[effect.call].answer.set_exception(CallError(effect.reason))
+
+    async def _send(self, lane: Lane, calls: Sequence[_Call]) -> None:
+        try:
+            await _answer_all(calls)
+        finally:
+            for call in calls:
+                call.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
+            self._feed(Ended(lane))
+
+
+async def _answer_all(calls: Sequence[_Call]) -> None:
+    """Runs several calls as one batch; if it is refused, runs them one by one."""
+    if len(calls) == 1:
+        return await _answer(calls[0])
+    joined = [np.concatenate(tensors) for tensors in zip(*(c.tensors for c in calls), strict=True)]
+    try:
+        outputs = await calls[0].work(joined)
+    except RefusedError:  # one bad call must not fail the others
+        for call in calls:
+            if not call.answer.done():  # done if the caller has gone
+                await _answer(call)
+    except Exception as error:
+        for call in calls:
+            _set_error(call, error)
+    else:
+        first = 0
+        for call in calls:
+            end = first + len(call.tensors[0])
+            if not call.answer.done():
+                call.answer.set_result([output[first:end] for output in outputs])
+            first = end
+
+
+async def _answer(call: _Call) -> None:
+    try:
+        outputs = await call.work(call.tensors)
+    except Exception as error:
+        _set_error(call, error)
+    else:
+        if not call.answer.done():
+            call.answer.set_result(outputs)
+
+
+def _set_error(call: _Call, error: Exception) -> None:
+    if not call.answer.done():
+        call.answer.set_exception(error)

@@ -1,0 +1,242 @@
+"""Offers the swarm's networks to hivemind: announces them in its DHT and answers calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Sequence
+
+from p2pnet.base.core import Tick, keep_latest
+from p2pnet.base.keys import short
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.errors import P2PNetError, UnreachableError
+from p2pnet.features.hivemind.experts.batching_shell import Joiner
+from p2pnet.features.hivemind.experts.discovery_shell import Finder
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
+from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
+from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
+from p2pnet.features.hivemind.experts.uids import Expert, asked_elsewhere
+from p2pnet.features.hivemind.supervision import CANCEL_S, close_all
+from p2pnet.features.hivemind.swarm import dht_entries
+from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
+from p2pnet.features.hivemind.swarm.dht_entries import (
+    Ask,
+    Claims,
+    Directory,
+    Located,
+    Offered,
+    Place,
+    StandBy,
+    Store,
+    Withdrawn,
+)
+from p2pnet.graph.compiled import CompiledGraph
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 2.0  # between searches for networks
+MISSED_S = 30.0  # a network that is missing for this long is withdrawn
+LOCATE_S = 1.0  # between lookups of all VNodes' hosts, or longer, as ...
+LOCATED_AT_ONCE = 8  # networks
+LOCATED_A_SECOND = 200  # ... this many VNodes are looked up per second; each asks several peers
+GRAPH_S = 10.0
+SAID_MAX = 256
+_IDLE_S = 60.0
+
+
+class Offering:
+    """Offers networks through a daemon while `run` runs.
+
+    Args:
+        networks: names or ids; empty: all that members of the swarm host.
+        compression: the tensor compression that clients are asked to use, from `COMPRESSIONS`.
+    """
+
+    def __init__(
+        self, session: Session, daemon: Daemon, networks: Sequence[str], compression: str = "NONE"
+    ) -> None:
+        self._session = session
+        self._daemon = daemon
+        self._finder = Finder(session, networks)
+        self._joiner = Joiner()
+        self._experts = Experts()
+        self._handler = ConnectionHandler(self._experts, COMPRESSIONS[compression])
+        self._offered: dict[str, OfferedNetwork] = {}  # by id
+        self._seen: dict[str, float] = {}  # when a network was last found, by id
+        self._directory = Directory()
+        self._claims = Claims(daemon.peer_id)
+        self._changed = asyncio.Event()
+        self._closing: dict[asyncio.Task[None], str] = {}  # networks' names
+        self._said: dict[str, None] = {}
+
+    async def run(self) -> None:
+        """Offers the networks until cancelled; then commits what was trained."""
+        await self._daemon.serve(self._handler)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._find())
+                tasks.create_task(self._locate())
+                tasks.create_task(self._store())
+        finally:
+            await asyncio.wait([asyncio.ensure_future(self._joiner.close())], timeout=CANCEL_S)
+            closing = [(network.info.name, network.close()) for network in self._offered.values()]
+            await close_all([*closing, *((name, task) for task, name in self._closing.items())])
+
+    # Finding networks
+
+    async def _find(self) -> None:
+        while True:
+            try:
+                await self._offer(await self._finder.find())
+            except P2PNetError as error:
+                logger.info("the search for networks failed: %s", error)
+            await asyncio.sleep(LOOK_S)
+
+    async def _offer(self, found: Sequence[NetworkInfo]) -> None:
+        now = time.monotonic()
+        seen = {network_id: self._seen[network_id] for network_id in self._offered}
+        self._seen = seen | {info.network_id: now for info in found}
+        new = [info for info in found if info.network_id not in self._offered]
+        graphs = await asyncio.gather(*map(self._graph, new))
+        renamed = {info.name: info.network_id for info in found}
+        gone = [
+            network_id
+            for network_id, network in self._offered.items()
+            if now - self._seen[network_id] > MISSED_S
+            or renamed.get(network.info.name, network_id) != network_id
+        ]
+        for network_id in gone:
+            network = self._offered.pop(network_id)
+            logger.info("network %s is no longer offered", network.info.name)
+            self._feed(Withdrawn(network.info.name))
+            task = asyncio.ensure_future(network.close())
+            self._closing[task] = network.info.name
+            task.add_done_callback(self._closing.pop)
+        for info, graph in zip(new, graphs, strict=True):
+            if graph is not None:
+                self._begin(info, graph)
+        if gone or new:
+            self._experts.by_uid = self._served()
+            self._feed(Offered(tuple(self._experts.by_uid)))
+
+    def _served(self) -> dict[str, tuple[OfferedNetwork, Expert]]:
+        """The experts of all networks, by uid."""
+        networks = self._offered.values()
+        elsewhere = asked_elsewhere(network.graph for network in networks)
+        experts = {one.uid: (network, one) for network in networks for one in network.experts}
+        for uid in elsewhere:
+            if uid in experts and uid not in self._said:
+                logger.warning(
+                    "%s of network %s is not offered: network %s uses a hivemind server's expert "
+                    "with the same uid. Rename one of them",
+                    uid, experts[uid][0].info.name, elsewhere[uid],
+                )  # fmt: skip
+                keep_latest(self._said, uid, None, SAID_MAX)
+        return {uid: experts[uid] for uid in experts if uid not in elsewhere}
+
+    async def _graph(self, info: NetworkInfo) -> CompiledGraph | None:
+        try:
+            async with asyncio.timeout(GRAPH_S):
+                return CompiledGraph.from_json((await self._session.status(info)).graph)
+        except (P2PNetError, TimeoutError) as error:
+            logger.info("cannot get the graph of network %s yet: %s", info.name, error)
+            return None
+
+    def _begin(self, info: NetworkInfo, graph: CompiledGraph) -> None:
+        taken = [expert.uid for one in self._offered.values() for expert in one.experts]
+        network = OfferedNetwork(self._session, info, graph, self._joiner, taken)
+        self._offered[info.network_id] = network
+        uids = ", ".join(expert.uid for expert in network.experts)
+        logger.info("network %s is offered as %s", info.name, uids or "no expert")
+
+    # Locating VNodes
+
+    async def _locate(self) -> None:
+        while True:
+            networks = list(self._offered.values())
+            gate = asyncio.Semaphore(LOCATED_AT_ONCE)
+            await asyncio.gather(*(self._locate_one(network.info, gate) for network in networks))
+            vnodes = sum(len(network.info.vnodes) for network in networks)
+            await asyncio.sleep(max(LOCATE_S, vnodes / LOCATED_A_SECOND))
+
+    async def _locate_one(self, info: NetworkInfo, gate: asyncio.Semaphore) -> None:
+        try:
+            async with gate:
+                rows = await self._session.where_is(info)
+        except P2PNetError as error:
+            logger.info("cannot look up the hosts of %s: %s", info.name, error)
+            return
+        now = time.time()
+        places = tuple(
+            Place(
+                row.vnode,
+                row.peer_id,
+                tuple(row.addrs),
+                row.epoch,
+                row.role,
+                row.cid,
+                now + row.expires_in_s,
+            )
+            for row in rows
+        )
+        if info.network_id in self._offered:
+            self._feed(Located(info.name, places))
+
+    # Records in hivemind's DHT
+
+    def _feed(self, event: dht_entries.DirectoryEvent | Offered) -> None:
+        if isinstance(event, Offered):
+            self._claims.handle(event, time.time())
+        else:
+            self._directory.handle(event, time.time())
+        self._changed.set()
+
+    async def _store(self) -> None:
+        starts = self._daemon.starts
+        while True:
+            await self._daemon.up()
+            if self._daemon.starts != starts:
+                starts = self._daemon.starts
+                self._directory.handle(dht_entries.Forgotten(), time.time())
+                self._claims.handle(dht_entries.Forgotten(), time.time())
+            self._changed.clear()
+            now = time.time()
+            items = self._directory.handle(Tick(), now)
+            effects = self._claims.handle(Tick(), now)
+            if not items and not effects:
+                await self._until_due()
+                continue
+            try:
+                await self._daemon.store(items)
+                for effect in effects:
+                    await self._claim(effect)
+            except UnreachableError as error:
+                logger.info("the records in hivemind's DHT were not renewed: %s", error)
+
+    async def _claim(self, effect: dht_entries.Effect) -> None:
+        match effect:
+            case Ask():
+                found = await self._daemon.get(effect.uids, latest=True)
+                heard = dht_entries.Heard(effect.uids, found)
+                for then in self._claims.handle(heard, time.time()):
+                    await self._claim(then)
+            case Store():
+                await self._daemon.store(effect.items)
+            case StandBy():
+                logger.warning(
+                    "peer %s already offers %s%s in hivemind's DHT: this gateway stands by for it",
+                    short(effect.holder),
+                    effect.uids[0],
+                    f" and {len(effect.uids) - 1} more" if len(effect.uids) > 1 else "",
+                )
+
+    async def _until_due(self) -> None:
+        deadlines = (self._directory.deadline(), self._claims.deadline())
+        due = min((one for one in deadlines if one is not None), default=math.inf)
+        try:
+            async with asyncio.timeout(min(_IDLE_S, max(0.0, due - time.time()))):
+                await self._changed.wait()
+        except TimeoutError:
+            pass

@@ -1,0 +1,121 @@
+"""The gateway process: connects a local node to a hivemind swarm.
+
+Its parts (see `_parts`) run concurrently; one that fails is restarted with backoff.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from p2pnet.base.datadir import DataDir
+from p2pnet.client.aio import AsyncClient
+from p2pnet.client.session import Session
+from p2pnet.errors import UsageError, root_of
+from p2pnet.features.hivemind.experts.offering_shell import Offering
+from p2pnet.features.hivemind.experts.outbound_shell import run_outward
+from p2pnet.features.hivemind.supervision import Node, keep
+from p2pnet.features.hivemind.swarm.daemon_shell import Daemon, DaemonSettings
+from p2pnet.features.hivemind.swarm.introduction_shell import run_introducing
+from p2pnet.features.hivemind.swarm.p2pd_shell import hush
+
+logger = logging.getLogger(__name__)
+
+NODE_GONE_S = 60.0
+GOODBYE_S = 3.0  # for the parts to leave their swarms
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayOptions:
+    """The options of `p2pnet gateway hivemind`.
+
+    Args:
+        swarm: which hivemind swarm to join, and how; its `data_dir` is the node's.
+        networks: names or ids of the networks to offer; empty: all that members host.
+        compression: the tensor compression that hivemind's clients are asked to use.
+        name: the name of this p2pnet swarm in the hivemind swarm.
+        patience_s: the gateway ends when its node has been gone for this long.
+    """
+
+    swarm: DaemonSettings
+    networks: tuple[str, ...] = ()
+    compression: str = "NONE"
+    name: str = "main"
+    patience_s: float = NODE_GONE_S
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayInfo:
+    """A running gateway. `node` is the peer id of its node."""
+
+    addrs: tuple[str, ...]
+    peer_id: str
+    node: str
+
+
+async def run_gateway(
+    options: GatewayOptions, on_ready: Callable[[GatewayInfo], None], stop: asyncio.Event
+) -> None:
+    """Runs a gateway until `stop`.
+
+    Args:
+        on_ready: called once, when the gateway has joined the hivemind swarm.
+
+    Raises:
+        UsageError: no node runs in the data dir, or an option is invalid.
+        ResourceError: a gateway already runs there, or a port is taken.
+        LocalError: the node is gone.
+    """
+    hush(asyncio.get_running_loop())
+    data_dir = options.swarm.data_dir
+    try:
+        DataDir(data_dir).socket()
+    except UsageError:
+        raise UsageError(
+            f"no node is running in {data_dir}: start one with `p2pnet join`, or choose another "
+            "with --data-dir"
+        ) from None
+    try:
+        async with AsyncClient(data_dir=data_dir) as client:
+            node = Node(client.session, data_dir, options.patience_s)
+            await node.check()
+            async with Daemon(options.swarm) as daemon, asyncio.TaskGroup() as group:
+                keeping = [group.create_task(daemon.run()), group.create_task(node.watch())]
+                parts = [
+                    group.create_task(_report_ready(node, daemon, on_ready)),
+                    *(
+                        group.create_task(keep(name, begin, node, daemon))
+                        for name, begin in _parts(options, client.session, daemon)
+                    ),
+                ]
+                await stop.wait()
+                for task in parts:
+                    task.cancel()
+                await asyncio.wait(parts, timeout=GOODBYE_S)
+                for task in keeping:  # last: the parts commit through the node
+                    task.cancel()
+    except BaseExceptionGroup as group:
+        logger.debug("the gateway stopped", exc_info=group)
+        raise root_of(group) from None
+
+
+def _parts(
+    options: GatewayOptions, session: Session, daemon: Daemon
+) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]]]]:
+    """The gateway's parts, each with its name for log lines."""
+    networks, compression = options.networks, options.compression
+    return [
+        ("offering networks", lambda: Offering(session, daemon, networks, compression).run()),
+        ("calling experts", lambda: run_outward(session, daemon)),
+        ("announcing the node", lambda: run_introducing(session, daemon, options.name)),
+    ]
+
+
+async def _report_ready(
+    node: Node, daemon: Daemon, on_ready: Callable[[GatewayInfo], None]
+) -> None:
+    await daemon.up()
+    on_ready(GatewayInfo(daemon.addrs, daemon.peer_id, node.peer_id))

@@ -1,0 +1,175 @@
+"""Stages that experts of another system (hivemind) compute, through a gateway.
+
+To the network they are VNodes like any others: their results are checked like a component's, and if
+they fail, the step fails. An expert's weights stay on its server, which keeps nothing between the
+forward and backward pass. So the input is kept here and sent again. Backward calls of a stage run
+one by one, in the order of micro-batches, since each may change the expert's weights.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import numpy as np
+
+from p2pnet.base.backoff import Backoff
+from p2pnet.errors import MalformedError, RefusedError, ResourceError, UnreachableError, UsageError
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.graph.compiled import CompiledGraph, Node
+from p2pnet.graph.stages import Stage
+from p2pnet.hops.tensors import LOSSY, Array, through
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.inference.batch_runner import No, Result
+from p2pnet.vnode.inference.batching import Part
+
+# How long a call is retried: less than an orchestrator waits for a step (its STALL_S), so that it
+# learns why the step failed.
+PATIENCE_S = 8.0
+RETRY_S = 0.1  # before the second try; doubles up to RETRY_MAX_S
+RETRY_MAX_S = 1.0
+
+
+class RemoteStages:
+    """A network's stages on this host that experts compute. Lives on the gRPC thread."""
+
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        stages: Sequence[Stage],
+        compute: ComputeThread,
+        neighbours: AttachedGateways,
+    ) -> None:
+        self._graph = graph
+        self._stages = tuple(stages)
+        self._compute = compute
+        self._neighbours = neighbours
+        self._inputs: dict[tuple[int, int, int], Array] = {}  # waiting for their backward pass
+        order = (*graph.nodes, graph.loss)
+        self._position = {node.id: position for position, node in enumerate(order)}
+
+    async def forward(
+        self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array]
+    ) -> tuple[Array, ...]:
+        """The outputs of a stage, one per output edge; keeps the input for the backward pass.
+
+        Raises:
+            MalformedError: the expert does not support the input, or there is NaN or infinity.
+            RefusedError, UnreachableError, ResourceError: all tries failed.
+        """
+        shape = self._stages[stage]
+        output = await self._forward(shape, inputs[0], f" in step {step}")
+        if shape.learns:
+            self._inputs[stage, step, micro_batch] = inputs[0]
+        return (output,) * len(shape.outputs)
+
+    async def backward(
+        self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array | None]
+    ) -> tuple[Array, ...]:
+        """The gradient of a stage's input, if that wants one; the expert is called in any case.
+
+        `gradients`: as for `StageRunner.do_backward`. Raises the same errors as `forward`.
+        """
+        shape = self._stages[stage]
+        node, source = self._graph.node(shape.nodes[0]), shape.inputs[0].source
+        given = self._inputs.pop((stage, step, micro_batch))
+        bringing = shape.gets_back
+        arrived = sorted(
+            ((-self._position[edge.consumer], edge.slot, place) for place, edge in
+             enumerate(bringing)),
+        )  # fmt: skip
+        in_order = [it for _, _, place in arrived if (it := gradients[place]) is not None]
+        total = await self._compute.run(do_sum, in_order, f"the gradient of {node.id}")
+        found = await self._ask(node, (given, total), given.shape, backward=True)
+        what = f"the gradient of {node.id} in step {step}"
+        seen = await self._compute.run(do_see, found, self._graph.codec_of(source), what)
+        return (seen,) * len(shape.gives_back)
+
+    async def infer(self, stage: Stage, parts: Sequence[Part]) -> list[Result]:
+        """Runs a batch of requests in one call; raises the same errors as `forward`."""
+        node = stage.nodes[0]
+        if parts[0].session:
+            why = f"{node} is a remote expert, which does not support sequences in parts"
+            return [No(why, bad_input=True)] * len(parts)
+        given = [part.tensors[0] for part in parts]
+        try:
+            output = await self._forward(stage, await self._compute.run(do_join, given), "")
+        except MalformedError as error:
+            if len(parts) == 1:
+                return [No(str(error), bad_input=True)]
+            return [(await self.infer(stage, (part,)))[0] for part in parts]
+        ends = np.cumsum([part.samples for part in parts])
+        return [{node: one} for one in np.split(output, ends[:-1])]
+
+    async def _forward(self, stage: Stage, given: Array, where: str) -> Array:
+        node = self._graph.node(stage.nodes[0])
+        await self._compute.run(do_check, given, f"the input of {node.id}{where}")
+        shape = (len(given), *node.output.shape)
+        found = await self._ask(node, (given,), shape, backward=False)
+        codec = self._graph.codec_of(node.id)
+        return await self._compute.run(do_see, found, codec, f"{node.id}{where}")
+
+    async def _ask(
+        self, node: Node, tensors: Sequence[Array], shape: tuple[int, ...], *, backward: bool
+    ) -> Array:
+        """Calls an expert, with retries for PATIENCE_S; returns one tensor of that shape."""
+        loop = asyncio.get_running_loop()
+        until, backoff = loop.time() + PATIENCE_S, Backoff(RETRY_S, RETRY_MAX_S)
+        kind, expert = self._kind(node), str(node.config["uid"])
+        while True:
+            try:
+                found = await self._neighbours.call(
+                    kind, expert, tensors, backward=backward, timeout_s=until - loop.time()
+                )
+                return _one(found, shape)
+            except (RefusedError, UnreachableError, ResourceError) as error:
+                wait_s = backoff.failed()
+                if loop.time() + wait_s >= until:
+                    text = f"the {kind} expert {expert} cannot be used: {error}"
+                    raise type(error)(text) from error
+            await asyncio.sleep(wait_s)
+
+    def _kind(self, node: Node) -> str:
+        return next(stage.elsewhere for stage in self._stages if node.id in stage.nodes)
+
+
+def _one(found: Sequence[Array], shape: tuple[int, ...]) -> Array:
+    if len(found) != 1 or found[0].shape != shape or found[0].dtype != np.float32:
+        given = " and ".join(f"{one.dtype.name}{list(one.shape)}" for one in found[:4])
+        raise RefusedError(f"it returned {given or 'nothing'} instead of float32{list(shape)}")
+    return found[0]
+
+
+# In the compute thread
+
+
+def do_check(array: Array, what: str) -> None:
+    """Raises MalformedError if there is NaN or infinity."""
+    if not np.isfinite(array).all():
+        raise MalformedError(f"{what} has NaN or infinity")
+
+
+def do_see(array: Array, codec: str, what: str) -> Array:
+    """The array as receivers have it after its codec; raises MalformedError like `do_check`."""
+    do_check(array, what)
+    if codec not in LOSSY:
+        return array
+    try:
+        return through(array, codec)
+    except UsageError as error:
+        raise MalformedError(f"{what}: {error}") from None
+
+
+def do_sum(arrays: Sequence[Array], what: str) -> Array:
+    """The sum, in this order; raises MalformedError like `do_check`."""
+    total = arrays[0]
+    for array in arrays[1:]:
+        total = total + array
+    do_check(total, what)
+    return total
+
+
+def do_join(arrays: Sequence[Array]) -> Array:
+    """Concatenates the samples of several requests."""
+    joined: Array = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
+    return joined

@@ -1,0 +1,1 @@
+"""Membership in a hivemind swarm: its daemon and its DHT."""

@@ -1,0 +1,280 @@
+"""Keeps this machine in a hivemind swarm, and restarts hivemind's Go daemon when it dies.
+
+hivemind does its networking in a daemon, `p2pd`. `Daemon` runs one and is a full peer of
+hivemind's DHT through it. A restarted daemon has the same peer id and port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self, TypeVar
+
+from p2pnet.base.backoff import Backoff
+from p2pnet.base.keys import short
+from p2pnet.errors import P2PNetError, ResourceError, UsageError
+from p2pnet.features.hivemind.datadir import Home
+from p2pnet.features.hivemind.swarm import daemon_errors, swarm_shell
+from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
+from p2pnet.features.hivemind.swarm.dht_storage import Held
+from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
+from p2pnet.features.hivemind.swarm.swarm_shell import Link, unreachable
+
+__all__ = ["Daemon", "DaemonSettings", "Found", "Stored"]
+
+T = TypeVar("T")
+logger = logging.getLogger(__name__)
+
+LOOK_S = 5.0  # between health checks of daemon and swarm
+ALONE_SAY_S = 60.0  # between warnings while no peer of the swarm answers
+NEVER = float("-inf")
+
+
+@dataclass(frozen=True, slots=True)
+class DaemonSettings:
+    """The settings of a daemon.
+
+    Args:
+        data_dir: the node's; the gateway's files are in `gateway/` there.
+        listen: multiaddrs; port 0 picks a free one, which is kept over restarts.
+        announce: multiaddrs to announce instead of those listened on.
+        initial_peers: multiaddrs with /p2p/ of the swarm to join; empty: start a new swarm.
+        nat: whether to probe for NAT, map ports and use relays.
+    """
+
+    data_dir: Path
+    listen: tuple[str, ...] = ("/ip4/0.0.0.0/tcp/0",)
+    announce: tuple[str, ...] = ()
+    initial_peers: tuple[str, ...] = ()
+    nat: bool = False
+
+
+class Daemon:
+    """A peer of a hivemind swarm, for `async with`. `run` keeps it up, `up` waits for it.
+
+    Not thread-safe: use it only on its event loop. While the daemon is down, every call fails
+    immediately with UnreachableError; so do calls in progress when it dies.
+    """
+
+    def __init__(self, settings: DaemonSettings) -> None:
+        self._settings = settings
+        self._home = Home(settings.data_dir)
+        self._rng = random.Random(os.urandom(8))
+        self._backoff = Backoff(rng=self._rng)
+        self._listen: tuple[str, ...] = ()
+        self._handlers: dict[str, Any] = {}  # by class name, which is in their protocol ids
+        self._link: Link | None = None
+        self._held: Held | None = None  # our part of the DHT, kept while the daemon is down
+        self._up = asyncio.Event()
+        self._why_down = "hivemind's daemon has not started yet"
+        self._starts = 0
+        self._addrs: tuple[str, ...] = ()
+        self._peer_id = ""
+
+    async def __aenter__(self) -> Self:
+        """Locks the data dir; call `run` next.
+
+        Raises:
+            ResourceError: another gateway runs in this data dir.
+            UsageError: `initial_peers` has an invalid multiaddr.
+        """
+        swarm_shell.check_peers(self._settings.initial_peers)
+        self._home.open()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        """Releases the data dir. The daemon has already ended with `run`."""
+        self._home.close()
+
+    async def run(self) -> None:
+        """Runs the daemon until cancelled, and restarts it when it dies.
+
+        Raises:
+            UsageError: its first start failed for a permanent reason, such as a bad multiaddr.
+            ResourceError: likewise, because an address is taken.
+        """
+        make_identity(self._home.identity)
+        self._listen = self._home.with_ports(self._settings.listen)
+        while True:
+            began = time.monotonic()
+            try:
+                await self._run_once()
+            except DaemonError as error:
+                problem = error.problem
+            except P2PNetError:
+                raise
+            except Exception as error:  # hivemind raises many types
+                logger.debug("hivemind's daemon failed", exc_info=True)
+                problem = daemon_errors.failed(error)
+            wait_s = self._backoff.failed(time.monotonic() - began)
+            self._why_down = problem.text
+            self._give_up_if_hopeless(problem)
+            logger.warning("%s; retrying in %.0f s", problem.text, wait_s)
+            await asyncio.sleep(wait_s)
+
+    async def up(self) -> None:
+        """Waits until the daemon is up."""
+        await self._up.wait()
+
+    @property
+    def is_up(self) -> bool:
+        """Whether the daemon is up."""
+        return self._link is not None
+
+    @property
+    def starts(self) -> int:
+        """How often the daemon has started; a change means that it was restarted."""
+        return self._starts
+
+    @property
+    def addrs(self) -> tuple[str, ...]:
+        """Its multiaddrs with /p2p/, the same after a restart. Empty before `up`."""
+        return self._addrs
+
+    @property
+    def peer_id(self) -> str:
+        """Its peer id (base58), permanent for a data dir. Empty before `up`."""
+        return self._peer_id
+
+    @property
+    def p2p(self) -> Any:
+        """hivemind's current `P2P`; do not keep it, as a restart replaces it.
+
+        Raises:
+            UnreachableError: the daemon is down.
+        """
+        return self._linked().daemon.p2p
+
+    @property
+    def node(self) -> Any:
+        """hivemind's current `DHTNode`; do not keep it either. Raises as `p2p`."""
+        return self._linked().node
+
+    async def through(self, work: Callable[[Any], Awaitable[T]], timeout_s: float) -> T:
+        """Returns `work(p2p)`, with a timeout: hivemind's own calls can hang forever.
+
+        Args:
+            work: calls peers through hivemind's `P2P`; its exceptions are passed on.
+
+        Raises:
+            UnreachableError: the daemon is down or dies, or the timeout expires.
+        """
+        link = self._linked()
+        return await link.guarded(work(link.daemon.p2p), timeout_s)
+
+    async def store(self, items: Sequence[Stored]) -> int:
+        """Stores values; returns how many the swarm accepted.
+
+        A value is rejected if the stored one expires later.
+
+        Raises:
+            UnreachableError: as `through`.
+        """
+        return await self._linked().store(items)
+
+    async def get(self, keys: Sequence[str], *, latest: bool = False) -> dict[str, Found]:
+        """The values that are stored under the keys; keys without one are left out.
+
+        Args:
+            latest: ask all peers that may have a value instead of taking the first answer.
+
+        Raises:
+            UnreachableError: as `through`.
+        """
+        return await self._linked().get(keys, latest=latest)
+
+    async def serve(self, handler: Any) -> None:
+        """Answers peers' calls with a hivemind `ServicerBase`, also after restarts.
+
+        If the daemon is down, this begins when it is up. Replaces a handler of the same class.
+        """
+        name = type(handler).__name__
+        old = self._handlers.pop(name, None)
+        self._handlers[name] = handler
+        if (link := self._link) is not None:
+            with contextlib.suppress(DaemonError):  # it died; the restart adds the handlers
+                await link.serve(handler, instead_of=old)
+
+    async def _run_once(self) -> None:
+        """Runs the daemon from start to death; raises DaemonError."""
+        if self._backoff.failures:
+            logger.warning("restarting hivemind's daemon (try %d)", self._backoff.failures + 1)
+        relays = self._settings.initial_peers if self._settings.nat else None
+        daemon = await GoDaemon.start(
+            self._home.new_run_dir(),
+            self._home.identity,
+            self._listen,
+            self._settings.announce,
+            relays,
+        )
+        try:
+            link = Link(
+                daemon, await swarm_shell.join(daemon, self._settings.initial_peers, self._held)
+            )
+            served: list[Any] = []
+            while new := [one for one in self._handlers.values() if one not in served]:
+                await link.serve(new[0])
+                served.append(new[0])
+            await self._be_up(link)
+        finally:
+            await daemon.stop()
+
+    async def _be_up(self, link: Link) -> None:
+        self._addrs = await link.addrs()
+        self._peer_id = link.daemon.p2p.peer_id.to_base58()
+        self._held = link.node.protocol.storage
+        self._link = link
+        self._starts += 1
+        self._why_down = "hivemind's daemon has just died"
+        if self._starts > 1:
+            logger.warning(
+                "hivemind's daemon is running again, with the same peer id %s",
+                short(self._peer_id),
+            )
+        self._up.set()
+        try:
+            await self._watch(link)
+        finally:
+            self._link = None
+            self._up.clear()
+            link.close()
+
+    async def _watch(self, link: Link) -> None:
+        """Checks daemon and swarm until the daemon dies; raises DaemonError."""
+        said_at = NEVER
+        while not link.daemon.ended.done():
+            await asyncio.wait({link.daemon.ended}, timeout=LOOK_S)
+            self._addrs = await link.addrs()
+            problem = await swarm_shell.stay(link, self._settings.initial_peers, self._rng)
+            now = time.monotonic()
+            if problem is None and said_at > NEVER:
+                said_at = NEVER
+                logger.warning("reconnected to the hivemind swarm")
+            elif problem is not None and now - said_at >= ALONE_SAY_S:
+                said_at = now
+                logger.warning("lost the hivemind swarm: %s; retrying", problem.text)
+        raise DaemonError(link.daemon.how_it_ended())
+
+    def _give_up_if_hopeless(self, problem: daemon_errors.Problem) -> None:
+        if self._starts:  # it has worked before, so the problem may be temporary
+            return
+        if problem.taken:
+            others = self._home.with_ports(self._settings.listen, others=True)
+            if others != self._listen:  # we had picked the port, so pick another
+                self._listen = others
+                return
+        if problem.tries and self._backoff.failures >= problem.tries:
+            kind = ResourceError if problem.taken else UsageError
+            raise kind(problem.text)
+
+    def _linked(self) -> Link:
+        if self._link is None:
+            raise unreachable(self._why_down)
+        return self._link

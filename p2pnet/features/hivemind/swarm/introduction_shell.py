@@ -1,0 +1,72 @@
+"""Announces the gateway's node in a hivemind swarm, so that others can join the p2pnet swarm."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.bootstrap.introduction import OpenIntroduction, key_of, open_introduction
+from p2pnet.client.session import Session
+from p2pnet.features.hivemind.swarm.dht_entries import Stored
+from p2pnet.v1 import control_pb2
+
+if TYPE_CHECKING:  # it imports hivemind, which is not needed here
+    from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
+
+logger = logging.getLogger(__name__)
+
+VALID_S = 120  # short, so that dead nodes soon disappear
+REFRESH_S = 40.0
+LOOK_S = 5.0  # between checks whether the node's addresses have changed
+RETRY_S = 5.0  # after the swarm has not accepted it
+
+
+async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
+    """Keeps an introduction of the node in the swarm until cancelled.
+
+    Args:
+        name: the p2pnet swarm's name in the hivemind swarm.
+
+    Raises:
+        P2PNetError: node or daemon are gone, or the node has no address to announce.
+    """
+    now = asyncio.get_running_loop().time
+    shown: tuple[object, ...] = ()
+    due_at = 0.0
+    warned = False
+    while True:
+        raw = await _ask(session, name)
+        introduction = open_introduction(raw, name, wall_ms())
+        # After a restart of the daemon the introduction may be lost.
+        now_true = (daemon.starts, introduction.addrs, introduction.kad_protocol)
+        if now_true != shown or now() >= due_at:
+            if await _show(daemon, introduction, raw):
+                shown, warned = now_true, False
+                due_at = now() + REFRESH_S
+            else:
+                if not warned:
+                    logger.warning(
+                        "the hivemind swarm did not accept this node's introduction, because "
+                        "another value under %s expires later; retrying",
+                        key_of(name),
+                    )
+                warned = True
+                due_at = now() + RETRY_S
+        await asyncio.sleep(LOOK_S)
+
+
+async def _ask(session: Session, name: str) -> bytes:
+    reply = await session.ask_node(control_pb2.IntroduceRequest(name=name, valid_s=VALID_S))
+    return reply.introduction.SerializeToString(deterministic=True)
+
+
+async def _show(daemon: Daemon, introduction: OpenIntroduction, raw: bytes) -> bool:
+    item = Stored(
+        key_of(introduction.name),
+        introduction.peer_id,
+        raw,
+        introduction.expires_unix_ms / 1000,
+    )
+    return await daemon.store([item]) > 0

@@ -1,0 +1,262 @@
+"""Joins a hivemind swarm through a running daemon, and uses its DHT."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from hivemind.dht.node import DHTNode
+from hivemind.dht.protocol import ValidationError
+from hivemind.dht.routing import DHTID
+from hivemind.p2p import PeerID
+from hivemind.utils.multiaddr import Multiaddr
+from hivemind.utils.timed_storage import ValueWithExpiration
+
+from p2pnet.errors import UnreachableError, UsageError
+from p2pnet.features.hivemind.swarm import daemon_errors
+from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
+from p2pnet.features.hivemind.swarm.dht_storage import (
+    CACHED_BYTES_MAX,
+    HELD_BYTES_MAX,
+    Held,
+    Readable,
+)
+from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon
+
+T = TypeVar("T")
+
+STORE_TIMEOUT_S = 15.0
+GET_TIMEOUT_S = 10.0
+ANSWER_TIMEOUT_S = 15.0
+HANDLER_TIMEOUT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A running daemon and its `DHTNode`. `Daemon` documents the methods of the same names."""
+
+    daemon: GoDaemon
+    node: Any
+
+    async def guarded(self, work: Awaitable[T], timeout_s: float) -> T:
+        """Returns the result of `work`.
+
+        Raises:
+            UnreachableError: the daemon dies, or the timeout expires.
+        """
+        try:
+            return await self.daemon.while_it_runs(work, timeout_s)
+        except DaemonError as error:
+            raise unreachable(str(error)) from None
+        except TimeoutError:
+            raise unreachable(f"no answer within {timeout_s:g} s") from None
+
+    async def store(self, items: Sequence[Stored]) -> int:
+        """See `Daemon.store`."""
+        if not items:
+            return 0
+        storing = self.node.store_many(
+            [item.key for item in items],
+            [item.value for item in items],
+            [float(item.expires_unix_s) for item in items],
+            subkeys=[item.subkey for item in items],
+        )
+        taken: dict[Any, bool] = await self.guarded(storing, STORE_TIMEOUT_S)
+        return sum(taken.values())
+
+    async def get(self, keys: Sequence[str], *, latest: bool) -> dict[str, Found]:
+        """See `Daemon.get`."""
+        if not keys:
+            return {}
+        good_until = math.inf if latest else None  # see hivemind's `DHTNode.get`
+        getting = self.node.get_many(list(keys), good_until)
+        records = await self.guarded(getting, GET_TIMEOUT_S)
+        return {key: _found(records[key]) for key in keys if records[key] is not None}
+
+    async def serve(self, handler: Any, instead_of: Any = None) -> None:
+        """Answers peers' calls with a hivemind `ServicerBase`; raises DaemonError."""
+        if instead_of is not None:
+            await self._bounded(instead_of.remove_p2p_handlers(self.daemon.p2p))
+        await self._bounded(handler.add_p2p_handlers(self.daemon.p2p))
+
+    async def addrs(self) -> tuple[str, ...]:
+        """Its current multiaddrs, with /p2p/; raises DaemonError, also if the daemon hangs."""
+        work = self.daemon.p2p.get_visible_maddrs(latest=True)
+        try:
+            seen = await self.daemon.while_it_runs(work, ANSWER_TIMEOUT_S)
+        except TimeoutError:
+            raise DaemonError(daemon_errors.hung(ANSWER_TIMEOUT_S)) from None
+        except ValueError:  # the machine is offline
+            return ()
+        return tuple(str(addr) for addr in seen)
+
+    def close(self) -> None:
+        """Stops the node's background tasks."""
+        self.node.is_alive = False
+        if self.node.cache_refresh_task is not None:
+            self.node.cache_refresh_task.cancel()
+
+    async def _bounded(self, work: Awaitable[None]) -> None:
+        try:
+            await self.daemon.while_it_runs(work, HANDLER_TIMEOUT_S)
+        except TimeoutError:
+            raise DaemonError(daemon_errors.hung(HANDLER_TIMEOUT_S)) from None
+
+
+def unreachable(why: str) -> UnreachableError:
+    """The error for callers while the swarm cannot be reached."""
+    return UnreachableError(f"the hivemind swarm is unreachable: {why}")
+
+
+def _found(record: Any) -> Found:
+    value, expires_unix_s = record
+    subkeys = {}
+    if isinstance(value, dict):
+        subkeys = {
+            subkey: _found(inner)
+            for subkey, inner in value.items()
+            if isinstance(inner, ValueWithExpiration)
+        }
+    return Found(None if subkeys else value, float(expires_unix_s), subkeys)
+
+
+logger = logging.getLogger(__name__)
+
+DIAL_TIMEOUT_S = 10.0
+JOIN_TIMEOUT_S = 20.0
+
+
+def check_peers(addrs: Sequence[str]) -> None:
+    """Raises UsageError if an initial peer's multiaddr is invalid."""
+    for addr in addrs:
+        where, peer_id = _split(addr)
+        try:
+            Multiaddr(where)
+            PeerID.from_base58(peer_id)
+        except Exception as error:  # hivemind raises many types
+            raise UsageError(
+                f"--initial-peers: {addr[:200]!r} is not a multiaddr of a hivemind peer ({error}): "
+                "copy the one that a hivemind server prints at its start, such as "
+                "/ip4/203.0.113.7/tcp/31337/p2p/12D3… or …/p2p/Qm…"
+            ) from None
+
+
+async def join(daemon: GoDaemon, peers: Sequence[str], held: Held | None) -> DHTNode:
+    """Makes the daemon a peer of the DHT of these peers, or of a new DHT.
+
+    Args:
+        peers: multiaddrs with /p2p/; one that answers is enough. Empty: a new DHT.
+        held: the storage of the node before a restart (its `protocol.storage`).
+
+    Raises:
+        DaemonError: the daemon has died, or the swarm is unreachable or refuses it.
+    """
+    reached = await _dial(daemon, peers)
+    try:
+        node = await daemon.while_it_runs(
+            DHTNode.create(
+                daemon.p2p,
+                # A restarted peer keeps its position in the DHT.
+                DHTID.generate(source=daemon.p2p.peer_id.to_base58()),
+                initial_peers=[f"/p2p/{peer_id}" for peer_id in reached] or None,
+                record_validator=Readable(),
+            ),
+            JOIN_TIMEOUT_S,
+        )
+    except DaemonError:
+        raise
+    except TimeoutError:
+        raise DaemonError(daemon_errors.not_joined("it did not answer in time", ())) from None
+    except (RuntimeError, ValidationError) as error:
+        addrs = [str(addr) for addr in await daemon.p2p.get_visible_maddrs()]
+        raise DaemonError(daemon_errors.not_joined(str(error), addrs)) from error
+    storage = Held(HELD_BYTES_MAX) if held is None else held
+    storage.copy_from(node.protocol.storage)  # what peers have already sent
+    node.protocol.storage, node.protocol.cache = storage, Held(CACHED_BYTES_MAX)
+    return node
+
+
+async def stay(
+    link: Link, peers: Sequence[str], rng: random.Random
+) -> daemon_errors.Problem | None:
+    """Checks that a peer of the DHT answers, and rejoins through `peers` if none is known.
+
+    hivemind forgets peers that do not answer, and never rejoins by itself. Returns the problem,
+    or None if the DHT is reachable.
+
+    Raises:
+        DaemonError: the daemon has died.
+    """
+    daemon, node = link.daemon, link.node
+    known = list(node.protocol.routing_table.uid_to_peer_id.values())
+    if not peers and not known:
+        return None  # a new swarm without other peers yet
+    try:
+        if known and await _answers(daemon, node, rng.choice(known)):
+            return None
+        if len(node.protocol.routing_table.uid_to_peer_id) > 0 or not peers:
+            return None
+        for peer_id in await _dial(daemon, peers):
+            if await _answers(daemon, node, PeerID.from_base58(peer_id)):
+                await daemon.while_it_runs(node.find_nearest_nodes([node.node_id]), JOIN_TIMEOUT_S)
+                return None
+    except DaemonError as error:
+        if daemon.ended.done():
+            raise
+        return error.problem
+    except TimeoutError:
+        pass
+    return daemon_errors.not_joined("no peer answers", ())
+
+
+async def _answers(daemon: GoDaemon, node: DHTNode, peer: PeerID) -> bool:
+    return await daemon.while_it_runs(node.protocol.call_ping(peer), JOIN_TIMEOUT_S) is not None
+
+
+async def dial(daemon: GoDaemon, addrs: Sequence[str], timeout_s: float) -> dict[str, str]:
+    """Connects to all peers concurrently; returns why some were not reached, by address.
+
+    Raises:
+        DaemonError: the daemon has died.
+    """
+    told = await asyncio.gather(*(_dial_one(daemon, addr, timeout_s) for addr in addrs))
+    if daemon.ended.done():
+        raise DaemonError(daemon.how_it_ended())
+    return {addr: why for addr, why in zip(addrs, told, strict=True) if why is not None}
+
+
+async def _dial(daemon: GoDaemon, addrs: Sequence[str]) -> list[str]:
+    """Connects to the initial peers; returns the ids of those reached."""
+    if not addrs:
+        return []
+    problems = await dial(daemon, addrs, DIAL_TIMEOUT_S)
+    if len(problems) == len(addrs):
+        raise DaemonError(daemon_errors.unreached(problems))
+    for addr, why in problems.items():
+        logger.info("cannot reach %s of the hivemind swarm: %s", addr, why)
+    return [_split(addr)[1] for addr in addrs if addr not in problems]
+
+
+async def _dial_one(daemon: GoDaemon, addr: str, timeout_s: float) -> str | None:
+    where, peer_id = _split(addr)
+    # hivemind's `P2P` has no public method for this.
+    client: Any = daemon.p2p._client
+    try:
+        await daemon.while_it_runs(
+            client.connect(PeerID.from_base58(peer_id), [Multiaddr(where)]), timeout_s
+        )
+    except TimeoutError:
+        return daemon_errors.dial_problem("i/o timeout")
+    except Exception as error:  # ControlFailure, or OSErrors of the socket
+        return daemon_errors.dial_problem(str(error))
+    return None
+
+
+def _split(addr: str) -> tuple[str, str]:
+    where, _, peer_id = addr.rpartition("/p2p/")
+    return where, peer_id

@@ -1,0 +1,94 @@
+"""Who may use the HTTP API: callers with its key, and the pages of allowed origins (CORS)."""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections.abc import Collection
+
+from aiohttp import web
+
+from p2pnet.client.http_server import stranger
+from p2pnet.errors import UsageError
+
+ANY_ORIGIN = "*"
+PREFLIGHT_S = 600  # for how long a browser may remember a preflight's answer
+_OPAQUE = "null"  # the origin of files, but also of any site's sandboxed frames
+_ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^/?#@*,\s]+")
+_DEFAULT_PORT = re.compile(r"^(http://.+):80$|^(https://.+):443$")  # which browsers leave out
+_PUBLIC_PATHS = ("/", "/health")
+
+
+class Access:
+    """The rules of one server.
+
+    Args:
+        token: the API key; "": none is needed, and only this machine's programs are answered.
+        origins: whose pages browsers may let call the server.
+
+    Raises:
+        UsageError: one is no origin, or stands for every site though there is no key.
+    """
+
+    def __init__(self, token: str = "", origins: Collection[str] = ()) -> None:
+        self._token = token
+        self._origins = {_origin(given, token) for given in origins}
+
+    def refusal(self, request: web.Request) -> tuple[int, str] | None:
+        """The status and sentence with which a request is refused; None if it may go on."""
+        allowed = self._allowed_origin(request)
+        if is_preflight(request) and not allowed:
+            origin = request.headers["Origin"]
+            return 403, f"pages of {origin} cannot use this server: start it with --allow-origin"
+        if not self._token:
+            sentence = stranger(request, allowed_origin=allowed)
+            return (403, sentence) if sentence else None
+        if request.path in _PUBLIC_PATHS or is_preflight(request):  # which never has a key
+            return None
+        headers = request.headers
+        keys = (headers.get("Authorization", "").removeprefix("Bearer "), headers.get("X-Api-Key"))
+        token = self._token.encode()
+        if any(key and hmac.compare_digest(key.encode(errors="replace"), token) for key in keys):
+            return None
+        return 401, "the API key is not that of this server"
+
+    async def add_cors_headers(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Lets a page of an allowed origin read any response, also an error or a stream."""
+        if self._origins:
+            response.headers["Vary"] = "Origin"
+        if not (origin := self._allowed_origin(request)):
+            return
+        response.headers["Access-Control-Allow-Origin"] = origin
+        if is_preflight(request):
+            wanted = request.headers.get("Access-Control-Request-Headers", "")
+            response.headers["Access-Control-Allow-Headers"] = wanted
+            response.headers["Access-Control-Allow-Methods"] = "GET, POST"
+            response.headers["Access-Control-Allow-Private-Network"] = "true"
+            response.headers["Access-Control-Max-Age"] = str(PREFLIGHT_S)
+
+    def _allowed_origin(self, request: web.Request) -> str:
+        origin = request.headers.get("Origin", "")
+        return origin if self._origins & {origin.lower(), ANY_ORIGIN} else ""
+
+
+def is_preflight(request: web.Request) -> bool:
+    """Whether a browser asks if a page may make a request."""
+    wanted = ("Origin", "Access-Control-Request-Method")
+    return request.method == "OPTIONS" and all(name in request.headers for name in wanted)
+
+
+def _origin(given: str, token: str) -> str:
+    """An origin as browsers write it."""
+    origin = given.lower().removesuffix("/")
+    if origin in (ANY_ORIGIN, _OPAQUE):
+        if not token:
+            raise UsageError(
+                f"--allow-origin {given} lets every site that you visit use your machine: name the "
+                "origin, or require an API key with P2PNET_API_TOKEN"
+            )
+    elif not _ORIGIN.fullmatch(origin):
+        raise UsageError(
+            f"--allow-origin {given!r} is no origin: give scheme and host without a path, as in "
+            "https://chat.example or http://localhost:3000"
+        )
+    return _DEFAULT_PORT.sub(r"\1\2", origin)

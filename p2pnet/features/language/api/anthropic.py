@@ -1,0 +1,317 @@
+"""The protocol of Anthropic's /v1/messages: requests in, answers out. No I/O."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from hashlib import sha256
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from p2pnet.errors import UsageError
+from p2pnet.features.language.api.chat_messages import tool_output
+from p2pnet.features.language.api.content_blocks import Block, Protocol
+from p2pnet.features.language.api.errors import Failure
+from p2pnet.features.language.api.fields import Given
+from p2pnet.features.language.api.openai import NO_THOUGHTS, ChatAsked
+from p2pnet.features.language.api.sse import Event
+from p2pnet.features.language.generation.generator import LENGTH
+
+# Claude Code begins its system prompt with such a line, which differs in each request. It says
+# nothing to a model, and would keep the KV cache from ever being reused.
+_BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
+_SERVER_BLOCKS = ("_tool_use", "_tool_result")  # how the types of server tools' blocks end
+
+
+class _Block(Given):
+    """A content block of any type."""
+
+    type: str = "text"
+    text: str = ""
+    thinking: str = ""
+    id: str = ""
+    name: str = ""
+    input: dict[str, Any] = {}
+    tool_use_id: str = ""
+    tool_name: str = ""
+    content: Any = ""
+
+
+class _Result(Given):
+    content: str | list[_Block] = ""
+
+
+class _Said(Given):
+    role: Literal["user", "assistant", "system"]
+    content: str | list[_Block]
+
+
+class _Tool(Given):
+    """A function; or, with another type, a tool that only Anthropic's servers or models know."""
+
+    type: str = "custom"
+    name: str = ""
+    description: str = ""
+    input_schema: dict[str, Any] = {}
+    strict: bool = False
+
+    def function(self) -> dict[str, Any]:
+        """In the words of /v1/chat/completions."""
+        given = self.model_dump(include={"description", "strict"})
+        function = {"name": self.name or None, **given, "parameters": self.input_schema}
+        return {"type": "function", "function": function}
+
+
+class _Choice(Given):
+    type: Literal["auto", "any", "tool", "none"]
+    name: str = ""
+    disable_parallel_tool_use: bool = False
+
+    def chosen(self) -> Any:
+        """In the words of /v1/chat/completions."""
+        if self.type == "tool":
+            return {"type": "function", "function": {"name": self.name}}
+        return "required" if self.type == "any" else self.type
+
+
+class _Output(Given):
+    hints = {"task_budget": []}
+
+    format: dict[str, Any] = {}
+    effort: str = ""
+
+
+class _Thinking(Given):
+    hints = {"budget_tokens": [], "display": ["summarized"]}
+
+    type: str = ""
+
+
+class CountAsked(Given):
+    """A request for /v1/messages/count_tokens."""
+
+    hints = {"container": [], "mcp_servers": [[]], "context_management": [{}]}
+
+    model: str
+    messages: Annotated[list[_Said], Field(min_length=1)]
+    system: str | list[_Block] = ""
+    tools: list[_Tool] = []
+    tool_choice: _Choice = _Choice(type="auto")
+    output_config: _Output = _Output()
+    thinking: _Thinking = _Thinking()
+
+    def chat(self, **more: Any) -> ChatAsked:
+        """The same request in the words of /v1/chat/completions."""
+        unused = [
+            *self.unused,
+            *self.thinking.unused_in("thinking"),
+            *self.output_config.unused_in("output_config"),
+        ]
+        system = _BILLING_LINE.sub("", _texts(self.system))
+        messages = [{"role": "system", "content": system}] if system else []
+        messages += [message for said in self.messages for message in _messages(said, unused)]
+        if len(messages) > 1 and _is_prefill(messages[-1]) and not messages[-1]["content"]:
+            messages.pop()
+        if schema := self.output_config.format.get("schema"):
+            more["response_format"] = {"type": "json_schema", "json_schema": {"schema": schema}}
+        disabled = self.thinking.type == "disabled"
+        thinks = bool(self.thinking.type) and not disabled
+        effort = NO_THOUGHTS if disabled else self.output_config.effort
+        if not thinks and not disabled and effort:  # it would turn on thinking blocks
+            effort = ""
+            unused.append("output_config.effort")
+        chat = ChatAsked.model_validate(
+            {
+                "model": self.model,
+                "messages": messages,
+                "continue_final_message": bool(messages) and _is_prefill(messages[-1]),
+                "tools": self._functions(unused),
+                "tool_choice": self.tool_choice.chosen(),
+                "reasoning_effort": effort,
+                "include_reasoning": thinks,
+                "chat_template_kwargs": {"enable_thinking": True} if thinks else {},
+                "parallel_tool_calls": not self.tool_choice.disable_parallel_tool_use,
+                **more,
+            }
+        )
+        chat.unused += unused
+        return chat
+
+    def _functions(self, unused: list[str]) -> list[dict[str, Any]]:
+        """The tools that can be offered. Raises UsageError if another one must be used."""
+        functions = [tool.function() for tool in self.tools if tool.type == "custom"]
+        choice = self.tool_choice
+        for tool in self.tools:
+            if tool.type == "custom":
+                continue
+            named = choice.type == "tool" and choice.name == tool.name
+            if named or (choice.type == "any" and not functions):
+                raise UsageError(
+                    f"tool_choice requires {tool.type}, which is not available here: offer a tool "
+                    "with an input_schema"
+                )
+            unused.append(f"the tool {tool.type}")
+        return functions
+
+
+class MessageAsked(CountAsked):
+    """A request for /v1/messages."""
+
+    max_tokens: Annotated[int, Field(ge=1)]
+    stream: bool = False
+    stop_sequences: list[str] = []
+    temperature: Annotated[float, Field(ge=0, le=1)] | None = None
+    top_p: float | None = None
+    top_k: int | None = None
+
+    def chat(self, **more: Any) -> ChatAsked:
+        """See `CountAsked`."""
+        same = {"max_tokens", "stream", "temperature", "top_p", "top_k"}
+        return super().chat(stop=self.stop_sequences, **self.model_dump(include=same), **more)
+
+
+def _messages(said: _Said, unused: list[str]) -> Iterator[dict[str, Any]]:
+    """What was said, with the results of tools as messages of their own."""
+    if isinstance(said.content, str):
+        yield {"role": said.role, "content": said.content}
+        return
+    rest, calls, reasoning = [], [], ""
+    for block in said.content:
+        if block.type == "tool_result":
+            result = _result(block, unused)
+            yield {"role": "tool", "tool_call_id": block.tool_use_id, "content": result}
+        elif block.type == "tool_use":
+            function = {"name": block.name or None, "arguments": block.input}
+            calls.append({"id": block.id, "type": "function", "function": function})
+        elif block.type in ("thinking", "redacted_thinking"):
+            reasoning += block.thinking
+        elif block.type.endswith(_SERVER_BLOCKS):
+            unused.append(f"earlier {block.type}")
+        else:
+            rest.append(block)
+    if rest or calls:
+        content = {"content": _texts(rest), "reasoning_content": reasoning}
+        yield {"role": said.role, **content, "tool_calls": calls}
+
+
+def _is_prefill(message: dict[str, Any]) -> bool:
+    """Whether a last message is the beginning of the answer."""
+    return message["role"] == "assistant" and not message.get("tool_calls")
+
+
+def _result(block: _Block, unused: list[str]) -> str:
+    content = _Result.model_validate({"content": block.content}).content
+    if isinstance(content, str):
+        return content
+    texts = (
+        (part.type, {"text": part.text, "tool_reference": part.tool_name}.get(part.type))
+        for part in content
+    )
+    return tool_output(texts, unused)
+
+
+def _texts(given: str | list[_Block]) -> str:
+    if isinstance(given, str):
+        return given
+    if other := next((block.type for block in given if block.type != "text"), None):
+        raise UsageError(f"the model reads only text, not {other}")
+    return "\n".join(block.text for block in given)
+
+
+class Message(Protocol):
+    """An answer to such a request."""
+
+    def __init__(self, model: str) -> None:
+        super().__init__()
+        self._model, self._id = model, f"msg_{os.urandom(12).hex()}"
+        self._read = 0
+
+    def whole(self) -> dict[str, Any]:
+        """See `Protocol`."""
+        return {
+            "id": self._id,
+            "type": "message",
+            "role": "assistant",
+            "model": self._model,
+            "content": [_block(block) for block in self.blocks],
+            **self._end(),
+            "usage": self._usage(),
+        }
+
+    def begun(self, read: int) -> Iterator[Event]:
+        """See `Protocol`."""
+        self._read = read
+        yield {"type": "message_start", "message": self.whole()}
+
+    def opened(self, block: Block) -> Iterator[Event]:
+        """See `Protocol`."""
+        begin = {"index": block.index, "content_block": _block(block)}
+        yield {"type": "content_block_start", **begin}
+
+    def extended(self, block: Block, text: str) -> Iterator[Event]:
+        """See `Protocol`."""
+        delta = {"type": "text_delta", "text": text}
+        if block.call:
+            delta = {"type": "input_json_delta", "partial_json": text}
+        elif block.reasons:
+            delta = {"type": "thinking_delta", "thinking": text}
+        yield {"type": "content_block_delta", "index": block.index, "delta": delta}
+
+    def closed(self, block: Block) -> Iterator[Event]:
+        """See `Protocol`."""
+        if block.reasons:
+            delta = {"type": "signature_delta", "signature": _signature(block.text)}
+            yield {"type": "content_block_delta", "index": block.index, "delta": delta}
+        yield {"type": "content_block_stop", "index": block.index}
+
+    def ended(self) -> Iterator[Event]:
+        """See `Protocol`."""
+        yield {"type": "message_delta", "delta": self._end(), "usage": self._usage()}
+        yield {"type": "message_stop"}
+
+    def failed(self, failure: Failure) -> Iterator[Event]:
+        """See `Protocol`."""
+        yield failure.for_anthropic()
+
+    def keep_alive(self) -> Event | None:
+        """See `Protocol`."""
+        return {"type": "ping"}
+
+    def _end(self) -> dict[str, Any]:
+        if not self.ending:
+            return {"stop_reason": None, "stop_sequence": None}
+        reason = "stop_sequence" if self.ending.stop else "end_turn"
+        if self.ending.end == LENGTH:
+            reason = "max_tokens"
+        elif any(it.call for it in self.blocks):
+            reason = "tool_use"
+        return {"stop_reason": reason, "stop_sequence": self.ending.stop or None}
+
+    def _usage(self) -> dict[str, int]:
+        written = self.ending.written if self.ending else 0
+        return {"input_tokens": self._read, "output_tokens": written}
+
+
+def _arguments(text: str) -> Any:
+    """A call's, as an object; an empty one if the answer was cut off in it."""
+    try:
+        return json.loads(text)
+    except ValueError:
+        return {}
+
+
+def _block(block: Block) -> dict[str, Any]:
+    if block.call:
+        given = _arguments(block.text)
+        return {"type": "tool_use", "id": block.call.id, "name": block.call.name, "input": given}
+    if block.reasons:
+        return {"type": "thinking", "thinking": block.text, "signature": _signature(block.text)}
+    return {"type": "text", "text": block.text}
+
+
+def _signature(thinking: str) -> str:
+    """Nothing verifies it, but clients send back only thinking that has one."""
+    return sha256(thinking.encode()).hexdigest() if thinking else ""

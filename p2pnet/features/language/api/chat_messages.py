@@ -1,0 +1,106 @@
+"""The messages of OpenAI's /v1/chat/completions, into which the other protocols are translated."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from hashlib import sha256
+from typing import Annotated, Any, Literal
+
+from pydantic import AliasChoices, Field
+from pydantic_core import from_json
+
+from p2pnet.errors import UsageError
+from p2pnet.features.language.api.fields import Given
+
+_ID = re.compile(r"[a-zA-Z0-9]{9}")  # Mistral's templates take no other
+
+
+class _Function(Given):
+    name: str
+    arguments: str | dict[str, Any] = ""
+
+
+class _Call(Given):
+    undone = {"custom": []}
+
+    id: str = ""
+    function: _Function
+
+
+class _Part(Given):
+    type: str
+    text: str = ""
+    refusal: str = ""
+
+
+class Message(Given):
+    """One of a conversation."""
+
+    undone = {"audio": [], "function_call": []}
+
+    role: Literal["system", "developer", "user", "assistant", "tool", "function"]
+    content: str | list[_Part] = ""
+    refusal: str = ""
+    name: str = ""
+    tool_calls: list[_Call] = []
+    tool_call_id: str = ""
+    reasoning_content: Annotated[
+        Any, Field(validation_alias=AliasChoices("reasoning_content", "reasoning"))
+    ] = ""
+
+    def plain(self) -> dict[str, Any]:
+        """As chat templates take it. Raises UsageError for pictures and sounds."""
+        content = self.content or self.refusal
+        if not isinstance(content, str):
+            other = next(
+                (part.type for part in content if part.type not in ("text", "refusal")), None
+            )
+            if other:
+                raise UsageError(f"the model reads only text, not {other}")
+            content = "".join(part.text or part.refusal for part in content)
+        role = "system" if self.role == "developer" else self.role
+        found: dict[str, Any] = {"role": role, "content": content}
+        if self.name:
+            found["name"] = self.name
+        if self.reasoning_content and isinstance(self.reasoning_content, str):
+            found["reasoning_content"] = self.reasoning_content
+        if self.tool_call_id:
+            found["tool_call_id"] = _call_id(self.tool_call_id)
+        if self.tool_calls:
+            found["tool_calls"] = [_plain_call(call) for call in self.tool_calls]
+        return found
+
+
+def tool_output(parts: Iterable[tuple[str, str | None]], unused: list[str]) -> str:
+    """The text of a tool's result, from each part's type and text (None if it is no text).
+
+    An agent cannot take back an image that a tool has returned, so a refusal would end its session.
+    """
+    lines = []
+    for kind, text in parts:
+        if text is None:
+            unused.append(f"{kind} in a tool's result")
+        lines.append(f"[{kind} omitted: the model reads only text]" if text is None else text)
+    return "\n".join(lines)
+
+
+def parsed_arguments(text: str) -> dict[str, Any]:
+    """A call's arguments as an object; as far as they go, if the call was cut off or is broken."""
+    try:
+        found = from_json(text.encode(errors="replace") or b"{}", allow_partial="trailing-strings")
+    except ValueError:
+        found = text
+    return found if isinstance(found, dict) else {"arguments": found}
+
+
+def _plain_call(call: _Call) -> dict[str, Any]:
+    given = call.function.arguments
+    arguments = parsed_arguments(given) if isinstance(given, str) else given  # for templates
+    function = {"name": call.function.name, "arguments": arguments}
+    return {"id": _call_id(call.id), "type": "function", "function": function}
+
+
+def _call_id(given: str) -> str:
+    """A call's id as every template takes it, the same for the same one."""
+    return given if _ID.fullmatch(given) else sha256(given.encode(errors="replace")).hexdigest()[:9]

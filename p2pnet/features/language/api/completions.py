@@ -1,0 +1,234 @@
+"""The answers of /v1/chat/completions and /v1/completions, whole or in chunks."""
+
+from __future__ import annotations
+
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import aclosing
+from typing import Any
+
+from p2pnet.base.tasks import all_of
+from p2pnet.features.language.api.inference import Answer, Generation
+from p2pnet.features.language.api.openai import TextAsked
+from p2pnet.features.language.generation.generator import STOP, Chance
+from p2pnet.features.language.text.reasoning import Part, Reasoning
+from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.features.language.text.tool_calls import CallPart
+
+Choice = dict[str, Any]
+
+
+class Completion(ABC):
+    """The choices of one request.
+
+    Args:
+        kind, chunk_kind: the `object` of the whole response, and of a chunk.
+        prefix: of its id.
+    """
+
+    def __init__(self, generation: Generation, kind: str, chunk_kind: str, prefix: str) -> None:
+        self._generation, self._tokenizer = generation, generation.writer.tokenizer
+        asked = generation.asked
+        self._head: dict[str, Any] = {
+            "id": f"{prefix}-{os.urandom(12).hex()}",
+            "object": chunk_kind if asked.stream else kind,
+            "created": int(time.time()),
+            "model": asked.model,
+        }
+        if generation.dropped:
+            self._head["dropped"] = generation.dropped
+
+    async def whole(self) -> dict[str, Any]:
+        """The response to a request without `stream`."""
+        choices = await all_of(map(self._choice, self._generation.answers))
+        return self._head | {"choices": choices, "usage": self._usage()}
+
+    async def chunks(self) -> AsyncGenerator[dict[str, Any] | str, None]:
+        """The events of a stream."""
+        for answer in self._generation.answers:
+            async with aclosing(self._deltas(answer)) as choices:
+                async for choice in choices:
+                    yield self._head | {"choices": [choice]}
+        if self._generation.asked.stream_options.include_usage:
+            yield self._head | {"choices": [], "usage": self._usage()}
+        yield "[DONE]"
+
+    @abstractmethod
+    async def _choice(self, answer: Answer) -> Choice:
+        """Writes an answer to its end."""
+
+    @abstractmethod
+    def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+        """Writes an answer, and yields what each chunk adds."""
+
+    async def _parts(self, answer: Answer) -> list[Part]:
+        async with aclosing(self._generation.write(answer)) as pieces:
+            return [part async for parts in pieces for part in parts]
+
+    def _usage(self) -> dict[str, int]:
+        answers = self._generation.answers
+        read = sum({id(answer.prompt): len(answer.prompt) for answer in answers}.values())
+        written = sum(answer.tokens for answer in answers)
+        return {"prompt_tokens": read, "completion_tokens": written, "total_tokens": read + written}
+
+
+class ChatCompletion(Completion):
+    """For /v1/chat/completions."""
+
+    def __init__(self, generation: Generation) -> None:
+        super().__init__(generation, "chat.completion", "chat.completion.chunk", "chatcmpl")
+
+    async def _choice(self, answer: Answer) -> Choice:
+        text, reasoning = "", ""
+        calls: list[dict[str, Any]] = []
+        for part in await self._parts(answer):
+            if isinstance(part, str):
+                text += part
+            elif isinstance(part, Reasoning):
+                reasoning += part.text
+            elif part.name:
+                calls.append(_call(part))
+            else:
+                calls[part.index]["function"]["arguments"] += part.arguments
+        message: dict[str, Any] = {"role": "assistant", "content": text}
+        if reasoning:
+            message["reasoning_content"] = reasoning
+        if calls:
+            message |= {"content": text.strip() or None, "tool_calls": calls}
+        asked_for_logprobs = self._generation.asked.chances is not None
+        return {
+            "index": answer.index,
+            "message": message,
+            "finish_reason": _finish_reason(answer, called=bool(calls)),
+            "logprobs": self._logprobs(answer) if asked_for_logprobs else None,
+        }
+
+    async def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+        def choice(delta: dict[str, Any], end: str | None = None) -> Choice:
+            logprobs = {"logprobs": self._logprobs(answer)} if answer.chances else {}
+            return {"index": answer.index, "delta": delta, "finish_reason": end, **logprobs}
+
+        called = False
+        yield choice({"role": "assistant", "content": ""})
+        async with aclosing(self._generation.write(answer)) as pieces:
+            async for parts in pieces:
+                for part in parts:
+                    called = called or isinstance(part, CallPart)
+                    yield choice(_delta(part))
+        yield choice({}, _finish_reason(answer, called=called))
+
+    def _logprobs(self, answer: Answer) -> dict[str, Any]:
+        """How likely the tokens were that have not been reported yet."""
+
+        def shown(token: int, logprob: float | None) -> dict[str, Any]:
+            spelled = self._tokenizer.spell(token)
+            return {"token": _readable(spelled), "logprob": logprob, "bytes": list(spelled)}
+
+        content = [
+            shown(chance.token, chance.logprob)
+            | {"top_logprobs": [shown(*top) for top in chance.top]}
+            for chance in answer.take_chances()
+            if chance.token not in self._tokenizer.ends
+        ]
+        return {"content": content, "refusal": None}
+
+
+class TextCompletion(Completion):
+    """For /v1/completions."""
+
+    def __init__(self, generation: Generation, asked: TextAsked) -> None:
+        super().__init__(generation, "text_completion", "text_completion", "cmpl")
+        self._asked = asked
+        self._logprobs = [
+            _TextLogprobs(self._tokenizer, begins=asked.echo) for _ in generation.answers
+        ]
+
+    async def _choice(self, answer: Answer) -> Choice:
+        text = await self._echo(answer) + "".join(map(str, await self._parts(answer)))
+        return self._with_text(answer, text)
+
+    async def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+        if prompt := await self._echo(answer):
+            yield self._with_text(answer, prompt)
+        async with aclosing(self._generation.write(answer)) as pieces:
+            async for texts in pieces:
+                if texts or answer.end:
+                    yield self._with_text(answer, "".join(map(str, texts)))
+
+    async def _echo(self, answer: Answer) -> str:
+        """The prompt's text, if it is asked for; it is scored if logprobs are, too."""
+        if not self._asked.echo:
+            return ""
+        if (count := self._asked.logprobs) is not None:
+            answer.chances += await self._generation.writer.score(answer.prompt, count)
+        decoder = self._tokenizer.decoder(begins=True)
+        return "".join(map(decoder.feed, answer.prompt)) + decoder.finish()
+
+    def _with_text(self, answer: Answer, text: str) -> Choice:
+        chances = answer.take_chances()
+        return {
+            "index": answer.index,
+            "text": text,
+            "finish_reason": answer.end or None,
+            "logprobs": self._logprobs[answer.index].of(chances) if chances else None,
+        }
+
+
+class _TextLogprobs:
+    """The logprobs of /v1/completions, where each token also has its place in the text."""
+
+    def __init__(self, tokenizer: Tokenizer, *, begins: bool) -> None:
+        self._tokenizer, self._decoder = tokenizer, tokenizer.decoder(begins=begins)
+        self._length = 0  # of the text so far
+
+    def of(self, chances: Iterable[Chance]) -> dict[str, Any]:
+        """How likely the next tokens were."""
+        found: dict[str, list[Any]] = {
+            "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
+        }  # fmt: skip
+        for chosen in chances:
+            text = self._show(chosen.token)
+            top: dict[str, float] | None = None
+            if chosen.logprob is not None:  # the first token of a text follows nothing
+                top = {}
+                for token, logprob in (*chosen.top, (chosen.token, chosen.logprob)):
+                    top.setdefault(self._show(token), logprob)
+            row = (text, chosen.logprob, top, self._length)
+            for column, value in zip(found.values(), row, strict=True):
+                column.append(value)
+            self._length += len(self._decoder.feed(chosen.token))
+        return found
+
+    def _show(self, token: int) -> str:
+        return _readable(self._tokenizer.spell(token), "bytes:")
+
+
+def _readable(token: bytes, mark: str = "") -> str:
+    """A token's text; its bytes, if they are only a part of a character."""
+    try:
+        return token.decode()
+    except UnicodeDecodeError:
+        return mark + "".join(f"\\x{byte:02x}" for byte in token)
+
+
+def _finish_reason(answer: Answer, *, called: bool) -> str:
+    return "tool_calls" if called and answer.end == STOP else answer.end
+
+
+def _call(part: CallPart) -> dict[str, Any]:
+    """A call as messages have it."""
+    function = {"name": part.name, "arguments": part.arguments}
+    return {"id": part.id, "type": "function", "function": function}
+
+
+def _delta(part: Part) -> dict[str, Any]:
+    """What a part of an answer adds to its message."""
+    if isinstance(part, str):
+        return {"content": part}
+    if isinstance(part, Reasoning):
+        return {"reasoning_content": part.text}
+    if part.name:
+        return {"tool_calls": [{"index": part.index, **_call(part)}]}
+    return {"tool_calls": [{"index": part.index, "function": {"arguments": part.arguments}}]}

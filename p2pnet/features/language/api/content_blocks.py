@@ -1,0 +1,106 @@
+"""An answer in blocks of reasoning, text and calls, for /v1/responses and /v1/messages."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from p2pnet.features.language.api.errors import Failure
+from p2pnet.features.language.api.sse import Event
+from p2pnet.features.language.generation.generator import LENGTH
+from p2pnet.features.language.text.reasoning import Part, Reasoning
+from p2pnet.features.language.text.tool_calls import CallPart
+
+
+@dataclass(slots=True)
+class Block:
+    """A part of an answer: reasoning, text, or the arguments of the tool that is called."""
+
+    index: int
+    call: CallPart | None
+    reasons: bool
+    text: str = ""
+    cut_off: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """How an answer ended: see `Piece`; and how many tokens were read, written and reasoned."""
+
+    end: str
+    stop: str
+    read: int
+    written: int
+    reasoned: int
+
+
+class Protocol(ABC):
+    """Says one answer as events while it is written, and then whole."""
+
+    def __init__(self) -> None:
+        self.blocks: list[Block] = []
+        self.ending: Ending | None = None  # while it is written
+
+    def add(self, part: Part) -> Iterator[Event]:
+        """The answer goes on."""
+        call, reasons = part if isinstance(part, CallPart) else None, isinstance(part, Reasoning)
+        last = self.blocks[-1] if self.blocks else None
+        if not last or (last.call and last.call.id, last.reasons) != (call and call.id, reasons):
+            yield from self._close()
+            self.blocks.append(Block(len(self.blocks), call, reasons))
+            yield from self.opened(self.blocks[-1])
+        if text := _text(part):
+            self.blocks[-1].text += text
+            yield from self.extended(self.blocks[-1], text)
+
+    def end(self, ending: Ending) -> Iterator[Event]:
+        """The answer is complete."""
+        if self.blocks:
+            self.blocks[-1].cut_off = ending.end == LENGTH
+        yield from self._close()
+        self.ending = ending
+        yield from self.ended()
+
+    def _close(self) -> Iterator[Event]:
+        if self.blocks:
+            yield from self.closed(self.blocks[-1])
+
+    @abstractmethod
+    def begun(self, read: int) -> Iterator[Event]:
+        """The first events; `read`: the tokens of the conversation."""
+
+    @abstractmethod
+    def opened(self, block: Block) -> Iterator[Event]:
+        """A block begins."""
+
+    @abstractmethod
+    def extended(self, block: Block, text: str) -> Iterator[Event]:
+        """More of the block is there."""
+
+    @abstractmethod
+    def closed(self, block: Block) -> Iterator[Event]:
+        """The block is complete."""
+
+    @abstractmethod
+    def ended(self) -> Iterator[Event]:
+        """The last events."""
+
+    @abstractmethod
+    def failed(self, failure: Failure) -> Iterator[Event]:
+        """The last events after an error."""
+
+    @abstractmethod
+    def keep_alive(self) -> Event | None:
+        """What a stream sends while nothing happens; None: a comment."""
+
+    @abstractmethod
+    def whole(self) -> dict[str, Any]:
+        """The answer so far, as a request without `stream` gets it."""
+
+
+def _text(part: Part) -> str:
+    if isinstance(part, str):
+        return part
+    return part.text if isinstance(part, Reasoning) else part.arguments

@@ -1,0 +1,338 @@
+"""The requests of OpenAI's /v1/chat/completions and /v1/completions. No I/O."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Annotated, Any, ClassVar, Literal, Self
+
+from pydantic import AliasChoices, BeforeValidator, ConfigDict, Field, Json, model_validator
+
+from p2pnet.errors import UsageError
+from p2pnet.features.language.api.chat_messages import Message
+from p2pnet.features.language.api.fields import Given
+from p2pnet.features.language.generation.sampling import SHOWN_MAX, Sampling
+from p2pnet.features.language.text.encoding import within
+from p2pnet.features.language.text.reasoning import ReplyReader
+from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.features.language.text.tool_calls import CALLS_MAX, CallFormat, CallReader
+
+CHOICES_MAX = 8
+UNLIMITED = -1  # as `max_tokens`, in the words of llama.cpp's clients
+ANY_SEED = -1
+NO_THOUGHTS = "none"  # as `reasoning_effort`
+_EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}  # open models know three levels
+
+
+def _texts(given: object) -> object:
+    return [given] if isinstance(given, str) else given
+
+
+class _Options(Given):
+    include_usage: bool = False
+
+
+class _Schema(Given):
+    schema_: Annotated[dict[str, Any], Field(alias="schema")] = {"type": "object"}
+
+
+class _Format(Given):
+    """As `response_format`."""
+
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: _Schema = _Schema()
+
+    @property
+    def schema_asked(self) -> dict[str, Any] | None:
+        """What the answer must be; None: any text."""
+        return None if self.type == "text" else self.json_schema.schema_
+
+
+class _Structured(Given):
+    """Forms by the names that vLLM's clients have for them."""
+
+    undone = {"structural_tag": [], "json_object": [False]}
+
+    json_: Annotated[Json[Any] | dict[str, Any] | None, Field(alias="json")] = None
+    regex: str = ""
+    choice: list[str] = []
+    grammar: str = ""
+
+
+class Asked(Given):
+    """What both kinds of requests have.
+
+    Attributes:
+        usual: the temperature, if neither the request nor the model's makers say one.
+    """
+
+    usual: ClassVar[float] = 1.0
+    undone = {
+        "moderation": [],
+        # Of other servers, whose clients send them here too.
+        "min_p": [0],
+        "typical_p": [1],
+        "min_tokens": [0],
+        "ignore_eos": [False],
+        "stop_token_ids": [[]],
+        "length_penalty": [1],
+        "use_beam_search": [False],
+        "prompt_logprobs": [],
+    }
+    hints = {"service_tier": ["auto", "default"]}
+
+    model: str
+    stream: bool = False
+    stream_options: _Options = _Options()
+    n: Annotated[int, Field(ge=1, le=CHOICES_MAX)] = 1
+    max_tokens: Annotated[
+        int | None,
+        Field(ge=UNLIMITED, validation_alias=AliasChoices("max_completion_tokens", "max_tokens")),
+    ] = None
+    temperature: Annotated[float, Field(ge=0, le=2)] | None = None
+    top_p: Annotated[float, Field(ge=0, le=1)] | None = None
+    top_k: Annotated[int, Field(ge=-1)] | None = None  # -1, as 0: among all
+    repetition: Annotated[
+        float | None,
+        Field(gt=0, validation_alias=AliasChoices("repetition_penalty", "repeat_penalty")),
+    ] = None  # as top_k not of OpenAI's API, but of others'
+    seed: int = ANY_SEED
+    stop: Annotated[list[str], BeforeValidator(_texts)] = []
+    presence_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
+    frequency_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
+    logit_bias: dict[int, Annotated[float, Field(ge=-100, le=100)]] = {}
+    response_format: _Format = _Format(type="text")
+    structured_outputs: _Structured = _Structured()
+    # The same of other servers, older vLLM and llama.cpp.
+    guided_json: Json[Any] | dict[str, Any] | None = None
+    guided_regex: str = ""
+    guided_choice: list[str] = []
+    guided_grammar: str = ""
+    json_schema: dict[str, Any] | None = None
+    grammar: str = ""
+
+    @property
+    def schema_asked(self) -> dict[str, Any] | None:
+        """The schema of the JSON that the answer must be; None: there is none."""
+        given = (
+            self.response_format.schema_asked, self.structured_outputs.json_, self.guided_json,
+            self.json_schema or None,
+        )  # fmt: skip
+        return next((it for it in given if it is not None), None)
+
+    def form(self) -> str:
+        """The only form that an answer may have; "": any. Raises UsageError for two."""
+        # A second to load, which those who ask for none do not wait for.
+        from p2pnet.features.language.generation import constrained_decoding
+
+        more, found = self.structured_outputs, []
+        if (schema := self.schema_asked) is not None:
+            found.append(constrained_decoding.json_form(schema))
+        if pattern := more.regex or self.guided_regex:
+            found.append(constrained_decoding.pattern_form(pattern))
+        if choice := more.choice or self.guided_choice:
+            found.append(constrained_decoding.choice_form(choice))
+        if grammar := more.grammar or self.guided_grammar or self.grammar:
+            found.append(constrained_decoding.grammar_form(grammar))
+        if len(found) > 1:
+            raise UsageError("an answer can have only one form: ask for a schema or for another")
+        return found[0] if found else ""
+
+    def longest(self, usual: int, context: int) -> int:
+        """The most tokens of an answer; `usual`: if the request does not say."""
+        if self.max_tokens is None:
+            return usual
+        return context if self.max_tokens == UNLIMITED else min(self.max_tokens, context)
+
+    def sampling(
+        self, choice: int, tokens: int, advice: Mapping[str, float], form: str
+    ) -> Sampling:
+        """How answer number `choice` is chosen.
+
+        Args:
+            tokens: the longest answer.
+            form: of the answer.
+            advice: see `Tokenizer`.
+        """
+        usual: dict[str, Any] = {
+            "temperature": self.usual, "top_p": 1.0, "top_k": 0, "repetition": 1.0, **advice,
+        }  # fmt: skip
+        chosen = {name: getattr(self, name) for name in usual if getattr(self, name) is not None}
+        wanted = {**usual, **chosen}
+        wanted["top_p"] = wanted["top_p"] or 1e-9  # the likeliest token alone
+        wanted["top_k"] = max(0, wanted["top_k"])
+        seed = int.from_bytes(os.urandom(4), "big") if self.seed == ANY_SEED else self.seed % 2**64
+        return Sampling(
+            tokens=tokens,
+            **wanted,
+            presence=self.presence_penalty,
+            frequency=self.frequency_penalty,
+            bias=self.logit_bias,
+            stops=tuple(self.stop),
+            form=form,
+            seed=seed + choice,
+        )
+
+
+class _Described(Given):
+    model_config = ConfigDict(extra="allow")  # the template has the rest
+
+    name: str
+    strict: bool = False
+    description: str = ""
+    parameters: dict[str, Any] = {}
+
+    def for_template(self) -> dict[str, Any]:
+        """The fields that were given."""
+        return self.model_dump(exclude={"strict"}, exclude_unset=True)
+
+
+class _Tool(Given):
+    type: Literal["function"] = "function"
+    function: _Described
+
+
+class _Chosen(Given):
+    type: Literal["function"]
+    function: _Described
+
+
+class ChatAsked(Asked):
+    """A request for /v1/chat/completions."""
+
+    usual = 0.7  # as with `p2pnet chat`
+    undone = {
+        **Asked.undone,
+        "functions": [[]],
+        "function_call": ["auto", "none"],
+        "audio": [],
+        "modalities": [["text"]],
+        "echo": [False],
+        "chat_template": [],
+        "documents": [[]],
+    }
+    hints = {**Asked.hints, "verbosity": ["medium"], "web_search_options": [], "store": [False]}
+
+    messages: Annotated[list[Message], Field(min_length=1)]
+    tool_choice: Literal["auto", "none", "required"] | _Chosen = "auto"
+    chat_template_kwargs: dict[str, Any] = {}
+    reasoning_effort: str = ""
+    include_reasoning: bool = False  # apart from the content, as `reasoning_effort` also asks
+    continue_final_message: bool = False  # these two as vLLM has them
+    add_generation_prompt: bool | None = None
+    tools: list[_Tool] = []
+    parallel_tool_calls: bool = True
+    truncation: Literal["auto", "disabled"] = "disabled"  # as in OpenAI's later protocol
+    logprobs: bool = False
+    top_logprobs: Annotated[int, Field(ge=0, le=SHOWN_MAX)] = 0
+
+    @model_validator(mode="after")
+    def _can_be_continued(self) -> Self:
+        if self.add_generation_prompt == self.continue_final_message:
+            raise UsageError(
+                "add_generation_prompt cannot be the same as continue_final_message: leave it out"
+            )
+        last = self.messages[-1]
+        if self.continue_final_message and (last.role != "assistant" or last.tool_calls):
+            raise UsageError("continue_final_message needs an assistant's text as the last message")
+        return self
+
+    def settings_for(self, tokenizer: Tokenizer) -> tuple[dict[str, Any], list[str]]:
+        """What the model's template knows besides, and the names of what it cannot use."""
+        effort = _EFFORTS.get(self.reasoning_effort, self.reasoning_effort)
+        settings: dict[str, Any] = {"enable_thinking": effort != NO_THOUGHTS} if effort else {}
+        given = self.chat_template_kwargs
+        unused = [name for name, value in given.items() if not tokenizer.accepts(name, value)]
+        if effort and effort != NO_THOUGHTS and tokenizer.accepts("reasoning_effort", effort):
+            settings["reasoning_effort"] = effort
+        elif effort and not (effort == NO_THOUGHTS and tokenizer.accepts("enable_thinking", False)):
+            unused.append("reasoning effort")
+        return settings | given, unused
+
+    @property
+    def offered(self) -> list[dict[str, Any]]:
+        """The tools that the model may use. Raises UsageError if it must use another."""
+        if self.tool_choice == "none":
+            return []
+        offered: list[dict[str, Any]] = [
+            {"type": "function", "function": tool.function.for_template()} for tool in self.tools
+        ]
+        if isinstance(self.tool_choice, _Chosen):
+            name = self.tool_choice.function.name
+            offered = [it for it in offered if it["function"]["name"] == name]
+            if not offered:
+                raise UsageError(f"tool_choice: {name} is not one of the tools")
+        elif self.tool_choice == "required" and not offered:
+            raise UsageError("tool_choice: there are no tools, so none can be required")
+        return offered
+
+    @property
+    def constrains_only_calls(self) -> bool:
+        """Whether strict tools are the only reason for a grammar, so that any text is allowed."""
+        strict = any(tool.function.strict for tool in self.tools)
+        return strict and self.tool_choice == "auto" and not self.form()
+
+    def form_with(self, written: CallFormat) -> str:
+        """The form of an answer that may also call tools, which the model writes like this."""
+        must = self.tool_choice not in ("auto", "none")
+        offered, form = self.offered, self.form()
+        if offered and (must or self.schema_asked or self.constrains_only_calls):
+            from p2pnet.features.language.text.tool_call_grammars import (
+                form_of_answers,  # slow to load, as `forms`
+            )
+
+            many = self.parallel_tool_calls and not isinstance(self.tool_choice, _Chosen)
+            form = form_of_answers(offered, written, schema=self.schema_asked, must=must, many=many)
+        if form and self.continue_final_message:
+            raise UsageError(
+                "an assistant's last message cannot be continued under a schema, or with tools "
+                "that are strict or required: leave that message out"
+            )
+        return form
+
+    def reader(self) -> ReplyReader | None:
+        """Finds the reasoning and the calls in an answer; None if neither is asked for."""
+        functions = (tool["function"] for tool in self.offered)
+        offered = {function["name"]: function.get("parameters", {}) for function in functions}
+        most = CALLS_MAX if self.parallel_tool_calls else 1
+        separate = self.include_reasoning or self.reasoning_effort not in ("", NO_THOUGHTS)
+        if not offered and not separate:
+            return None
+        return ReplyReader(CallReader(offered, most) if offered else None, separate=separate)
+
+    @property
+    def chances(self) -> int | None:
+        """How many likeliest tokens to name at each place; None: say nothing."""
+        if self.top_logprobs and not self.logprobs:
+            raise UsageError("top_logprobs is for answers with logprobs: true")
+        return self.top_logprobs if self.logprobs else None
+
+
+class TextAsked(Asked):
+    """A request for /v1/completions."""
+
+    undone = {**Asked.undone, "suffix": [""], "best_of": [1]}
+
+    prompt: str | list[str] | list[int] | list[list[int]] = ""
+    echo: bool = False
+    logprobs: Annotated[
+        Annotated[int, Field(ge=0, le=SHOWN_MAX)] | None,
+        BeforeValidator(lambda given: None if given is False else given),
+    ] = None
+
+    @property
+    def chances(self) -> int | None:
+        """See `ChatAsked`."""
+        return self.logprobs
+
+    def texts(self, tokenizer: Tokenizer, limit: int) -> list[list[int]]:
+        """The tokens of each text that is to go on. Raises UsageError for none, or too many."""
+        given: Any = self.prompt
+        if isinstance(given, str) or (given and isinstance(given[0], int)):
+            given = [given]
+        if not given or [] in given:
+            raise UsageError("prompt must have a text, or several, and none without tokens")
+        return [
+            tokenizer.encode(text, limit) if isinstance(text, str) else within(text, limit)
+            for text in given
+        ]

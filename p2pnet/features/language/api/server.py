@@ -1,0 +1,298 @@
+"""An HTTP server with the protocols of OpenAI and Anthropic, for the language models of a swarm.
+
+Whoever hangs up ends his answer. Parsing, rendering and tokenizing run in threads, so that a long
+request delays no other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import socket
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from importlib import resources
+from typing import Any, TypeVar
+
+from aiohttp import web
+from pydantic import BaseModel
+
+from p2pnet.base.tasks import all_of
+from p2pnet.client.aio import AsyncClient, AsyncNetwork
+from p2pnet.client.http_server import listen, run_app, url_of
+from p2pnet.errors import NotFoundError, P2PNetError, UsageError
+from p2pnet.features.language.api import inference, sse
+from p2pnet.features.language.api.access import Access, is_preflight
+from p2pnet.features.language.api.anthropic import CountAsked, Message, MessageAsked
+from p2pnet.features.language.api.completions import ChatCompletion, Completion, TextCompletion
+from p2pnet.features.language.api.content_blocks import Ending, Protocol
+from p2pnet.features.language.api.embeddings import EmbeddingAsked
+from p2pnet.features.language.api.errors import Failure, failure_of
+from p2pnet.features.language.api.inference import Generation
+from p2pnet.features.language.api.openai import ChatAsked, TextAsked
+from p2pnet.features.language.api.responses import Response, ResponseAsked
+from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.text.tokenizer import Tokenizer
+from p2pnet.records.manifest import is_network_id
+
+__all__ = ["Api", "listen", "serve", "url_of"]
+
+logger = logging.getLogger(__name__)
+
+BODY_BYTES_MAX = 16 << 20
+LIST_S = 10.0  # the list of models is that old at most
+NETWORKS_MAX = 256
+NOTICES_MAX = 256  # different lines about unused hints that are remembered
+NOTICE_CHARACTERS_MAX = 500
+
+A = TypeVar("A", bound=BaseModel)
+
+
+class Api:
+    """The handlers of all requests."""
+
+    def __init__(self, client: AsyncClient, access: Access) -> None:
+        self._client = client
+        self._access = access
+        self._networks: dict[str, AsyncNetwork] = {}
+        self._listed: tuple[float, list[dict[str, Any]]] = (-LIST_S, [])
+        self._notices: list[str] = []
+
+    def app(self) -> web.Application:
+        """The server's routes."""
+        app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[self._guard])
+        app.on_response_prepare.append(self._access.add_cors_headers)
+        app.router.add_get("/", _page)
+        app.router.add_get("/health", _health)
+        for base in ("/v1", "", "/v1/v1"):  # of the address, some programs want one without /v1
+            app.router.add_get(f"{base}/models", self.models)
+            app.router.add_get(f"{base}/models/{{name}}", self.model)
+            app.router.add_post(f"{base}/chat/completions", self.chat)
+            app.router.add_post(f"{base}/completions", self.complete)
+            app.router.add_post(f"{base}/responses", self.respond)
+            app.router.add_post(f"{base}/messages", self.message)
+            app.router.add_post(f"{base}/messages/count_tokens", self.count_tokens)
+            app.router.add_post(f"{base}/embeddings", self.embed)
+        return app
+
+    @web.middleware
+    async def _guard(
+        self,
+        request: web.Request,
+        handler: Callable[[web.Request], Awaitable[web.StreamResponse]],
+    ) -> web.StreamResponse:
+        """Refuses strangers, and says every error as the protocol has it."""
+        if refused := self._access.refusal(request):
+            status, sentence = refused
+            code = "invalid_api_key" if status == 401 else None
+            return _failed(request, Failure(status, sentence, code=code))
+        if is_preflight(request):
+            return web.Response(status=204)
+        try:
+            return await handler(request)
+        except web.HTTPException as error:
+            return _failed(request, Failure(error.status, f"{request.path}: {error.reason}"))
+        except Exception as error:
+            if request.transport is None:  # the caller has gone
+                raise
+            return _failed(request, failure_of(error))
+
+    # Models
+
+    async def models(self, request: web.Request) -> web.Response:
+        """GET /v1/models."""
+        return web.json_response({"object": "list", "data": await self._models()})
+
+    async def model(self, request: web.Request) -> web.Response:
+        """GET /v1/models/{name}."""
+        name = request.match_info["name"]
+        return web.json_response(_model(name, (await self._writer(name)).tokenizer))
+
+    async def _models(self) -> list[dict[str, Any]]:
+        read_at, rows = self._listed
+        if read_at + LIST_S <= time.monotonic():
+            found = [row["name"] for row in (await self._client.networks())[:NETWORKS_MAX]]
+            known = await asyncio.gather(*map(self._model, found))
+            rows = [row for row in known if row]
+            self._listed = time.monotonic(), rows
+        return rows
+
+    async def _model(self, name: str) -> dict[str, Any]:
+        """As the protocol has it; empty for what is no language model."""
+        with suppress(P2PNetError):
+            return _model(name, (await self._writer(name)).tokenizer)
+        return {}
+
+    async def _network(self, name: str) -> AsyncNetwork:
+        if name in self._networks:
+            return self._networks[name]
+        try:
+            found = await self._client.network(name)
+        except NotFoundError:  # programs come with the names of models that are elsewhere
+            known = ", ".join(row["id"] for row in await self._models())
+            there = f"there are {known}" if known else "add one with `p2pnet import`"
+            raise NotFoundError(f"there is no model {name!r} in this swarm: {there}") from None
+        if is_network_id(name):  # a charter's is looked up each time: it may release something else
+            name = found.info.network_id
+        found = self._networks.setdefault(name, found)
+        while len(self._networks) > NETWORKS_MAX:
+            del self._networks[next(iter(self._networks))]
+        return found
+
+    async def _writer(self, name: str) -> Writer:
+        network = await self._network(name)
+        try:
+            return await network.writer()
+        except P2PNetError:  # it may have been submitted anew
+            self._networks = {key: it for key, it in self._networks.items() if it is not network}
+            raise
+
+    async def embed(self, request: web.Request) -> web.Response:
+        """POST /v1/embeddings."""
+        asked = await _read(request, EmbeddingAsked)
+        writer = await self._writer(asked.model)
+        texts = await asyncio.to_thread(
+            lambda: [writer.tokenizer.pieces(text, writer.context) for text in asked.texts()]
+        )
+        vectors = iter(await all_of(writer.embed(piece) for pieces in texts for piece in pieces))
+        rows = [
+            asked.row(index, [next(vectors) for _ in pieces], list(map(len, pieces)))
+            for index, pieces in enumerate(texts)
+        ]
+        count = sum(len(piece) for pieces in texts for piece in pieces)
+        usage = {"prompt_tokens": count, "total_tokens": count}
+        return web.json_response(
+            {"object": "list", "data": rows, "model": asked.model, "usage": usage}
+        )
+
+    # Answers
+
+    async def chat(self, request: web.Request) -> web.StreamResponse:
+        """POST /v1/chat/completions."""
+        asked = await _read(request, ChatAsked)
+        completion = ChatCompletion(await self._generation(request, asked))
+        return await _send(request, completion, stream=asked.stream)
+
+    async def complete(self, request: web.Request) -> web.StreamResponse:
+        """POST /v1/completions."""
+        asked = await _read(request, TextAsked)
+        completion = TextCompletion(await self._generation(request, asked), asked)
+        return await _send(request, completion, stream=asked.stream)
+
+    async def respond(self, request: web.Request) -> web.StreamResponse:
+        """POST /v1/responses."""
+        asked = await _read(request, ResponseAsked)
+        return await self._say(request, await asyncio.to_thread(asked.chat), Response(asked))
+
+    async def message(self, request: web.Request) -> web.StreamResponse:
+        """POST /v1/messages."""
+        asked = await _read(request, MessageAsked)
+        return await self._say(request, await asyncio.to_thread(asked.chat), Message(asked.model))
+
+    async def count_tokens(self, request: web.Request) -> web.Response:
+        """POST /v1/messages/count_tokens."""
+        asked = await _read(request, CountAsked)
+        writer = await self._writer(asked.model)
+        count = await asyncio.to_thread(lambda: inference.count_tokens(writer, asked.chat()))
+        return web.json_response({"input_tokens": count})
+
+    async def _say(
+        self, request: web.Request, asked: ChatAsked, protocol: Protocol
+    ) -> web.StreamResponse:
+        """Answers a conversation in another protocol."""
+        generation = await self._generation(request, asked)
+        (answer,) = generation.answers
+
+        async def events() -> AsyncGenerator[sse.Event | str, None]:
+            read = len(answer.prompt)
+            for event in protocol.begun(read):
+                yield event
+            async with aclosing(generation.write(answer)) as pieces:
+                async for parts in pieces:
+                    for part in parts:
+                        for event in protocol.add(part):
+                            yield event
+            ending = Ending(answer.end, answer.stop, read, answer.tokens, answer.reasoning_tokens)
+            for event in protocol.end(ending):
+                yield event
+
+        if asked.stream:
+            return await sse.stream(request, events(), protocol.failed, protocol.keep_alive)
+        async with aclosing(events()) as all_events:
+            async for _ in all_events:
+                pass
+        return web.json_response(protocol.whole())
+
+    async def _generation(self, request: web.Request, asked: ChatAsked | TextAsked) -> Generation:
+        """Prepares the answers, and raises every error that can be known before they begin."""
+        generation = await asyncio.to_thread(Generation, await self._writer(asked.model), asked)
+        await generation.check()
+        if generation.unused:
+            self._log_unused(request.path, asked.model, generation.unused)
+        return generation
+
+    def _log_unused(self, path: str, model: str, hints: Iterable[str]) -> None:
+        """Says it once, as agents send the same hints with every request."""
+        line = f"{path} with {model} does not use: {', '.join(dict.fromkeys(hints))}"
+        line = " ".join(line[:NOTICE_CHARACTERS_MAX].split())
+        if line not in self._notices:
+            self._notices = [*self._notices, line][-NOTICES_MAX:]
+            logger.warning("%s", line)
+
+
+async def _read(request: web.Request, kind: type[A]) -> A:
+    def parse(body: bytes) -> A:
+        try:
+            given = json.loads(body)
+        except (ValueError, RecursionError):
+            raise UsageError("the body is not JSON") from None
+        return kind.model_validate(given)
+
+    return await asyncio.to_thread(parse, await request.read())
+
+
+async def _send(
+    request: web.Request, completion: Completion, *, stream: bool
+) -> web.StreamResponse:
+    if stream:
+        return await sse.stream(request, completion.chunks(), lambda why: [why.for_openai()])
+    return web.json_response(await completion.whole())
+
+
+def _model(name: str, tokenizer: Tokenizer) -> dict[str, Any]:
+    able = {
+        "chat": tokenizer.converses,
+        "completion": tokenizer.writes,
+        "embedding": bool(tokenizer.pooling),
+    }
+    return {
+        "id": name, "object": "model", "created": 0, "owned_by": "p2pnet",
+        "capabilities": [it for it, can in able.items() if can],
+    }  # fmt: skip
+
+
+def _failed(request: web.Request, failure: Failure) -> web.Response:
+    anthropic = "anthropic-version" in request.headers or "messages" in request.path.split("/")
+    body = failure.for_anthropic() if anthropic else failure.for_openai()
+    return web.json_response(body, status=failure.status)
+
+
+async def _health(request: web.Request) -> web.Response:
+    return web.json_response({"status": "ok"})
+
+
+async def _page(request: web.Request) -> web.Response:
+    text = resources.files("p2pnet.features.language.api").joinpath("page.html").read_text("utf-8")
+    policy = "default-src 'self'; style-src 'unsafe-inline'; script-src 'unsafe-inline'"
+    return web.Response(
+        text=text, content_type="text/html", headers={"Content-Security-Policy": policy}
+    )
+
+
+async def serve(
+    client: AsyncClient, door: socket.socket, access: Access, stop: asyncio.Event
+) -> None:
+    """Answers requests at a listening socket until `stop`."""
+    await run_app(Api(client, access).app(), door, stop)

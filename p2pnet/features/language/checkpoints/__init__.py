@@ -1,0 +1,1 @@
+"""Reads published checkpoints: safetensors, GGUF and the Hugging Face hub."""

@@ -1,0 +1,278 @@
+"""Reads GGUF files, the format of llama.cpp, as if they were checkpoints of transformers.
+
+Quantized weights are dequantized where hosts cannot take them as they are.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pnet.errors import SpecError, UsageError
+from p2pnet.features.language.checkpoints.checkpoint import CONFIG, POOLING, check_files
+from p2pnet.features.language.checkpoints.gguf_config import ARCHITECTURES, Metadata, config_of
+from p2pnet.features.language.checkpoints.gguf_header import Header, Tensor, damaged, read_header
+from p2pnet.features.language.checkpoints.gguf_names import name_of
+from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
+from p2pnet.features.language.models.architecture import Source
+
+Array = np.ndarray[Any, np.dtype[Any]]
+
+_WHOLE = ("F32", "F16")
+# By GGUF's names of types, those that `p2pnet.features.language.kernels.quantization` has in as
+# many bits.
+_FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
+_GROUP = 32
+_EXPERT = re.compile(r"layers\.(\d+)\..*experts\d+\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
+_BLOCK = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
+_PART = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
+_POOLINGS = {
+    1: "pooling_mode_mean_tokens",
+    2: "pooling_mode_cls_token",
+    3: "pooling_mode_lasttoken",
+}
+
+
+class GgufFile:
+    """See `p2pnet.features.language.checkpoints.checkpoint.Checkpoint`."""
+
+    def __init__(self, path: Path) -> None:
+        headers: list[Header] = []
+        self._data: dict[str, Array] = {}  # the bytes of each tensor
+        for part in _parts(path):
+            header, data = _opened(part)
+            headers.append(header)
+            self._data |= {name: data[at.begin : at.end] for name, at in header.tensors.items()}
+        self._tensors = _tensors(headers, str(path))
+        self._meta = Metadata(headers[0].values, self._tensors, self._dequantized)
+        self.files = _files(self._meta)
+        self.config: dict[str, Any] = json.loads(self.files[CONFIG])
+        self.weights = _weights(self._tensors)
+
+    def locate(self, param: str, source: Source) -> Source:
+        """See `Checkpoint`: GGUF has matrices as (outputs, inputs), and norms that begin at 1."""
+        if expert := _EXPERT.fullmatch(param):
+            layer, number, name, kind = expert.groups()
+            both = f"blk.{layer}.ffn_gate_up_exps.{kind}"
+            if name == "down" or both not in self._tensors:
+                return Source(f"blk.{layer}.ffn_{name}_exps.{kind}", part=int(number))
+            begin = 0 if name == "gate" else self._meta.whole("expert_feed_forward_length")
+            return Source(both, begin=begin, part=int(number))
+        name = name_of(source.tensor, self._meta.architecture)
+        return replace(source, tensor=name, turned=False, plus=0.0)
+
+    def shape(self, tensor: str) -> tuple[int, ...] | None:
+        """See `Checkpoint`; with the dimensions of length 1 that the converter drops."""
+        if tensor not in self._tensors:
+            return None
+        shape = self._tensors[tensor].shape
+        if tensor.endswith("ssm_conv1d.weight") and len(shape) == 2:
+            return shape[0], 1, shape[1]
+        if tensor.endswith(("token_types.weight", "gate_inp_shexp.weight")) and len(shape) == 1:
+            return 1, *shape
+        return shape
+
+    def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
+        """See `Checkpoint`."""
+        array = self._ordered(tensor, self._dequantized(tensor, part, columns))
+        if tensor.endswith(".ssm_a"):
+            array = np.log(np.maximum(-array, np.finfo(np.float32).tiny))
+        whole = part is None and columns is None
+        return array.reshape(self.shape(tensor) or ()) if whole else array
+
+    def kept_as(self, tensor: str, kind: str) -> str:
+        """See `Checkpoint`: files of mostly 4 bits have more for what counts most."""
+        type = self._tensors[tensor].type
+        fits = type in _FOUR_BITS if kind == "int4" else type in (*_WHOLE, "BF16")
+        return kind if fits or self.weights != "int4" else "int8"
+
+    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+        """See `Checkpoint`."""
+        tensor, type = source.tensor, self._tensors[source.tensor].type
+        if kind != "int4" or type not in _FOUR_BITS:
+            return None
+        data, wanted = self._blocks(tensor, source.part, source.columns)
+        by_head = (
+            tensor.endswith("ssm_out.weight") and self.config["linear_value_head_dim"] % _GROUP
+        )
+        if wanted.start % _GROUP or by_head:  # scales would belong to other groups
+            return None
+        values, scales = _super_groups(data) if type == "Q4_K" else _groups(data, type)
+        groups = slice(wanted.start // _GROUP, wanted.stop // _GROUP)
+        values = self._ordered(tensor, values[:, wanted])
+        return {
+            "int4": values[:, ::2] | (values[:, 1::2] << 4),
+            "scales": self._ordered(tensor, scales[:, groups]),
+        }
+
+    def unread(self, tensors: Iterable[str]) -> list[str]:
+        """See `Checkpoint`."""
+        known = {*tensors, *self._meta.asked}
+        drafts = range(self._meta.layers, self._meta.whole("block_count"))
+        return [
+            name
+            for name in self._tensors
+            if name not in known
+            and not ((block := _BLOCK.fullmatch(name)) and int(block[1]) in drafts)
+        ]
+
+    def _blocks(self, tensor: str, part: int | None, columns: range | None) -> tuple[Array, slice]:
+        """The bytes of the blocks that have these columns, and where among theirs these are."""
+        from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
+
+        found = self._tensors[tensor]
+        block, size_bytes = GGML_QUANT_SIZES[GGMLQuantizationType[found.type]]
+        columns = columns or range(found.shape[-1])
+        first, end = columns.start // block, -(-columns.stop // block)
+        data = self._data[tensor].reshape(*found.shape[:-1], -1)
+        data = (data if part is None else data[part])[..., first * size_bytes : end * size_bytes]
+        start = columns.start - first * block
+        return np.ascontiguousarray(data), slice(start, start + len(columns))
+
+    def _dequantized(
+        self, tensor: str, part: int | None = None, columns: range | None = None
+    ) -> Array:
+        from gguf import GGMLQuantizationType, dequantize
+
+        data, wanted = self._blocks(tensor, part, columns)
+        array = dequantize(data, GGMLQuantizationType[self._tensors[tensor].type])
+        return np.asarray(array, np.float32)[..., wanted]
+
+    def _ordered(self, tensor: str, array: Array) -> Array:
+        """With rows and columns in the order of transformers."""
+        block, config = _BLOCK.fullmatch(tensor), self.config
+        name = block[2] if block else ""
+        if name in ("attn_q", "attn_k") and config["model_type"] in ("llama", "smollm3"):
+            # llama.cpp has the two values of a pair, which turn together, side by side.
+            heads = config["num_attention_heads" if name == "attn_q" else "num_key_value_heads"]
+            halves = array.reshape(heads, -1, 2, *array.shape[1:])
+            return halves.swapaxes(1, 2).reshape(array.shape)
+        if "linear_num_key_heads" not in config:
+            return array
+        # Of a recurrent layer, it has the first value head of each key head, then each second one.
+        keys, values = config["linear_num_key_heads"], config["linear_num_value_heads"]
+
+        def by_key(rows: Array) -> Array:
+            tiled = rows.reshape(values // keys, keys, -1, *rows.shape[1:])
+            return tiled.swapaxes(0, 1).reshape(rows.shape)
+
+        if name in ("attn_qkv", "ssm_conv1d"):
+            before = 2 * keys * config["linear_key_head_dim"]
+            return np.concatenate([array[:before], by_key(array[before:])])
+        if name == "ssm_out":
+            return by_key(array.swapaxes(0, 1)).swapaxes(0, 1)
+        by_value = ("attn_gate", "ssm_alpha", "ssm_beta", "ssm_a", "ssm_dt")
+        return by_key(array) if name in by_value else array
+
+
+def check_headers(headers: Sequence[Header], name: str) -> None:
+    """Checks a model by the headers of its parts; raises SpecError or UsageError."""
+    check_files(_files(Metadata(headers[0].values, _tensors(headers, name), None)))
+
+
+def _tensors(headers: Sequence[Header], name: str) -> dict[str, Tensor]:
+    """Those of all parts; the first one says everything else about the model."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
+
+    count = headers[0].values.get("split.count") or 1
+    if count != len(headers):
+        raise UsageError(
+            f"{name} is one of {count} parts: give it and the others their names back, "
+            f"NAME-00001-of-{count!s:0>5}.gguf and so on"
+        )
+    tensors = {name: tensor for header in headers for name, tensor in header.tensors.items()}
+    for type in sorted({tensor.type for tensor in tensors.values()}):
+        known = GGMLQuantizationType[type]
+        try:
+            dequantize(np.zeros(GGML_QUANT_SIZES[known][1], np.uint8), known)
+        except NotImplementedError:
+            raise SpecError(
+                f"{name} has weights in {type}, which the package gguf cannot dequantize: use a "
+                "file in Q4_K_M or Q8_0"
+            ) from None
+    return tensors
+
+
+def _files(meta: Metadata) -> dict[str, str]:
+    """The small files that a checkpoint's directory would have."""
+    config, pooling = config_of(meta), meta.whole("pooling_type", 0, least=0)
+    texts = tokenizer_files(
+        meta.values.get, embeds=pooling > 0, ends=ARCHITECTURES[meta.architecture].ends
+    )
+    files = {CONFIG: json.dumps(config, indent=2), **texts}
+    if pooling:
+        files[POOLING] = json.dumps({_POOLINGS.get(pooling, "pooling_mode_other"): True})
+    return files
+
+
+def _weights(tensors: Mapping[str, Tensor]) -> str:
+    """How most matrices are kept best; each expert's count."""
+    matrices: Counter[str] = Counter()
+    for name, tensor in tensors.items():
+        if len(tensor.shape) > 1 and name.endswith(".weight"):
+            matrices[tensor.type] += tensor.shape[0] if len(tensor.shape) > 2 else 1
+    most = matrices.most_common(1)[0][0] if matrices else ""
+    if most in ("BF16", "MXFP4"):
+        return "bfloat16"
+    return "int4" if most in _FOUR_BITS else "float32" if most in _WHOLE else "int8"
+
+
+def _groups(data: Array, type: str) -> tuple[Array, Array]:
+    """The values of Q4_0 or Q4_1, [rows, columns], and the scale and lowest value of each group."""
+    front = 2 if type == "Q4_0" else 4  # bytes
+    blocks = data.reshape(len(data), -1, front + _GROUP // 2)
+    scales = np.ascontiguousarray(blocks[..., :front]).view(np.float16)
+    if front == 2:  # the lowest value is -8 times the scale
+        scales = np.concatenate([scales, -8 * scales], axis=2)
+    pairs = blocks[..., front:]
+    values = np.concatenate([pairs & 15, pairs >> 4], axis=2)
+    return values.reshape(len(data), -1), scales
+
+
+def _super_groups(data: Array) -> tuple[Array, Array]:
+    """The same for Q4_K, whose scales are themselves in 6 bits, in blocks of 8 groups."""
+    from gguf.quants import Q4_K
+
+    blocks = data.reshape(-1, 16 + 4 * _GROUP)
+    whole = np.ascontiguousarray(blocks[:, :4]).view(np.float16).astype(np.float32)
+    scale, low = Q4_K.get_scale_min(np.ascontiguousarray(blocks[:, 4:16]))
+    scales = np.stack([whole[:, :1] * scale, -whole[:, 1:] * low], axis=2)
+    pairs = blocks[:, 16:].reshape(-1, 4, 1, _GROUP)
+    values = np.concatenate([pairs & 15, pairs >> 4], axis=2)
+    return values.reshape(len(data), -1), scales.astype(np.float16).reshape(len(data), -1, 2)
+
+
+def names_of_parts(name: str) -> list[str]:
+    """The names of all files of a model, of which this is one."""
+    found = _PART.fullmatch(name)
+    if found is None:
+        return [name]
+    begin, _, count = found.groups()
+    return [f"{begin}-{number:05}-of-{count}.gguf" for number in range(1, int(count) + 1)]
+
+
+def _parts(path: Path) -> list[Path]:
+    parts = [path.with_name(name) for name in names_of_parts(path.name)]
+    if missing := [part.name for part in parts if not part.exists()]:
+        raise UsageError(f"{path} is a part of a model, and {missing[0]} is not beside it")
+    return parts
+
+
+def _opened(path: Path) -> tuple[Header, Array]:
+    """The header of a file, and the bytes behind it."""
+    try:
+        with path.open("rb") as file:
+            header = read_header(file.read, str(path))
+        data = np.memmap(path, np.uint8, "r")[header.size_bytes :]
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+    if any(tensor.end > len(data) for tensor in header.tensors.values()):
+        raise damaged(str(path), "it ends within its tensors")
+    return header, data

@@ -1,0 +1,213 @@
+"""Reads a checkpoint as transformers saves it: safetensors files beside config.json."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from p2pnet.errors import SpecError, UsageError
+from p2pnet.features.language.checkpoints import dequantization
+from p2pnet.features.language.checkpoints.checkpoint import (
+    CONFIG,
+    ELSEWHERE,
+    Array,
+    listed_weights,
+    parse_object,
+    small_files,
+)
+from p2pnet.features.language.checkpoints.dequantization import (
+    FP8_SCALES,
+    MXFP4_BLOCKS,
+    MXFP4_SCALES,
+)
+from p2pnet.features.language.models.architecture import Source
+from p2pnet.features.language.models.config_json import ENCODERS
+
+logger = logging.getLogger(__name__)
+
+# Names that checkpoints of a bare model lack, or those with a head have in front.
+_PREFIXES = (
+    "", "transformer.", "model.", "model.language_model.", "language_model.model.",
+    "language_model.", "bert.", "roberta.",
+)  # fmt: skip
+_EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "embeddings.word_embeddings.weight")
+# Some have all experts of a layer in one tensor, with the rows of gates before the others.
+_EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
+_FLOATS, _FP8 = ("F64", "F32", "F16", "BF16"), ("F8_E4M3", "F8_E5M2")
+# What does not change the logits of a text: parts for images and sound, heads for other tasks,
+# buffers that follow from the config, and the scales with which FP8 kernels round activations.
+_UNNEEDED = re.compile(
+    r"(^|\.)(visual|vision_\w+|audio_\w+|embed_vision|embed_audio|multi_modal_projector"
+    r"|mtp|pooler|cls)\."
+    r"|\.(inv_freq|position_ids|token_type_ids|attn\.bias|masked_bias)$"
+    r"|[._](input_scale|input_scale_ub|activation_scale|[qkv]_scale|kv_scale)$"
+)
+
+
+class Directory:
+    """See `p2pnet.features.language.checkpoints.checkpoint.Checkpoint`; the weights may be in
+    several files.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.files = small_files(path)
+        self.config = parse_object(CONFIG, self.files[CONFIG])
+        self._files: dict[str, Any] = {}  # by tensor
+        listed = listed_weights(path)
+        found = sorted(path.glob("*.safetensors"))
+        if missing := sorted(listed - {file.name for file in found}):
+            raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
+        # Some have the same weights again, for other programs.
+        listed = listed or {"model.safetensors"}
+        found = [file for file in found if file.name in listed] or [
+            file for file in found if not file.name.startswith(ELSEWHERE)
+        ]
+        if not found:
+            others = [
+                file.name for file in path.iterdir() if file.suffix in (".bin", ".pt", ".pth")
+            ]
+            why = (
+                f"only {others[0]}, which could run code: save the model again with "
+                "`model.save_pretrained(DIRECTORY)`"
+                if others
+                else "no weights: download its *.safetensors files too"
+            )
+            raise UsageError(f"{path} has {why}")
+        from safetensors import SafetensorError, safe_open
+
+        for file in found:
+            try:
+                opened: Any = safe_open(file, framework="pt")  # numpy has no bfloat16
+            except (SafetensorError, OSError) as error:
+                raise UsageError(
+                    f"{file} cannot be read ({error}): is the download complete?"
+                ) from None
+            self._files |= dict.fromkeys(opened.keys(), opened)
+        types = Counter(map(self._dtype, self._files))
+        halved = types.most_common(1)[0][0] == "BF16" if types else False
+        self.weights = "bfloat16" if halved or types.keys() & _FP8 else "float32"
+        if self.config.get("tie_word_embeddings") is not False and self._has_own_head():
+            self.config["tie_word_embeddings"] = False
+            self.files[CONFIG] = json.dumps(self.config, indent=2)
+
+    def _has_own_head(self) -> bool:
+        """Whether the last layer differs from the Embedding, which counts more than config.json."""
+        head = self._name("lm_head.weight")
+        words = self._name("embed_tokens.weight") or self._name("wte.weight")
+        if head is None or words is None:
+            return False
+        one, other = (self._files[name].get_tensor(name) for name in (head, words))
+        return not one.to(other.dtype).equal(other)
+
+    def locate(self, param: str, source: Source) -> Source:
+        """See `Checkpoint`."""
+        expert = _EXPERT.fullmatch(source.tensor)
+        if expert is None or self._name(source.tensor):
+            return source
+        joined, down = (f"{expert[1]}.{name}" for name in ("gate_up_proj", "down_proj"))
+        match self.shape(joined), self.shape(down):
+            case [_, rows, columns], [_, width, hidden]:
+                # Qwen3-VL is published with (inputs, outputs).
+                turned = (rows, columns) != (2 * hidden, width)
+                begin = {"gate": 0, "up": width if turned else hidden, "down": None}[expert[3]]
+                return Source(down if begin is None else joined, turned, begin, part=int(expert[2]))
+        return source
+
+    def shape(self, tensor: str) -> tuple[int, ...] | None:
+        """See `Checkpoint`."""
+        name = self._name(tensor)
+        if name is None:
+            blocks = self._name(tensor + MXFP4_BLOCKS)
+            if blocks is None or self._name(tensor + MXFP4_SCALES) is None:
+                return None
+            experts, rows, count, pairs = self._shape(blocks)
+            return experts, 2 * count * pairs, rows
+        if (dtype := self._dtype(name)) not in (*_FLOATS, *_FP8):
+            raise SpecError(
+                f"{name} is quantized to {dtype}, which is not supported: {dequantization.ADVICE}"
+            )
+        if scales := self._scales(name):
+            self._block(name, scales)
+        elif dtype in _FP8 and any(map(self.config.get, dequantization.KEYS)):
+            raise SpecError(f"the checkpoint lacks the FP8 scales of {name}: is it complete?")
+        return self._shape(name)
+
+    def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
+        """See `Checkpoint`."""
+        name = self._name(tensor)
+        if name is None:
+            both = (self._name(tensor + end) or "" for end in (MXFP4_BLOCKS, MXFP4_SCALES))
+            return dequantization.from_mxfp4(*(self._raw(name, part).numpy() for name in both))
+        values: Array = self._raw(name, part, columns).float().numpy()
+        if not (scales := self._scales(name)):
+            return values
+        factors = self._raw(scales, part if self._shape(scales) else None).float()
+        if self._dtype(scales) == "U8":  # exponents
+            factors = (factors - 127).exp2()
+        first = columns.start if columns else 0
+        return dequantization.from_fp8(values, factors.numpy(), self._block(name, scales), first)
+
+    def kept_as(self, tensor: str, kind: str) -> str:
+        """See `Checkpoint`."""
+        return kind
+
+    def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
+        """See `Checkpoint`."""
+        return None
+
+    def unread(self, tensors: Iterable[str]) -> list[str]:
+        """See `Checkpoint`; warns of unknown tensors outside the text model."""
+        read: set[str | None] = set()
+        for tensor in tensors:
+            if name := self._name(tensor):
+                read |= {name, self._scales(name)}
+            else:
+                read |= {self._name(tensor + end) for end in (MXFP4_BLOCKS, MXFP4_SCALES)}
+        left = [name for name in self._files if name not in read and not _UNNEEDED.search(name)]
+        if self.config.get("model_type") in ENCODERS:  # what predicts masked tokens
+            left = [name for name in left if not name.startswith("lm_head.")]
+        named = ((self._name(end), end) for end in _EMBEDDINGS)
+        prefix = next((name.removesuffix(end) for name, end in named if name), "")
+        inside = [name for name in left if name.startswith(prefix) or "lm_head." in name]
+        if left and not inside:
+            logger.warning(
+                "%d tensors are no part of the text model and are left out, such as %s",
+                len(left),
+                left[0],
+            )
+        return inside
+
+    def _scales(self, name: str) -> str | None:
+        """The tensor with the scales of an FP8 tensor."""
+        names = (name + end for end in FP8_SCALES if self._dtype(name) in _FP8)
+        return next((scales for scales in names if scales in self._files), None)
+
+    def _block(self, name: str, scales: str) -> tuple[int, int]:
+        shape, grid = self._shape(name), self._shape(scales)
+        if len(shape) == 3 and grid[:1] in ((), shape[:1]):  # by expert
+            shape, grid = shape[1:], grid[1:]
+        return dequantization.fp8_block(self.config, name, shape, grid)
+
+    def _raw(self, name: str, part: int | None, columns: range | None = None) -> Any:
+        if columns is not None:
+            return self._files[name].get_slice(name)[:, columns.start : columns.stop]
+        if part is not None:
+            return self._files[name].get_slice(name)[part : part + 1][0]
+        return self._files[name].get_tensor(name)
+
+    def _shape(self, name: str) -> tuple[int, ...]:
+        return tuple(self._files[name].get_slice(name).get_shape())
+
+    def _dtype(self, name: str) -> str:
+        return str(self._files[name].get_slice(name).get_dtype())
+
+    def _name(self, tensor: str) -> str | None:
+        bare = tensor.removeprefix("model.")
+        old = bare.replace("Norm.weight", "Norm.gamma").replace("Norm.bias", "Norm.beta")
+        names = (tensor, *(prefix + stem for stem in (bare, old) for prefix in _PREFIXES))
+        return next((name for name in names if name in self._files), None)

@@ -1,0 +1,1 @@
+"""The commands `import`, `chat`, `generate` and `api`."""

@@ -1,0 +1,62 @@
+"""`p2pnet api`: language models for every program that knows OpenAI's API."""
+
+from __future__ import annotations
+
+import click
+
+from p2pnet.base import source_code
+from p2pnet.cli.options import Asked, client_options
+from p2pnet.cli.output import print_json
+from p2pnet.cli.terminal import stop_event
+
+allow_origin_option = click.option(
+    "--allow-origin", "origins", multiple=True, envvar="P2PNET_API_ALLOW_ORIGIN", show_envvar=True,
+    metavar="ORIGIN",
+    help="Let programs in a browser use the API from this origin, such as http://localhost:3000; "
+    "repeatable. '*' is every origin, and needs an API key.",
+)  # fmt: skip
+
+
+@click.command()
+@click.option(
+    "--listen", "address", default="127.0.0.1:8000", show_default=True, metavar="HOST:PORT",
+    help="Where programs reach it; port 0 picks a free one.",
+)  # fmt: skip
+@click.option(
+    "--token", default="", envvar="P2PNET_API_TOKEN", show_envvar=True, metavar="SECRET",
+    help="The API key that programs must give; needed where others can reach the address.",
+)  # fmt: skip
+@allow_origin_option
+@client_options
+def api(address: str, token: str, origins: tuple[str, ...], asked: Asked) -> None:
+    """Serve the swarm's language models over HTTP, with the protocol of OpenAI's API.
+
+    Chat programs take the printed address as their base URL. It also shows a page to chat with.
+    JSON: {"event": "ready", "url", "base_url"}.
+    """
+    import asyncio
+
+    from p2pnet.cli.options import AskedDht
+    from p2pnet.client.aio import AsyncClient
+    from p2pnet.features.language.api.access import Access
+    from p2pnet.features.language.api.server import listen, serve, url_of
+
+    access = Access(token, origins)
+    source_code.pin()
+
+    async def run() -> None:
+        stop = stop_event(asked.as_json)
+        client = AsyncClient(
+            asked.bootstrap, data_dir=asked.data_dir, kad_protocol=AskedDht.kad_protocol
+        )
+        async with client:
+            with listen(address, token) as door:
+                url = url_of(door)
+                if asked.as_json:
+                    print_json({"event": "ready", "url": url, "base_url": f"{url}/v1"})
+                else:
+                    click.echo(f"Chat at {url}, or give programs the base URL {url}/v1")
+                    click.echo("Ctrl-C ends it.")
+                await serve(client, door, access, stop)
+
+    asyncio.run(run())

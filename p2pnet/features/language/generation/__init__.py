@@ -1,0 +1,1 @@
+"""Text generation: prefill and decode, sampling, speculative and constrained decoding."""

@@ -1,0 +1,287 @@
+"""Makes networks of published language models, and checkpoints of such networks.
+
+The small files of a checkpoint (config, tokenizer, chat template) are kept by peers as a dataset,
+whose id is in the network's graph: so nobody can replace them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.client import datasets
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.errors import ForgedError, SpecError, UsageError
+from p2pnet.features.language.checkpoints import dequantization
+from p2pnet.features.language.checkpoints.checkpoint import CONFIG, FILES, Checkpoint, parse_object
+from p2pnet.features.language.kernels.quantization import can_pack, pack
+from p2pnet.features.language.models.architecture import Design, Source, whole_tensors
+from p2pnet.features.language.models.families import design, trained_in_part
+from p2pnet.features.language.text.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
+from p2pnet.graph.adapters import adapters_of
+from p2pnet.graph.catalogue.components import find_component
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import packed_as
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.state import PARAM, encode_state
+
+logger = logging.getLogger(__name__)
+
+_ROW = 4096  # bytes of a sample in the dataset
+FILES_BYTES_MAX = 256 << 20
+
+
+class States(Mapping[str, bytes]):
+    """The initial states of a network's VNodes, each read from a checkpoint when it is needed.
+
+    Raises:
+        SpecError: a tensor is missing, has another shape, or would be ignored.
+    """
+
+    def __init__(self, graph: CompiledGraph, checkpoint: Checkpoint, plan: Design) -> None:
+        self._shapes = {node.id: node.param_shapes for node in graph.nodes if node.param_shapes}
+        self._kinds = {
+            node.id: packed_as(find_component(node.id, node.type), graph.weights, node.type)
+            if graph.is_frozen(node.id)
+            else "float32"
+            for node in graph.nodes
+        }
+        self._checkpoint, self._sources = checkpoint, dict[str, Source]()
+        self._as_they_are = graph.weights == checkpoint.weights
+        for vnode, shapes in self._shapes.items():
+            for name, shape in shapes.items():
+                param = f"{vnode}.{name}"
+                source = self._sources[param] = checkpoint.locate(param, plan.sources[param])
+                found = checkpoint.shape(source.tensor)
+                if found is None:
+                    raise SpecError(f"the checkpoint lacks {source.tensor}: is it complete?")
+                if not source.fits(found, shape):
+                    raise SpecError(
+                        f"{source.tensor} has the shape {list(found)}, but by config.json "
+                        f"{vnode}.{name} is {list(shape)}"
+                    )
+        unused = (*plan.unused, "lm_head.weight")  # a copy of the Embedding, if it is not read
+        known = [*self._sources.values(), *(checkpoint.locate("", Source(name)) for name in unused)]
+        if unread := checkpoint.unread({source.tensor for source in known}):
+            more = f" and {len(unread) - 1} more tensors" if unread[1:] else ""
+            raise SpecError(
+                f"the checkpoint has {unread[0]}{more} that a {checkpoint.config['model_type']} "
+                "model with its config does not use, so it would compute something else: use a "
+                "checkpoint of the unmodified architecture"
+            )
+
+    def __getitem__(self, vnode: str) -> bytes:
+        tensors: dict[str, Array] = {}
+        for name in self._shapes[vnode]:
+            source = self._sources[f"{vnode}.{name}"]
+            kind = self._kinds[vnode]
+            if kind != "float32" and self._as_they_are:
+                kind = self._checkpoint.kept_as(source.tensor, kind)
+            shape = self._shapes[vnode][name]
+            if kind != "float32" and can_pack(shape, kind):
+                if parts := self._checkpoint.packed(source, kind):
+                    parts = {key: source.taken(part, shape[0]) for key, part in parts.items()}
+                else:
+                    parts = pack(self._read(source, shape[0]), kind)
+                tensors |= {f"{PARAM}{name}:{suffix}": part for suffix, part in parts.items()}
+            else:
+                tensors[PARAM + name] = self._read(source, shape[0])
+        return encode_state(tensors, 0)
+
+    def _read(self, source: Source, rows: int) -> Array:
+        array = self._checkpoint.read(source.tensor, source.part, source.columns)
+        return source.taken(array, rows)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._shapes)
+
+    def __len__(self) -> int:
+        return len(self._shapes)
+
+
+def network_of(
+    checkpoint: Checkpoint,
+    name: str,
+    context: int = 0,
+    weights: str = "",
+    train: Sequence[str] = (),
+    optimizer: Mapping[str, Any] | None = None,
+) -> tuple[CompiledGraph, Design]:
+    """The network for a checkpoint, and which tensors it needs.
+
+    Args:
+        context: the longest text in tokens; 0: the model's own.
+        weights: see `Settings.weights`; "": as the checkpoint has them.
+        train, optimizer: see `trained_in_part`; by default nothing can be trained.
+
+    Raises:
+        SpecError: names what is not supported.
+    """
+    from p2pnet.graph.spec import load_spec
+
+    plan = design(checkpoint.config, context)
+    if plan.warning:
+        logger.warning(plan.warning)
+    spec, kept = plan.spec, weights or checkpoint.weights
+    if train:
+        spec = trained_in_part(spec, train, optimizer)
+        if not weights and all(node.get("trainable", True) for node in spec["nodes"]):
+            kept = "float32"
+    return load_spec({"name": name, "weights": kept, **spec}), plan
+
+
+async def has_states(
+    session: Session,
+    network: NetworkInfo,
+    states: Mapping[str, bytes],
+    compared: Callable[[str], object] = lambda vnode: None,
+) -> bool:
+    """Whether the last commit of a network has these states; `compared`: called with each VNode."""
+    cut = await session.cut(network) if states else {}
+    for vnode in states:
+        if vnode not in cut or cut[vnode].digest != await asyncio.to_thread(_digest, states, vnode):
+            return False
+        compared(vnode)
+    return True
+
+
+async def is_import(
+    session: Session, network: NetworkInfo, graph: CompiledGraph, files: Mapping[str, str]
+) -> bool:
+    """Whether a network has the layers and small files that an import would give it."""
+    theirs = CompiledGraph.from_json((await session.status(network)).graph)
+    return replace(theirs, tokenizer="") == graph and await files_of(session, theirs) == dict(files)
+
+
+def _digest(states: Mapping[str, bytes], vnode: str) -> bytes:
+    return sha256(states[vnode])
+
+
+async def prepare_files(
+    session: Session, owner: KeyPair, files: Mapping[str, str]
+) -> tuple[str, Callable[[], Awaitable[None]] | None]:
+    """The id of the dataset with a checkpoint's small files, and the function that uploads it.
+
+    That is None if peers have the same files already. Raises as `kept_datasets.register`.
+    """
+    content = json.dumps(files, sort_keys=True).encode()
+    name = f"tokenizer-{sha256(owner.public_key + content).hex()[:16]}"
+    known = await datasets.find(session, name)
+    if known is not None and known.about.owner == owner.public_key:
+        return known.dataset_id, None
+    packed = np.frombuffer(content, np.uint8)
+    rows = -(-len(packed) // _ROW)
+    padded = np.full(rows * _ROW, ord(" "), np.uint8)
+    padded[: len(packed)] = packed
+    x, y = padded.reshape(rows, _ROW), np.zeros(rows, np.uint8)
+    dataset, upload = await datasets.prepare(session, owner, name, x, y, "tokenizer")
+    return dataset.dataset_id, upload
+
+
+async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
+    """The small files of the checkpoint that a network came from; empty if it came from none.
+
+    Raises:
+        NotFoundError: nobody keeps them any more.
+        ForgedError: they are something else.
+    """
+    if not graph.tokenizer:
+        return {}
+    dataset, holders = await datasets.existing(session, graph.tokenizer)
+    if dataset.about.size_bytes > FILES_BYTES_MAX:
+        raise ForgedError(f"the tokenizer of {graph.name} is too large")
+    data = await datasets.download(session, dataset, holders)
+    try:
+        files = json.loads(np.asarray(data.x, np.uint8).tobytes())
+    except (ValueError, RecursionError):
+        files = None
+    if not isinstance(files, dict) or not all(
+        name in FILES and isinstance(text, str) for name, text in files.items()
+    ):
+        raise ForgedError(f"the tokenizer of {graph.name} is damaged")
+    return files
+
+
+def with_guesser(files: Mapping[str, str], name: str) -> dict[str, str]:
+    """A checkpoint's small files, that name the network which guesses for this one; "": none."""
+    settings = parse_object(GENERATION, files.get(GENERATION, "{}"))
+    if settings.get(GUESSER, "") == name:
+        return dict(files)
+    return {**files, GENERATION: json.dumps({**settings, GUESSER: name})}
+
+
+async def tokenizer_of(session: Session, graph: CompiledGraph) -> Tokenizer:
+    """What a language model's texts are made of. Raises the same errors as `files_of`."""
+    files = await files_of(session, graph)
+    return await asyncio.to_thread(Published, files) if files else Bytes()
+
+
+def write_checkpoint(
+    directory: Path, weights: Mapping[str, Array], files: Mapping[str, str]
+) -> None:
+    """Writes a directory that transformers can load.
+
+    Raises:
+        UsageError: the directory has other files.
+    """
+    from safetensors.numpy import save
+
+    check_directory(directory)
+    config = parse_object(CONFIG, files[CONFIG])
+    sources = design(config).sources
+    tensors = whole_tensors([(sources[param], array) for param, array in weights.items()])
+    directory.mkdir(parents=True, exist_ok=True)
+    config = {key: config[key] for key in config if key not in dequantization.KEYS}
+    config |= {"torch_dtype": "float32"} if "dtype" not in config else {"dtype": "float32"}
+    write_whole(directory / "model.safetensors", save(tensors, {"format": "pt"}))
+    for name, text in {**files, CONFIG: json.dumps(config, indent=2)}.items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        write_whole(directory / name, text.encode())
+
+
+def check_imported(graph: CompiledGraph, files: Mapping[str, str]) -> None:
+    """Raises UsageError for a network that did not come from a checkpoint."""
+    if CONFIG not in files:
+        raise UsageError(
+            f"{graph.name} was not imported: only what `p2pnet import` made can become a "
+            "checkpoint again. For its weights give a file: --output weights.safetensors"
+        )
+    if not _is_design(graph, parse_object(CONFIG, files[CONFIG])):
+        raise UsageError(
+            f"{graph.name} has the tokenizer of an imported model but other layers, so no "
+            "config.json describes it. For its weights give a file: --output weights.safetensors"
+        )
+
+
+def _is_design(graph: CompiledGraph, config: Mapping[str, Any]) -> bool:
+    """Whether a network, without its adapters, has the layers that a config.json describes."""
+    from p2pnet.graph.spec import load_spec
+
+    def layers(graph: CompiledGraph) -> list[object]:
+        adapters = {node.id for node in adapters_of(graph).values()}
+        return [
+            (node.id, node.type, node.config, [ref for ref in node.inputs if ref not in adapters])
+            for node in graph.nodes
+            if node.id not in adapters
+        ]
+
+    try:
+        spec = design(config, graph.context).spec
+        return layers(load_spec({"name": graph.name, **spec})) == layers(graph)
+    except SpecError:
+        return False
+
+
+def check_directory(directory: Path) -> None:
+    """Raises UsageError if there is something else."""
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise UsageError(f"{directory} is not empty: give a new directory")

@@ -1,0 +1,1 @@
+"""Fast inference for frozen language models: quantized layers and graph capture."""

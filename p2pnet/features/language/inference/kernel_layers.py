@@ -1,0 +1,263 @@
+"""Layers of language models that are not trained, as calls of `p2pnet.features.language.kernels` on
+arrays.
+
+A token is a few hundred numbers: what torch does around an operation takes longer than the
+operation. These compute the same as their modules, but for the last bits, with the same weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial, reduce
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pnet.features.language.inference.graph_capture import Call, Do, just_do
+from p2pnet.features.language.inference.quantized_kernel_layers import PackedEmbedding, PackedLinear
+from p2pnet.features.language.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
+from p2pnet.features.language.kernels.delta_rule import DeltaRule
+from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
+from p2pnet.features.language.kernels.launch import Plan, floats
+from p2pnet.features.language.kernels.matmul import PlainProduct
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.layers.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
+from p2pnet.vnode.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.vnode.layers.kv_cache import Cache, Caches
+from p2pnet.vnode.layers.lora import Joinable
+from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
+from p2pnet.vnode.layers.recurrent import GatedDeltaNet
+from p2pnet.vnode.layers.shared_kv import KVProjection, SharedKVAttention
+
+# Computes a component of its inputs and caches; None: these are for its module. What it calls
+# depends on nothing but their forms.
+Lean = Callable[[Do, Sequence[Array], Caches | None], Array | None]
+
+
+def lean_form(module: nn.Module) -> Lean | None:
+    """That of a module on the CPU whose weights stay as they are; None if it has none."""
+    if isinstance(module, Add):
+        return partial(_added, Sum())
+    if isinstance(module, RotaryAttention | MultiheadAttention):
+        return _attention(module) if module.head_dim <= SIZE_MAX else None
+    if isinstance(module, SharedKVAttention):
+        return _shared_attention(module) if module.head_dim <= SIZE_MAX else None
+    if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
+        recur = _Recurs(module)
+        return lambda do, inputs, caches: (
+            None if caches is None or len(inputs) > 1 else do(recur, *inputs, caches=caches)
+        )
+    if isinstance(module, Experts):
+        each = partial(_chosen, {int(number): _calls(it) for number, it in module.items()})
+        return lambda do, inputs, caches: do(each, *inputs)
+    if isinstance(module, Embedding | PackedEmbedding):
+        return partial(_scores, module)
+    calls = _calls(module)
+
+    def in_a_row(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+        if len(inputs) > 1:  # an adapter
+            return None
+        return _through(do, calls, inputs[0])
+
+    return in_a_row if calls else None
+
+
+def _through(do: Do, calls: Sequence[Call], x: Array) -> Array:
+    return reduce(lambda x, call: do(call, x), calls, x)
+
+
+def _added(add: Sum, do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    if any(it.shape != inputs[0].shape or it.dtype != np.float32 for it in inputs):
+        return None
+    return reduce(partial(do, add), inputs)
+
+
+def _scores(
+    words: Embedding | PackedEmbedding, do: Do, inputs: Sequence[Array], caches: Caches | None
+) -> Array | None:
+    """Those of a TiedLinear, which gets floats where the Embedding gets tokens."""
+    if inputs[0].dtype != np.float32:
+        return None
+    if isinstance(words, PackedEmbedding):
+        return do(words.on_arrays, inputs[0])
+    return do(_plain(words.weight, None), inputs[0])
+
+
+def _chosen(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
+    """See `Experts`."""
+    found = np.zeros_like(x)
+    for number, calls in experts.items():
+        if (mine := shares[..., number] != 0).any():
+            found[mine] += _through(just_do, calls, x[mine]) * shares[mine, number, None]
+    return found
+
+
+def _calls(module: nn.Module) -> list[Call]:
+    """What computes a module, one after another; nothing if it has no lean form."""
+    match module:
+        case Router():
+            return [_linear(module), partial(_shares, module)]
+        case PackedLinear() | nn.Linear():
+            return [_linear(module)]
+        case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
+            return [Norm(eps, weight.numpy())]
+        case nn.LayerNorm(normalized_shape=[_], weight=Tensor() as weight, bias=Tensor() as bias):
+            return [Norm(module.eps, weight.numpy(), bias.numpy())]
+        case nn.Sigmoid():
+            return [Activation("sigmoid")]
+        case nn.GELU():
+            return [Activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
+        case GatedMLP():
+            gate = Gate(module.activation, module.hidden)
+            return [_side_by_side(module), gate, _linear(module.down_proj)]
+        case KVProjection():
+            keys = Norm(module.eps, module.k_norm.weight.numpy())
+            values = Norm(module.eps, np.ones(module.head_dim, np.float32))
+            return [_side_by_side(module), partial(_keys_and_values, module, keys, values)]
+        case SoftCap():
+            return [partial(_capped, module.cap)]
+    return []
+
+
+def _capped(cap: float, x: Array) -> Array:
+    return (np.tanh(x.astype(np.float64) / cap) * cap).astype(np.float32)  # see `_turns`
+
+
+def _by_head(norm: Norm, size: int, x: Array) -> Array:
+    return norm(np.ascontiguousarray(x).reshape(-1, size)).reshape(x.shape)
+
+
+def _keys_and_values(module: KVProjection, keys: Norm, values: Norm, x: Array) -> Array:
+    size, width = module.head_dim, module.heads * module.head_dim
+    both = _by_head(keys, size, x[..., :width]), _by_head(values, size, x[..., -width:])
+    return np.concatenate(both, axis=-1)
+
+
+def _shares(router: Router, scores: Array) -> Array:
+    return router.shares(torch.from_numpy(scores).double()).float().numpy()  # see `_turns`
+
+
+def _linear(layer: nn.Module) -> Call:
+    if isinstance(layer, PackedLinear):
+        return layer.on_arrays
+    assert isinstance(layer, nn.Linear)
+    return _plain(layer.weight, layer.bias)
+
+
+def _plain(weight: Tensor, bias: Tensor | None) -> Call:
+    return PlainProduct(weight.numpy(), None if bias is None else bias.numpy())
+
+
+def _side_by_side(module: Joinable) -> Call:
+    """The outputs of the layers that take the same input."""
+    if module.joined is not None:
+        return _linear(module.joined)
+    each = [_linear(getattr(module, name)) for name in module.beside]
+    return lambda x: np.concatenate([layer(x) for layer in each], axis=-1)
+
+
+def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
+    if isinstance(module, MultiheadAttention):
+        heads = Heads(module.num_heads, module.num_heads, module.head_dim)
+        attend = _Attends(Attention(heads), None)
+        into, out = _plain(module.in_proj_weight, module.in_proj_bias), _linear(module.out_proj)
+    else:
+        norms = [it for it in (module.q_norm, module.k_norm) if it is not None]
+        turned, eps = module.rope[0] if module.rope else 0, norms[0].eps if norms else None
+        heads = Heads(*module.heads, module.head_dim, module.window, turned, eps, module.gated)
+        sinks = None if module.sinks is None else module.sinks.numpy()
+        attend = _Attends(Attention(heads, [it.weight.numpy() for it in norms], sinks), module.rope)
+        into, out = _side_by_side(module), _linear(module.o_proj)
+
+    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+        if caches is None or len(inputs) > 1:
+            return None
+        return do(out, do(attend, do(into, inputs[0]), caches=caches))
+
+    return attention
+
+
+def _shared_attention(module: SharedKVAttention) -> Lean:
+    size, into, out = module.head_dim, _linear(module.q_proj), _linear(module.o_proj)
+    heads = Heads(*module.heads, size, module.window, size if module.rope else 0)
+    attend = _Attends(Attention(heads), module.rope)
+    norm = Norm(module.eps, module.q_norm.weight.numpy() * size**0.5)  # which the kernel divides by
+
+    def joined(queries: Array, kv: Array) -> Array:
+        return np.concatenate([_by_head(norm, size, queries), kv], axis=-1)
+
+    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+        if caches is None or len(inputs) > 2:
+            return None
+        return do(out, do(attend, do(joined, do(into, inputs[0]), inputs[1]), caches=caches))
+
+    return attention
+
+
+class _Attends:
+    """An attention to caches, which only it can read from then on."""
+
+    def __init__(self, attention: Attention, rope: Rope | None) -> None:
+        self._attention, self._rope = attention, rope
+
+    def __call__(self, x: Array, caches: Caches) -> Array:
+        found = np.empty(self._attention.shape_for(floats(x)), np.float32)
+        plan, point = self.plan_for_caches(found, np.ascontiguousarray(x))
+        point(caches)
+        plan()
+        return found
+
+    def plan_for_caches(self, found: Array, x: Array) -> tuple[Plan, Callable[[Caches], None]]:
+        """See `Tape`."""
+        (samples, tokens, _), heads = x.shape, self._attention.heads
+        kept, turns = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
+
+        def point(caches: Caches) -> None:
+            places = caches.places(samples, heads.keys, tokens, heads.size)
+            turns[:] = [_turns(self._rope, it[-1], tokens) for it in places]  # so that they stay
+            kept[:] = [(*place, it[0]) for place, it in zip(places, turns, strict=True)]
+
+        return self._attention.plan(found, x, kept), point
+
+
+@lru_cache(maxsize=32)  # all layers of a model turn alike, or in two ways, for each text
+def _turns(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
+    """The cosines and sines that `Attention` takes, and before them their address."""
+    if rope is None:
+        return 0, None
+    turns, scale = _frequencies(*rope)
+    angles = np.arange(begin, begin + tokens, dtype=np.float32)[:, None] * turns.numpy()
+    exact = angles.astype(np.float64)  # in float32, libraries round a cosine this way or that
+    both = (np.concatenate([np.cos(exact), np.sin(exact)], axis=1) * scale).astype(np.float32)
+    return both.ctypes.data, both
+
+
+_frequencies = lru_cache(maxsize=8)(partial(frequencies, nearest=True))
+
+
+class _Recurs:
+    """See `GatedDeltaNet`, whose caches it shares."""
+
+    def __init__(self, module: GatedDeltaNet) -> None:
+        self._module, self._out = module, _linear(module.out_proj)
+        self._into = [_linear(layer) for layer in module.into]
+        self._taps = np.ascontiguousarray(module.conv1d.weight.numpy()[:, 0].T)
+        self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), Activation("silu")
+        (self._norm,) = _calls(module.norm)
+
+    def __call__(self, x: Array, caches: Caches) -> Array:
+        mixed, gate, share, decay = (layer(x) for layer in self._into)
+        bias, rate = (it.double().numpy() for it in (self._module.dt_bias, self._module.A_log))
+        kept = np.exp(-np.exp(rate) * np.logaddexp(0, decay + bias))  # in float64: see `_turns`
+        both = np.stack([kept, 1 / (1 + np.exp(-share.astype(np.float64)))], -1).astype(np.float32)
+        found = caches.each(self._next, *map(torch.from_numpy, (mixed, both))).numpy()
+        return self._out(self._norm(found).reshape(gate.shape) * self._silu(gate))
+
+    def _next(self, cache: Cache, mixed: Tensor, shares: Tensor) -> Tensor:
+        tokens = mixed.shape[1]
+        known = self._module.with_earlier(cache, mixed).numpy()
+        taps = (known[:, at : at + tokens] * tap for at, tap in enumerate(self._taps))
+        assert cache.values is not None
+        found = self._rule(self._silu(reduce(np.add, taps)), shares.numpy(), cache.values.numpy())
+        return torch.from_numpy(found)

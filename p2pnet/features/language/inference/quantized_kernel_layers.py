@@ -1,0 +1,79 @@
+"""Layers whose weights stay packed in memory: a token reads them all, so it takes less time."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from functools import cache, cached_property
+
+import torch
+from torch import Tensor, nn
+
+from p2pnet.features.language.inference.graph_capture import Call
+from p2pnet.features.language.kernels.quantization import unpack
+from p2pnet.hops.tensors import Array
+
+logger = logging.getLogger(__name__)
+
+_VOCABULARY = 8192  # rows, from which a matrix gives scores of words
+
+
+class PackedLinear(nn.Module):
+    """A Linear with a packed weight. `scores`: its outputs may be those of words."""
+
+    def __init__(
+        self, parts: Mapping[str, Array], bias: Array | None, *, scores: bool = False
+    ) -> None:
+        super().__init__()
+        self.on_arrays = _product(parts, bias, scores)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return torch.from_numpy(self.on_arrays(x.numpy()))
+
+
+class PackedEmbedding(nn.Module):
+    """An Embedding with a packed weight, which a TiedLinear can share."""
+
+    def __init__(self, parts: Mapping[str, Array]) -> None:
+        super().__init__()
+        self._parts = dict(parts)
+
+    @cached_property
+    def on_arrays(self) -> Call:
+        """`scores`; made when it is asked for, as not all models share their words."""
+        return _product(self._parts, None, scores=True)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        rows = tokens.flatten().numpy()
+        taken = unpack({suffix: array[rows] for suffix, array in self._parts.items()})
+        return torch.from_numpy(taken).view(*tokens.shape, -1)
+
+    def scores(self, x: Tensor) -> Tensor:
+        """See `p2pnet.vnode.layers.modules.Embedding`."""
+        return torch.from_numpy(self.on_arrays(x.numpy()))
+
+
+def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool) -> Call:
+    from p2pnet.features.language.kernels.matmul import (
+        Product,  # a host that only trains needs no LLVM
+    )
+
+    return Product(parts, bias, scores=scores and len(next(iter(parts.values()))) >= _VOCABULARY)
+
+
+@cache
+def has_kernels() -> bool:
+    """Whether `p2pnet.features.language.kernels` work in this process."""
+    try:
+        from p2pnet.features.language.kernels import codegen, launch
+
+        codegen.this_cpu()
+    except (ImportError, OSError) as error:
+        logger.warning(
+            "this node cannot run code that llvmlite compiles, so language models are many times "
+            "slower: install it, or allow that (%s)",
+            error,
+        )
+        return False
+    launch.use_threads(torch._C.__file__, torch.get_num_threads)
+    return True

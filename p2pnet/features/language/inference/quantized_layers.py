@@ -1,0 +1,87 @@
+"""Layers whose weights stay quantized on any device, for hosts without
+`p2pnet.features.language.kernels`.
+
+Each pass dequantizes a few rows at a time to float32, with the values of `packing.unpack`. So a GPU
+holds no more than is reserved for the quantized weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from p2pnet.features.language.kernels.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
+from p2pnet.hops.tensors import Array
+
+# Weights that are float32 at a time: what a CPU's cache holds; on a GPU, few enough launches.
+_CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 22
+
+
+class _Matrix:
+    """A quantized matrix on a device."""
+
+    def __init__(self, parts: Mapping[str, Array], device: torch.device) -> None:
+        self._kind = next(kind for kind in KINDS if kind in parts)
+        self._values = _on(device, parts[self._kind])
+        self._scales = _on(device, parts.get(SCALES, np.empty(0, np.float32)))
+        columns = self._values.shape[1] * (2 if self._kind == INT4 else 1)
+        self._step = max(1, (_CPU_VALUES if device.type == "cpu" else _GPU_VALUES) // columns)
+
+    def rows(self, which: Tensor | slice) -> Tensor:
+        """Some rows as float32."""
+        values = self._values[which]
+        if self._kind == BFLOAT16:
+            return values.float()
+        scales = self._scales[which].float()
+        if self._kind == INT8:
+            return values * scales[:, None]
+        groups = torch.stack([values & 15, values >> 4], dim=2).view(len(values), -1, GROUP)
+        return (groups * scales[..., :1]).add_(scales[..., 1:]).flatten(1)
+
+    def multiply(self, x: Tensor) -> Tensor:
+        """Like `F.linear(x, matrix)`."""
+        found = x.new_empty(*x.shape[:-1], len(self._values))
+        for begin in range(0, len(self._values), self._step):
+            some = slice(begin, begin + self._step)
+            found[..., some] = F.linear(x, self.rows(some))
+        return found
+
+
+def _on(device: torch.device, array: Array) -> Tensor:
+    if array.dtype == np.uint16:  # numpy has no bfloat16
+        return torch.from_numpy(array.view(np.int16).copy()).view(torch.bfloat16).to(device)
+    return torch.from_numpy(np.array(array)).to(device)
+
+
+class QuantizedLinear(nn.Module):
+    """A Linear with a quantized weight."""
+
+    def __init__(
+        self, parts: Mapping[str, Array], bias: Array | None, device: torch.device
+    ) -> None:
+        super().__init__()
+        self._weight = _Matrix(parts, device)
+        self._bias = None if bias is None else _on(device, bias)
+
+    def forward(self, x: Tensor) -> Tensor:
+        found = self._weight.multiply(x)
+        return found if self._bias is None else found.add_(self._bias)
+
+
+class QuantizedEmbedding(nn.Module):
+    """An Embedding with a quantized weight, which a TiedLinear can share."""
+
+    def __init__(self, parts: Mapping[str, Array], device: torch.device) -> None:
+        super().__init__()
+        self._weight = _Matrix(parts, device)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self._weight.rows(tokens.flatten()).view(*tokens.shape, -1)
+
+    def scores(self, x: Tensor) -> Tensor:
+        """See `p2pnet.vnode.layers.modules.Embedding`."""
+        return self._weight.multiply(x)

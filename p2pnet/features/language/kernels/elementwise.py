@@ -1,0 +1,182 @@
+"""Kernels for the values of a token: sums, norms and activations."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from functools import reduce
+
+import numpy as np
+
+from p2pnet.features.language.kernels.codegen import (
+    F32,
+    I32,
+    Code,
+    Kernel,
+    Memory,
+    Value,
+    Variable,
+    compiled,
+)
+from p2pnet.features.language.kernels.launch import Operation, Plan, with_columns
+from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
+from p2pnet.hops.tensors import Array
+
+LANES = 16  # of a sum, on every CPU
+ROUNDING = 1.5 * 2**23  # added to a float, leaves the nearest integer in its last bits
+_COST = 16  # of a value, as `Plan.work`
+_EXPONENT_MAX = 80.0
+_LN2 = (0.693359375, -2.12194440e-4)  # the first has few digits, so its multiples are exact
+_ERFC = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592, 0.0)
+
+
+def exp(x: Value) -> Value:
+    """Right to 2e-7 of itself, for x up to ±80, beyond which it stays."""
+    x = x.at_least(-_EXPONENT_MAX).at_most(_EXPONENT_MAX)
+    rounded = x.fma(1 / math.log(2), ROUNDING)
+    for part in _LN2:
+        x = (rounded - ROUNDING).fma(-part, x)
+    series = _polynomial(x, *(1 / math.factorial(power) for power in range(7, -1, -1)))
+    return series * ((rounded.bits_as(I32) + 127) << 23).bits_as(F32)
+
+
+def sigmoid(x: Value) -> Value:
+    return x.code.value(1, F32) / (exp(x * -1) + 1)
+
+
+def _gelu(x: Value) -> Value:
+    """With erfc by Abramowitz and Stegun, 7.1.26."""
+    t = x.code.value(1, F32) / x.abs().fma(0.3275911 / math.sqrt(2), 1)
+    tail = _polynomial(t, *_ERFC) * exp(x * x * -0.5) * 0.5
+    return x * tail.where(x < 0, tail.fma(-1, 1))
+
+
+def _polynomial(x: Value, highest: float, *rest: float) -> Value:
+    return reduce(lambda so_far, it: so_far.fma(x, it), rest, x.code.value(highest, F32))
+
+
+def _clamped(gate: Value, up: Value) -> Value:
+    gate = gate.at_most(GATE_LIMIT)
+    return gate * sigmoid(gate * GATE_STEEP) * (up.at_least(-GATE_LIMIT).at_most(GATE_LIMIT) + 1)
+
+
+ACTIVATIONS: Mapping[str, Callable[[Value], Value]] = {
+    "sigmoid": sigmoid,
+    "silu": lambda x: x * sigmoid(x),
+    "gelu": _gelu,
+    "gelu_tanh": lambda x: x * sigmoid((x * x).fma(0.044715, 1) * x * math.sqrt(8 / math.pi)),
+}
+
+
+def _each(code: Code, formula: Callable[..., Value], count: int) -> None:
+    """A formula of so many inputs, whose rows begin `step` values apart."""
+    found, *inputs = code.arrays(*[F32] * (1 + count))
+    rows, columns, step = code.arguments(3)
+    for row in code.share(rows):
+        for at, only in code.across(columns, LANES):
+            values = [(it + (row * step + at)).load(LANES, only) for it in inputs]
+            (found + (row * columns + at)).store(formula(*values), only)
+
+
+def _sum(code: Code) -> None:
+    _each(code, lambda x, y: x + y, 2)
+
+
+def _activation(code: Code, name: str) -> None:
+    _each(code, ACTIVATIONS[name], 1)
+
+
+def _gate(code: Code, name: str) -> None:
+    _each(code, _clamped if name == "clamped" else lambda x, up: ACTIVATIONS[name](x) * up, 2)
+
+
+def _by_row(kernel: Kernel, *arrays: Array, step: int = 0) -> Plan:
+    """The first array is the output; the rows of inputs are `step` values apart, or like its."""
+    size, columns = arrays[0].size, arrays[0].shape[-1]
+    return Plan(((kernel, (*arrays, size // columns, columns, step or columns)),), _COST * size)
+
+
+class Sum(Operation):
+    """Of two arrays of one shape."""
+
+    def __init__(self) -> None:
+        self._kernel = compiled(_sum)
+
+    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
+        one, other = shapes
+        if one != other:
+            raise ValueError(f"{one} is not {other}")
+        return one
+
+    def plan(self, found: Array, *inputs: Array) -> Plan:
+        return _by_row(self._kernel, found, *inputs)
+
+
+class Activation(Operation):
+    """One of ACTIVATIONS."""
+
+    def __init__(self, name: str) -> None:
+        self._kernel = compiled(_activation, name)
+
+    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
+        (shape,) = shapes
+        return shape
+
+    def plan(self, found: Array, *inputs: Array) -> Plan:
+        return _by_row(self._kernel, found, *inputs)
+
+
+class Gate(Operation):
+    """One of ACTIVATIONS of the first `size` columns, times the others; or "clamped"."""
+
+    def __init__(self, name: str, size: int) -> None:
+        self._kernel, self._size = compiled(_gate, name), size
+
+    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
+        (shape,) = shapes
+        return with_columns(shape, 2 * self._size, self._size)
+
+    def plan(self, found: Array, *inputs: Array) -> Plan:
+        (x,) = inputs
+        return _by_row(self._kernel, found, x, x[..., self._size :], step=2 * self._size)
+
+
+def _norm(code: Code, eps: float, centred: bool) -> None:
+    found, x, weight = code.arrays(F32, F32, F32)
+    rows, columns = code.arguments(2)
+    for row in code.share(rows):
+        given, middle = x + row * columns, code.value(0, F32)
+        if centred:
+            middle = _moment(code, given, columns, middle, 1)
+        factor = code.value(1, F32) / (_moment(code, given, columns, middle, 2) + eps).sqrt()
+        for at, only in code.across(columns, LANES):
+            values = ((given + at).load(LANES, only) - middle) * factor
+            values *= (weight + at).load(LANES, only)
+            if centred:
+                values += (weight + (columns + at)).load(LANES, only)
+            (found + (row * columns + at)).store(values, only)
+
+
+def _moment(code: Code, x: Memory, count: Value, middle: Value, power: int) -> Value:
+    """The mean of the distances from `middle`, or of their squares."""
+    sums = Variable(code.value(0, F32).spread(LANES))
+    for at, only in code.across(count, LANES):
+        away = (x + at).load(LANES, only) - middle
+        away = away if only is None else away.where(only, 0)
+        sums.set(away.fma(away if power == 2 else 1, sums.get()))
+    return sums.get().total() / count.to(F32)
+
+
+class Norm(Operation):
+    """RMSNorm; with a bias, LayerNorm."""
+
+    def __init__(self, eps: float, weight: Array, bias: Array | None = None) -> None:
+        self._kernel = compiled(_norm, eps, bias is not None)
+        self._weights = np.array([weight] if bias is None else [weight, bias], np.float32)
+
+    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
+        (shape,), size = shapes, self._weights.shape[1]
+        return with_columns(shape, size, size)
+
+    def plan(self, found: Array, *inputs: Array) -> Plan:
+        return _by_row(self._kernel, found, *inputs, self._weights)

@@ -1,0 +1,158 @@
+"""What the families of language models look like as networks. Pure.
+
+`design` translates a checkpoint's config.json, by the names that transformers uses, to a spec, and
+says which tensor of the checkpoint each parameter is. Nodes have the names of transformers'
+modules, so that weights keep theirs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from p2pnet.errors import SpecError
+from p2pnet.features.language.checkpoints import dequantization
+from p2pnet.features.language.models.architecture import Design
+from p2pnet.features.language.models.bert import bert
+from p2pnet.features.language.models.config_json import DEFAULTS, ENCODERS, Config
+from p2pnet.features.language.models.gemma import gemma3
+from p2pnet.features.language.models.gemma4 import gemma4
+from p2pnet.features.language.models.gpt2 import gpt2
+from p2pnet.features.language.models.llama import llama
+
+TRAINED_BATCH_MAX = 8  # of parts of a text: a large vocabulary needs much memory
+
+FAMILIES: dict[str, Callable[[Config, int], Design]] = {
+    "llama": llama,
+    "mistral": llama,
+    "qwen2": llama,
+    "qwen3": llama,
+    "qwen3_moe": llama,
+    "qwen3_5_text": llama,
+    "qwen3_5_moe_text": llama,
+    "gpt_oss": llama,
+    "smollm3": llama,
+    "phi3": llama,
+    "gemma3_text": gemma3,
+    "gemma4_text": gemma4,
+    "gemma4_unified_text": gemma4,
+    "gpt2": gpt2,
+    **dict.fromkeys(ENCODERS, bert),
+}
+# On text alone, the three axes of their positions are one.
+_SAME_AS = {"qwen3_vl_text": "qwen3", "qwen3_vl_moe_text": "qwen3_moe"}
+
+
+def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The config.json of what writes texts, in a model that also takes pictures."""
+    part, outer = config.get("text_config"), str(config.get("model_type"))
+    if not isinstance(part, dict):
+        return config
+    usual = "mistral" if outer == "mistral3" else f"{outer}_text"
+    family = str(part.get("model_type") or usual)
+    if family not in DEFAULTS:
+        return config
+    shared = (
+        "tie_word_embeddings", "eos_token_id", "bos_token_id", "pad_token_id", *dequantization.KEYS,
+    )  # fmt: skip
+    found = {**part, "model_type": family}
+    dequantization.check_quantization(found)
+    found |= {key: config[key] for key in shared if config.get(key) is not None}
+    found.pop("architectures", None)
+    return _as_qwen3(Config(found, family)) if family in _SAME_AS else found
+
+
+def _as_qwen3(config: Config) -> dict[str, Any]:
+    """The text part of Qwen3-VL, for which transformers has no class that generates."""
+    found = {**config.given, **{key: config.get(key) for key in DEFAULTS[config.family]}}
+    for name in ("rope_scaling", "rope_parameters"):
+        if given := config.mapping(name):
+            found[name] = {key: given[key] for key in given if not key.startswith("mrope")}
+    return found | {"model_type": _SAME_AS[config.family]}
+
+
+def design(config: Mapping[str, Any], context: int = 0) -> Design:
+    """The network for a checkpoint's config.json.
+
+    Args:
+        context: the longest text in tokens, if not the model's own.
+
+    Raises:
+        SpecError: names what the config asks for and p2pnet does not support.
+    """
+    family = config.get("model_type")
+    if not isinstance(family, str) or family not in FAMILIES:
+        raise SpecError(
+            f"the model type {family!r} is not supported: {', '.join(sorted(FAMILIES))} are"
+        )
+    dequantization.check_quantization(config)
+    if config.get("is_causal", True) is False and family not in ENCODERS:
+        raise SpecError(
+            "in this model tokens see those after them (is_causal: false), which is not supported: "
+            "use a model for embeddings that reads from left to right, such as Qwen3-Embedding"
+        )
+    if config.get("per_layer_config") and FAMILIES[family] is not gemma4:
+        raise SpecError("layers that differ (per_layer_config) are not supported")
+    given = Config(config, family)
+    _check_writes(given)
+    return FAMILIES[family](given, context)
+
+
+def _check_writes(config: Config) -> None:
+    """Raises SpecError for a model that neither gives the next token nor embeddings."""
+    kinds = config.get("architectures") or []
+    if not isinstance(kinds, list) or not kinds:
+        return
+    kind = str(kinds[0])
+    if config.family in ENCODERS:
+        if not kind.endswith(("Model", "ForMaskedLM", "ForPreTraining")):
+            raise SpecError(f"{kind} judges texts, which is not supported: embeddings are")
+        return
+    if kind.endswith(("ForCausalLM", "LMHeadModel")):
+        return
+    if not kind.endswith("Model"):
+        raise SpecError(f"{kind} writes no text: use a checkpoint of a model that does")
+    if not config.get("tie_word_embeddings"):
+        raise SpecError(
+            f"{kind} is a model without its last layer (lm_head), which is not supported: use a "
+            "checkpoint with it, whose config.json names an architecture ...ForCausalLM"
+        )
+
+
+def trained_in_part(
+    spec: Mapping[str, Any], trained: Sequence[str], optimizer: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
+    """A model of which some nodes can be trained, and the others are frozen.
+
+    Args:
+        trained: nodes by their ids, by how these begin (`layers.29`), or with wildcards.
+
+    Raises:
+        SpecError: there is no such node.
+    """
+    nodes = [dict(node) for node in spec["nodes"]]
+    ids = [node["id"] for node in nodes]
+    chosen: dict[str, None] = {}
+    for pattern in trained:
+        found = [it for it in ids if fnmatchcase(it, pattern) or fnmatchcase(it, f"{pattern}.*")]
+        if not found:
+            parts = list(dict.fromkeys(".".join(it.split(".")[:2]) for it in ids))
+            raise SpecError(
+                f"the model has no {pattern!r} to train: it has {', '.join(parts[:3])}, ..., "
+                f"{', '.join(parts[-3:])}"
+            )
+        chosen |= dict.fromkeys(found)
+    for node in nodes:  # a head that shares the weight of an Embedding is trained with it
+        if "tied" in node and node["id"] in chosen:
+            chosen[node["tied"]] = None
+    for node in nodes:
+        if "tied" not in node:
+            node["trainable"] = node["id"] in chosen
+    return {
+        **spec,
+        "nodes": nodes,
+        "trainable": True,
+        "batch_max": TRAINED_BATCH_MAX,
+        "optimizer": dict(optimizer or {"type": "AdamW", "lr": 1e-4}),
+    }

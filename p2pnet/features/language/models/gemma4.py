@@ -1,0 +1,235 @@
+"""Gemma 4 as a network. Pure.
+
+Beside its hidden state, a layer may need the embedded tokens, and the keys and values of an earlier
+layer. These travel in one tensor with the hidden state, so the layers form a chain, and a host
+computes all of its layers in one stage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from p2pnet.errors import SpecError
+from p2pnet.features.language.models.architecture import (
+    Design,
+    Source,
+    Sources,
+    activation,
+    capped,
+    head,
+    spec_of,
+)
+from p2pnet.features.language.models.config_json import Config
+from p2pnet.features.language.models.experts import expert_nodes, expert_places
+from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
+
+_HIDDEN, _EMBEDDED = "hidden", "embedded"
+_PER_LAYER = ("head_dim", "num_key_value_heads")  # what may differ from layer to layer
+
+
+def gemma4(config: Config, context: int) -> Design:
+    """As Gemma 3; by size with per-layer embeddings, shared keys and values, or experts."""
+    if config.get("use_bidirectional_attention") == "all":
+        raise SpecError("use_bidirectional_attention=all is not supported")
+    model = _Model(config)
+    words = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": model.width}
+    model.add("embed_tokens", "Embedding", words, "tokens")
+    last = model.add(_EMBEDDED, "Scale", {"factor": model.width**0.5})
+    for number in range(len(model.kinds)):
+        last = model.layer(number, last)
+    model.group = "ends"
+    model.norm("norm", last)
+    scores = head(bool(config.get("tie_word_embeddings")), "embed_tokens", words)
+    nodes = model.nodes + capped(scores, config)
+    return Design(spec_of(nodes, model.longest, context), model.sources, tuple(model.unused))
+
+
+class _Model:
+    """The nodes so far, and where their weights are."""
+
+    def __init__(self, config: Config) -> None:
+        self.config, self.width = config, config.whole("hidden_size")
+        self.longest = config.whole("max_position_embeddings")
+        self.nodes: list[dict[str, Any]] = []
+        self.sources, self.group = Sources("model.", "lm_head."), "ends"
+        self.unused: list[str] = []
+        self._eps = config.number("rms_norm_eps", 1e-6)
+        self._activation = config.activation("hidden_activation")
+        self._per_layer = config.whole("hidden_size_per_layer_input", 0, least=0)
+        layers = config.whole("num_hidden_layers")
+        self.kinds = [*layer_kinds(config, layers, (NEAR, FAR))[:-1], FAR]
+        self._first_shared = layers - config.whole("num_kv_shared_layers", 0, least=0)
+        if set(self.kinds[: max(self._first_shared, 0)]) != set(self.kinds):
+            raise SpecError(
+                "layers of this model take keys and values from another model "
+                "(num_kv_shared_layers), which is not supported: import that one"
+            )
+        self._carried: dict[str, int] = {}  # the widths of the parts of the last layer's output
+
+    def add(self, id: str, type: str, config: Mapping[str, Any], *inputs: str) -> str:
+        """Adds a node, which by default takes the one before."""
+        taken = list(inputs) or [self.nodes[-1]["id"]]
+        node = {"id": id, "type": type, "config": config, "inputs": taken, "group": self.group}
+        self.nodes.append(node)
+        return id
+
+    def norm(self, id: str, *inputs: str, width: int = 0) -> str:
+        config = {"normalized_shape": width or self.width, "eps": self._eps}
+        return self.add(id, "RMSNorm", config, *inputs)
+
+    def _linear(self, id: str, columns: int, rows: int, *inputs: str) -> str:
+        config = {"in_features": columns, "out_features": rows, "bias": False}
+        return self.add(id, "Linear", config, *inputs)
+
+    def _weighted(self, id: str, size: int) -> str:
+        self.sources[f"{id}.weight"] = Source(f"model.{id}")
+        return self.add(id, "Weighted", {"function": "mul", "shape": [size]})
+
+    def layer(self, number: int, last: str) -> str:
+        """Adds a layer behind the node `last`; returns its last node."""
+        at = self.group = f"layers.{number}"
+        values = self._unpacked(at, last)
+        x = values[_HIDDEN]
+        self._attention(number, values)
+        x = self.add(f"{at}.attended", "Add", {}, x, self.norm(f"{at}.post_attention_layernorm"))
+        self._feed_forward(number, x)
+        x = self.add(f"{at}.fed", "Add", {}, x, self.norm(f"{at}.post_feedforward_layernorm"))
+        if self._per_layer:
+            self._per_layer_input(number, x, values[_EMBEDDED])
+        values[_HIDDEN] = self._weighted(f"{at}.layer_scalar", 1)
+        return self._packed(number, values)
+
+    def _unpacked(self, at: str, last: str) -> dict[str, str]:
+        """The nodes with the parts of the last layer's output, by name."""
+        if len(self._carried) < 2:
+            return {_HIDDEN: last, _EMBEDDED: _EMBEDDED}
+        whole, start, values = self.add(f"{at}.input", "Identity", {}, last), 0, {}
+        for name, length in self._carried.items():
+            part = {"dim": -1, "start": start, "length": length}
+            values[name] = self.add(f"{at}.input.{name}", "Narrow", part, whole)
+            start += length
+        return values
+
+    def _packed(self, number: int, values: Mapping[str, str]) -> str:
+        """Joins what later layers need."""
+        self._carried = {_HIDDEN: self.width}
+        if self._per_layer and number + 1 < len(self.kinds):
+            self._carried[_EMBEDDED] = self.width
+        for kind in (NEAR, FAR):
+            source = self._kv_layer(kind)
+            if source <= number and kind in self.kinds[max(number + 1, self._first_shared) :]:
+                heads = self._heads(source)
+                self._carried[kind] = 2 * heads["num_kv_heads"] * heads["head_dim"]
+        if len(self._carried) == 1:
+            return values[_HIDDEN]
+        parts = (values[name] for name in self._carried)
+        return self.add(f"layers.{number}.output", "Concat", {"dim": -1}, *parts)
+
+    def _kv_layer(self, kind: str) -> int:
+        """The layer whose keys and values later ones of its kind share."""
+        own = enumerate(self.kinds[: self._first_shared])
+        return max((number for number, other in own if other == kind), default=0)
+
+    def _heads(self, number: int) -> dict[str, int]:
+        """The heads of a layer's keys: full attention has larger and often fewer ones."""
+        config = self.config
+        own: dict[str, Any] = {}
+        if "per_layer_config" in config.given:
+            layers = config.mapping("per_layer_config")
+            keys = (key for key in layers if str(key).isdecimal() and int(key) == number)
+            own = dict(Config(layers, config.family).mapping(next(keys, "")))
+        elif self.kinds[number] == FAR:
+            own = {"head_dim": config.whole("global_head_dim")}
+            if config.get("attention_k_eq_v") and config.get("num_global_key_value_heads"):
+                own["num_key_value_heads"] = config.get("num_global_key_value_heads")
+        if others := sorted(own.keys() - _PER_LAYER):
+            raise SpecError(f"layers that differ in {others[0]} are not supported")
+        layer = Config({**config.given, **own}, config.family)
+        return {
+            "head_dim": layer.whole("head_dim"),
+            "num_kv_heads": layer.whole("num_key_value_heads"),
+        }
+
+    def _attention(self, number: int, values: dict[str, str]) -> None:
+        config, kind, at = self.config, self.kinds[number], f"layers.{number}.self_attn"
+        x = self.norm(f"layers.{number}.input_layernorm", values[_HIDDEN])
+        bias = bool(config.get("attention_bias", False))
+        both = {"embed_dim": self.width, **self._heads(number), "bias": bias, "eps": self._eps}
+        names = [
+            f"{layer}.{param}"
+            for layer in ("k_proj", "v_proj", "k_norm")
+            for param in ("weight", "bias")
+        ]
+        if number < self._first_shared:
+            alike = kind == FAR and bool(config.get("attention_k_eq_v"))
+            values[kind] = self.add(f"{at}.kv", "KVProjection", {**both, "k_eq_v": alike}, x)
+            self.sources |= {f"{at}.kv.{name}": Source(f"model.{at}.{name}") for name in names}
+        else:  # published checkpoints have them, and transformers ignores them too
+            self.unused += [f"model.{at}.{name}" for name in names]
+        given = Config(config.mapping("rope_parameters"), config.family).mapping(kind)
+        positions = turns(config, self.longest, given, 1e4 if kind == NEAR else 1e6)
+        window = config.whole("sliding_window") if kind == NEAR else 0
+        own = {"num_heads": config.whole("num_attention_heads"), "window": window, **positions}
+        self.add(at, "SharedKVAttention", both | own, x, values[kind])
+
+    def _feed_forward(self, number: int, x: str) -> None:
+        config, at = self.config, f"layers.{number}"
+        double = bool(config.get("use_double_wide_mlp")) and number >= self._first_shared
+        common = {"in_features": self.width, "activation": self._activation}
+        hidden = config.whole("intermediate_size") * (1 + double)
+        self.norm(f"{at}.pre_feedforward_layernorm", x)
+        self.add(f"{at}.mlp", "GatedMLP", {**common, "hidden": hidden})
+        if not config.get("enable_moe_block"):
+            return
+        dense = self.norm(f"{at}.post_feedforward_layernorm_1")
+        experts, top = config.whole("num_experts"), config.whole("top_k_experts")
+        self.norm(f"{at}.router.norm", x)
+        self.sources[f"{at}.router.norm.weight"] = Source(f"model.{at}.router.scale")
+        self.add(f"{at}.router.scaled", "Scale", {"factor": self.width**-0.5})
+        router = {"in_features": self.width, "experts": experts, "top": top}
+        self.add(f"{at}.router.proj", "Router", router)
+        shares = self._weighted(f"{at}.router.per_expert_scale", experts)
+        taken = self.norm(f"{at}.pre_feedforward_layernorm_2", x)
+        hidden = config.whole("moe_intermediate_size")
+        parts = expert_nodes(config, at, {**common, "hidden": hidden, "top": top}, taken, shares)
+        self.nodes += parts
+        self.add(f"{at}.routed", "Add" if parts[1:] else "Identity", {}, *(n["id"] for n in parts))
+        routed = self.norm(f"{at}.post_feedforward_layernorm_2")
+        self.add(f"{at}.mixed", "Add", {}, dense, routed)
+        joined, down = (f"model.{at}.experts.{name}" for name in ("gate_up_proj", "down_proj"))
+        for node, expert in expert_places(config, at):
+            self.sources[f"{node}.gate_proj.weight"] = Source(joined, begin=0, part=expert)
+            self.sources[f"{node}.up_proj.weight"] = Source(joined, begin=hidden, part=expert)
+            self.sources[f"{node}.down_proj.weight"] = Source(down, part=expert)
+
+    def _per_layer_input(self, number: int, x: str, embedded: str) -> None:
+        """Each layer has its own slice of the tables, which are too large for one host."""
+        at, size = f"layers.{number}", self._per_layer
+        projection, norm, table = (
+            f"per_layer_model_projection.{number}",
+            f"per_layer_projection_norm.{number}",
+            f"embed_tokens_per_layer.{number}",
+        )
+        begin = number * size
+        self.sources |= {
+            f"{projection}.weight": Source("model.per_layer_model_projection.weight", begin=begin),
+            f"{norm}.weight": Source("model.per_layer_projection_norm.weight"),
+            f"{table}.table.weight": Source(
+                "model.embed_tokens_per_layer.weight", columns=range(begin, begin + size)
+            ),
+        }
+        self._linear(projection, self.width, size, embedded)
+        self.add(f"{at}.projected", "Scale", {"factor": self.width**-0.5})
+        self.norm(norm, width=size)
+        words = self.config.whole("vocab_size_per_layer_input")
+        rows = {"num_embeddings": words, "embedding_dim": size, "factor": size**0.5}
+        self.add(table, "TokenEmbedding", rows, norm, "tokens")
+        own = self.add(f"{at}.per_layer_input", "Scale", {"factor": 2**-0.5})
+        self._linear(f"{at}.per_layer_input_gate", self.width, size, x)
+        gate = self.add(f"{at}.per_layer_act", *activation(self._activation))
+        self.add(f"{at}.per_layer_gated", "Mul", {}, gate, own)
+        self._linear(f"{at}.per_layer_projection", size, self.width)
+        self.add(
+            f"{at}.per_layer_added", "Add", {}, x, self.norm(f"{at}.post_per_layer_input_norm")
+        )

@@ -1,0 +1,191 @@
+"""Decodes replies whose reasoning and tool calls are delimited by special tokens: gpt-oss, Gemma 4.
+
+They become what other models write and programs know: `<think>`, and `<tool_call>` with JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pnet.features.language.text.detokenizer import Decoder
+from p2pnet.features.language.text.reasoning import CLOSING, OPENING, THINK, with_reasoning_apart
+from p2pnet.features.language.text.tool_calls import TAGGED
+
+MESSAGE = "<|message|>"  # between a message's head and its text
+_HEADS = ("<|start|>", "<|channel|>", "<|constrain|>")
+_ENDS = ("<|end|>", "<|call|>", "<|return|>")
+MARKS = (MESSAGE, *_HEADS, *_ENDS)
+_CALLS = re.compile(r"to=functions\.([\w.-]+)")
+_FINAL = f"<|channel|>final{MESSAGE}"
+
+_CHANNEL, _CHANNEL_END = "<|channel>", "<channel|>"
+_CALL, _CALL_END, _QUOTE = "<|tool_call>", "<tool_call|>", '<|"|>'
+GEMMA_MARKS = (_CHANNEL, _CHANNEL_END, _CALL, _CALL_END, _QUOTE)
+_GEMMA_THINK = f"{_CHANNEL}thought"
+_GEMMA_CALL = re.compile(r"\s*call:([^{\s]+)\s*(\{.*)", re.DOTALL)
+_BARE_KEY = re.compile(r"(?<=[{,])\s*([^\s{}\[\],:][^{}\[\],:]*):")
+
+
+def reply_decoder(
+    plain: Decoder, marks: Mapping[int, str], prompt_end: str, *, continues: bool
+) -> Decoder:
+    """A decoder for the reply to a prompt; its reasoning has both tags, whoever opened it.
+
+    Args:
+        plain: decodes texts, and leaves out special tokens.
+        marks: see `marks_of`.
+        continues: the prompt ends inside the reply's text.
+    """
+    if MESSAGE in marks.values():
+        return Channels(plain, marks, in_text=continues or prompt_end.endswith(MESSAGE))
+    reasons = not continues and prompt_end.rstrip().endswith((THINK, _GEMMA_THINK))
+    decoder = GemmaChannels(plain, marks, reasons=reasons) if marks else plain
+    return _Prefixed(OPENING, decoder) if reasons else decoder
+
+
+def past_reasoning(prompt: str, marks: Mapping[int, str], *, has_tools: bool) -> str:
+    """A prompt after which the answer itself begins, for a grammar that starts at once."""
+    if MESSAGE in marks.values():  # a call has another header than an answer
+        return prompt if has_tools else prompt + _FINAL
+    if prompt.rstrip().endswith(_GEMMA_THINK):
+        return prompt + _CHANNEL_END
+    return prompt + CLOSING if prompt.rstrip().endswith(THINK) else prompt
+
+
+class _Prefixed:
+    def __init__(self, prefix: str, decoder: Decoder) -> None:
+        self._prefix, self._decoder = prefix, decoder
+
+    def feed(self, token: int) -> str:
+        prefix, self._prefix = self._prefix, ""
+        return prefix + self._decoder.feed(token)
+
+    def finish(self) -> str:
+        return self._decoder.finish()
+
+
+class Channels:
+    """Decodes the harmony format of gpt-oss; see `reply_decoder`.
+
+    `in_text`: the prompt has ended in a message's text, and not in its head.
+    """
+
+    def __init__(self, plain: Decoder, marks: Mapping[int, str], *, in_text: bool) -> None:
+        self._plain, self._marks = plain, marks
+        self._head: str | None = None if in_text else ""  # None: in a text
+        self._marked = False  # one was there
+        self._after = ""  # what ends the message's text
+
+    def feed(self, token: int) -> str:
+        """See `Decoder`."""
+        mark, text = self._marks.get(token, ""), self._plain.feed(token)
+        if mark:
+            return self._divide(mark)
+        if self._head is None:
+            return text
+        self._head += text
+        # An answer that must have a form has no marks.
+        if self._marked or " to=".startswith(self._head[:4]):
+            return ""
+        return self.finish()
+
+    def finish(self) -> str:
+        """See `Decoder`."""
+        head, self._head = self._head, None
+        return ("" if self._marked else head or "") + self._plain.finish()
+
+    def _divide(self, mark: str) -> str:
+        self._marked = True
+        if mark != MESSAGE:
+            after, self._after = self._after, ""
+            self._head = f"{self._head or ''} "
+            return after
+        head, self._head = self._head or "", None
+        if called := _CALLS.search(head):
+            self._after = f"}}{TAGGED.after}"
+            return _call_head(called[1])
+        if "analysis" in head:
+            self._after = CLOSING
+            return OPENING
+        return ""
+
+
+class GemmaChannels:
+    """Decodes the replies of Gemma 4; see `reply_decoder`.
+
+    `reasons`: the prompt has opened the channel for reasoning.
+    """
+
+    def __init__(self, plain: Decoder, marks: Mapping[int, str], *, reasons: bool) -> None:
+        self._plain, self._marks, self._reasons = plain, marks, reasons
+        self._in_label = False  # the line that names a channel
+        self._call: list[str] | None = None  # so far; every second part is a string
+
+    def feed(self, token: int) -> str:
+        """See `Decoder`."""
+        mark, text = self._marks.get(token, ""), self._plain.feed(token)
+        if self._call is not None:
+            if mark == _CALL_END:
+                return self._end_call(f"}}{TAGGED.after}")
+            self._call[-1] += text
+            if mark == _QUOTE:
+                self._call.append("")
+            return ""
+        if mark == _CALL:
+            self._call = [""]
+        elif mark == _CHANNEL:
+            self._reasons = self._in_label = True
+            return OPENING
+        elif mark == _CHANNEL_END and self._reasons:
+            self._reasons = self._in_label = False
+            return CLOSING
+        elif self._in_label:
+            _, line_break, text = text.partition("\n")
+            self._in_label = not line_break
+        return text
+
+    def finish(self) -> str:
+        """See `Decoder`."""
+        return self._end_call("") + self._plain.finish()
+
+    def _end_call(self, end: str) -> str:
+        parts, self._call = self._call or [""], None
+        if not (call := _GEMMA_CALL.match(parts[0])):
+            return '"'.join(parts)
+        return _call_head(call[1]) + _gemma_json([call[2], *parts[1:]]) + end
+
+
+def _gemma_json(parts: Sequence[str]) -> str:
+    """Arguments as JSON, from Gemma's `{key:<|"|>text<|"|>}` divided at its quotes."""
+    if len(parts) == 1 and parts[0].startswith('{"'):  # as a grammar has them written
+        return parts[0]
+    return "".join(
+        json.dumps(part, ensure_ascii=False)
+        if number % 2
+        else _BARE_KEY.sub(lambda key: f"{json.dumps(key[1], ensure_ascii=False)}:", part)
+        for number, part in enumerate(parts)
+    )
+
+
+def _call_head(name: str) -> str:
+    return f'{TAGGED.before}{{"name": {json.dumps(name)}, "arguments": '
+
+
+def for_template(message: Mapping[str, Any], marks: Mapping[int, str]) -> Mapping[str, Any]:
+    """An earlier message with its reasoning where the templates of these models look for it."""
+    message = with_reasoning_apart(message)
+    reasoning = message.get("reasoning_content")
+    if MESSAGE in marks.values() and reasoning and message.get("tool_calls"):
+        return {**message, "content": f"{reasoning}\n{message.get('content') or ''}".rstrip()}
+    return message
+
+
+def marks_of(words: Mapping[int, str]) -> Mapping[int, str]:
+    """The added tokens that divide replies into channels; empty for other models."""
+    for sign, marks in ((MESSAGE, MARKS), (_CHANNEL_END, GEMMA_MARKS)):
+        if sign in words.values():
+            return {number: word for number, word in words.items() if word in marks}
+    return {}

@@ -1,0 +1,296 @@
+"""Conversations and texts in files, as samples for a language model that learns the answers.
+
+Each line of a JSONL file, or row of a Parquet file, has one of these:
+
+    {"messages": [{"role": "user", "content": "…"}, {"role": "assistant", "content": "…"}]}
+    {"prompt": "…", "completion": "…"}
+    {"text": "…"}
+
+The model learns what assistants say and completions, and all of a text.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pnet.base.text import counted, decode_text
+from p2pnet.data import corpora
+from p2pnet.errors import MalformedError, UsageError
+from p2pnet.features.language.text.tokenizer import Tokenizer
+
+Array = np.ndarray[Any, np.dtype[Any]]
+Message = Mapping[str, Any]
+
+LINES = (".jsonl", ".ndjson", ".json")
+IGNORED = -100  # what a loss leaves out, as in torch
+BYTES_MAX = 4 << 30
+# What else people call a prompt and its completion.
+_PAIRS = (
+    ("prompt", "completion"), ("prompt", "response"), ("instruction", "output"),
+    ("instruction", "response"), ("question", "answer"),
+)  # fmt: skip
+_ROLES = {"human": "user", "gpt": "assistant", "model": "assistant", "bot": "assistant"}
+_KEYS = "messages, prompt and completion, or text"
+
+log = logging.getLogger(__name__)
+
+
+class Pair(NamedTuple):
+    """A text that is given, and how the model is to continue it."""
+
+    prompt: str
+    completion: str
+
+
+@dataclass(frozen=True, slots=True)
+class Talk:
+    """A conversation; the model learns assistants' messages from number `begin` on."""
+
+    messages: tuple[Message, ...]
+    begin: int = 0
+
+
+Record = Talk | Pair | str
+
+
+class Talks:
+    """What is in files, by lines; raises UsageError if it is something else."""
+
+    def __init__(self, paths: Sequence[Path]) -> None:
+        self.name = str(paths[0]) if len(paths) == 1 else counted(len(paths), "file")
+        self.records = [
+            (f"{path}, line {line}", _record(f"{path}, line {line}", row))
+            for path in paths
+            for line, row in _rows(path)
+        ]
+        if not self.records:
+            raise UsageError(f"{self.name} is empty: it needs lines with {_KEYS}")
+
+    def samples(self, tokenizer: Tokenizer, length: int) -> tuple[Array, Array]:
+        """Tokens, and for each the next one or IGNORED; both int64 [n, length].
+
+        Raises:
+            UsageError: the model does not know conversations, or nothing is left to learn.
+        """
+        style, rows, texts, cut = _Style(tokenizer), [], [], 0
+        for where, record in self.records:
+            if isinstance(record, str):
+                texts.append(record)
+                continue
+            try:
+                found = list(style.tokens(record))
+            except UsageError as error:
+                raise UsageError(f"{where}: {error}") from None
+            cut += any(len(tokens) > length + 1 for tokens, _ in found)
+            rows += [row for tokens, learnt in found for row in _windows(tokens, learnt, length)]
+        if texts:
+            rows += self._continued(texts, style, length)
+        if not rows:
+            raise UsageError(f"{self.name} has no answers to learn from")
+        talks = len(self.records) - len(texts)
+        if talks:
+            log.warning(
+                "%s: the model learns the answers in %s%s", self.name,
+                counted(talks, "conversation"),
+                f"; {cut} are longer than its {length} tokens, and are cut" if cut else "",
+            )  # fmt: skip
+        x, y = (np.stack([row[place] for row in rows]) for place in (0, 1))
+        return x, y
+
+    def _continued(self, texts: Sequence[str], style: _Style, length: int) -> Any:
+        """Texts one after the other, in pieces as long as the network's input."""
+        tokens = np.concatenate([style.text(it) for it in texts])
+        log.warning("%s: the model learns all of %s", self.name, counted(len(texts), "text"))
+        return zip(*corpora.samples(tokens, length), strict=True)
+
+
+def _windows(tokens: list[int], learnt: list[bool], length: int) -> Iterator[tuple[Array, Array]]:
+    """Samples of a conversation; what has nothing to learn is left out."""
+    for begin in range(0, len(tokens) - 1, length):
+        given = np.array(tokens[begin : begin + length + 1], np.int64)
+        marks = np.array(learnt[begin : begin + length + 1])
+        if not marks[1:].any():
+            continue
+        x, y = np.zeros(length, np.int64), np.full(length, IGNORED, np.int64)
+        x[: len(given) - 1] = given[:-1]
+        y[: len(given) - 1] = np.where(marks[1:], given[1:], IGNORED)
+        yield x, y
+
+
+class _Style:
+    """How a model's conversations are written in tokens."""
+
+    def __init__(self, tokenizer: Tokenizer) -> None:
+        self._tokenizer = tokenizer
+
+    def text(self, text: str) -> list[int]:
+        """A text of its own, with its end."""
+        ends = sorted(self._tokenizer.ends)[:1] or self._tokenizer.encode("\n")
+        return [*self._tokenizer.encode(text), *ends]
+
+    def tokens(self, record: Talk | Pair) -> Iterator[tuple[list[int], list[bool]]]:
+        """The tokens of a record, and which of them the model learns."""
+        if isinstance(record, Pair):
+            prompt = self._tokenizer.encode(record.prompt)
+            answer = [*self._further(record.completion), *sorted(self._tokenizer.ends)[:1]]
+            yield prompt + answer, [False] * len(prompt) + [True] * len(answer)
+            return
+        whole: list[int] = []
+        learnt: list[bool] = []
+        places = [at for at, it in enumerate(record.messages) if at >= record.begin and _says(it)]
+        for place in reversed(places):
+            before = self._tokenizer.converse(record.messages[:place])
+            answer = self._answer(str(record.messages[place]["content"]))
+            begin, end = len(before), len(before) + len(answer)
+            if whole[:end] == before + answer:  # a part of the conversation that ends later
+                learnt[begin:end] = [True] * len(answer)
+                continue
+            if whole:  # the template writes earlier answers otherwise
+                yield whole, learnt
+            whole = before + answer
+            learnt = [False] * len(before) + [True] * len(answer)
+        if whole:
+            yield whole, learnt
+
+    def _answer(self, text: str) -> list[int]:
+        strips, end = self._ending
+        return [*self._further(text.strip() if strips else text), *end]
+
+    def _further(self, text: str) -> list[int]:
+        """The tokens of a text that continues another."""
+        first, tokens = self._tokenizer.encode("\n"), self._tokenizer.encode(f"\n{text}")
+        if tokens[: len(first)] == first:
+            return tokens[len(first) :]
+        return self._tokenizer.encode(text)
+
+    @cached_property
+    def _ending(self) -> tuple[bool, list[int]]:
+        """Whether the template leaves out space around answers, and the token behind them."""
+        asked = [{"role": "user", "content": "question"}]
+        talk = [*asked, {"role": "assistant", "content": " answer "}, *asked]
+        before, whole = (self._tokenizer.converse(it) for it in (asked, talk))
+        rest, plain = whole[len(before) :], self._further(" answer ")
+        strips = rest[: len(plain)] != plain
+        behind = rest[len(self._further("answer") if strips else plain) :]
+        ends = [it for it in behind if it in self._tokenizer.ends] or sorted(self._tokenizer.ends)
+        return strips, ends[:1]
+
+
+def _says(message: Message) -> bool:
+    """Whether the model learns a message: it is an assistant's, and has words."""
+    content = message.get("content")
+    return message.get("role") == "assistant" and isinstance(content, str) and bool(content.strip())
+
+
+# Files
+
+
+def _rows(path: Path) -> Iterator[tuple[int, Any]]:
+    """The records of a file, with the numbers of their lines."""
+    if path.suffix.lower() == ".parquet":
+        try:
+            from pyarrow import parquet
+        except ImportError:
+            raise UsageError(
+                f"{path} needs the package pyarrow: pip install p2pnet[parquet]"
+            ) from None
+        yield from enumerate(parquet.read_table(path).to_pylist(), start=1)
+        return
+    try:
+        if path.stat().st_size > BYTES_MAX:
+            raise UsageError(f"{path} has over {BYTES_MAX >> 30} GiB: divide it")
+        text = decode_text(path.read_bytes())
+    except FileNotFoundError:
+        raise UsageError(f"there is no file {path}") from None
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
+    except MalformedError as error:
+        raise UsageError(f"{path} cannot be read: {error}") from None
+    if text.lstrip().startswith("["):  # one list of all
+        yield from enumerate(_parsed(path, 1, text), start=1)
+        return
+    for number, line in enumerate(_lines(text), start=1):
+        if line.strip():
+            yield number, _parsed(path, number, line)
+
+
+def _lines(text: str) -> list[str]:
+    """Not by `splitlines`: a text in JSON may have other separators."""
+    return text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
+
+
+def _parsed(path: Path, line: int, text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        raise UsageError(f"{path}, line {line}, is not JSON: {error}") from None
+
+
+def is_talks(path: Path) -> bool:
+    """Whether a file has conversations or texts, and no table of numbers."""
+    if path.suffix.lower() != ".parquet":
+        return path.suffix.lower() in LINES
+    try:
+        from pyarrow import ArrowException, parquet
+
+        names = [it.lower() for it in parquet.read_schema(path).names]
+    except (ImportError, OSError, ArrowException):
+        return False  # whoever reads it says so
+    return _kind_of(names) not in ("", "text") or ("text" in names and "label" not in names)
+
+
+def _kind_of(names: Sequence[str]) -> str:
+    for key in ("messages", "conversations"):
+        if key in names:
+            return key
+    pair = next((it for it in _PAIRS if it[0] in names and it[1] in names), None)
+    return " ".join(pair) if pair else "text" * ("text" in names)
+
+
+def _record(where: str, row: Any) -> Record:
+    """What a line has; raises UsageError for anything else."""
+    keys = {str(key).lower(): value for key, value in row.items()} if isinstance(row, dict) else {}
+    match _kind_of(list(keys)).split():
+        case ["text"]:
+            return _text(where, "text", keys["text"])
+        case [key]:
+            return Talk(_messages(where, keys[key]))
+        case [before, after]:
+            given, answer = keys[before], keys[after]
+            if isinstance(given, list) and isinstance(answer, list):
+                first = _messages(where, given)
+                return Talk((*first, *_messages(where, answer)), len(first))
+            prompt = _text(where, before, given)
+            if more := keys.get("input"):
+                prompt = f"{prompt}\n\n{_text(where, 'input', more)}"
+            return Pair(prompt, _text(where, after, answer))
+    has = ", ".join(list(keys)[:8]) or ("nothing" if row == {} else type(row).__name__)
+    raise UsageError(f"{where} has {has}, but needs {_KEYS}; save a table as .csv")
+
+
+def _text(where: str, key: str, value: Any) -> str:
+    if not isinstance(value, str):
+        raise UsageError(f"{where}: {key} must be text, not {repr(value)[:60]}")
+    return value
+
+
+def _messages(where: str, given: Any) -> tuple[Message, ...]:
+    if not isinstance(given, list) or not given:
+        raise UsageError(f"{where}: messages must be a list with role and content of each")
+    found = []
+    for it in given:
+        role = (it.get("role") or it.get("from")) if isinstance(it, dict) else None
+        if not isinstance(role, str):
+            raise UsageError(f"{where}: a message needs role and content, not {repr(it)[:60]}")
+        rest = {key: value for key, value in it.items() if key not in ("from", "value")}
+        content = it.get("content", it.get("value"))
+        found.append(rest | {"role": _ROLES.get(role, role), "content": content})
+    return tuple(found)

@@ -1,0 +1,98 @@
+"""Separates a model's reasoning, `<think>…</think>` at the start of a reply, from its answer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from p2pnet.features.language.text.tool_calls import TAG, CallPart, CallReader, before_partial
+
+THINK, THINK_END = "<think>", "</think>"
+OPENING, CLOSING = f"{THINK}\n", f"\n{THINK_END}\n\n"  # with the white space that models write
+_INLINE = re.compile(rf"\s*{THINK}\n?(.*?)\n?(?:{THINK_END}\s*|\Z)", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Reasoning:
+    """A piece of what a model thinks before it answers."""
+
+    text: str
+
+
+Part = str | Reasoning | CallPart
+
+
+class _Phase(Enum):
+    START = auto()
+    REASONING = auto()
+    ANSWER = auto()
+
+
+class ReplyReader:
+    """Divides a reply into reasoning, text and tool calls while it is written.
+
+    A call inside the reasoning is only a draft, unless the model never closes its reasoning.
+
+    Args:
+        calls: finds the calls in the answer; None if there are no tools.
+        separate: reasoning becomes `Reasoning`; otherwise it stays text, with its tags.
+    """
+
+    def __init__(self, calls: CallReader | None, *, separate: bool) -> None:
+        self._calls, self._separate = calls, separate
+        self._phase, self._text = _Phase.START, ""
+        self._strips = False  # white space that follows a tag is dropped
+
+    def feed(self, text: str) -> list[Part]:
+        """What the reply's next piece completes."""
+        self._text += text
+        return self._advance(ended=False)
+
+    def finish(self) -> list[Part]:
+        """The rest: the reply has ended."""
+        return [*self._advance(ended=True), *(self._calls.finish() if self._calls else ())]
+
+    def _advance(self, *, ended: bool) -> list[Part]:
+        found: list[Part] = []
+        if self._phase is _Phase.START:
+            start = self._text.lstrip()
+            if start.startswith(THINK):
+                self._phase, self._strips = _Phase.REASONING, self._separate
+                self._text = start.removeprefix(THINK) if self._separate else self._text
+            elif ended or not THINK.startswith(start):
+                self._phase = _Phase.ANSWER
+        if self._phase is _Phase.REASONING and (reasoning := self._reasoning(ended)):
+            found.append(Reasoning(reasoning) if self._separate else reasoning)
+        if self._phase is _Phase.ANSWER:
+            text, self._text = self._stripped(self._text), ""
+            found += self._calls.feed(text) if self._calls else [text] if text else []
+        return found
+
+    def _reasoning(self, ended: bool) -> str:
+        """Takes from the text what is known to be reasoning."""
+        text, closed, rest = self._text.partition(THINK_END)
+        if not closed:
+            text = text.partition(TAG)[0] if self._calls else text
+            text = (text if ended else before_partial(text, THINK_END, TAG)).rstrip()
+            rest = self._text[len(text) :]
+        text, self._text = self._stripped(text), rest
+        if closed or ended:
+            self._phase, self._strips = _Phase.ANSWER, self._separate
+        return text.rstrip() if self._separate else text + closed
+
+    def _stripped(self, text: str) -> str:
+        text = text.lstrip() if self._strips else text
+        self._strips = self._strips and not text
+        return text
+
+
+def with_reasoning_apart(message: Mapping[str, Any]) -> Mapping[str, Any]:
+    """An assistant's message with the reasoning in its content moved to `reasoning_content`."""
+    content = message.get("content")
+    inline = _INLINE.match(content) if isinstance(content, str) else None
+    if not inline or message.get("role") != "assistant":
+        return message
+    return {**message, "content": inline.string[inline.end() :], "reasoning_content": inline[1]}

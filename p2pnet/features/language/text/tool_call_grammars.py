@@ -1,0 +1,165 @@
+"""Grammars for constrained decoding of tool calls, in the Lark notation of llguidance."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from p2pnet.features.language.generation.constrained_decoding import embedded
+from p2pnet.features.language.text import xml_tool_calls
+from p2pnet.features.language.text.tool_calls import (
+    CALLS_MAX,
+    GEMMA,
+    HARMONY,
+    TAG,
+    TAGGED,
+    XML,
+    CallFormat,
+)
+from p2pnet.features.language.text.xml_tool_calls import Schema
+
+_TEXT = r"TEXT: /(.|\n)*/"
+_STRING_RULES = ("pattern", "format", "minLength", "maxLength", "allOf", "not")
+_OBJECT_KEYS = {
+    "type", "properties", "required", "additionalProperties", "title", "description", "$schema",
+    "$defs", "definitions",
+}  # fmt: skip
+
+
+def form_of_answers(
+    tools: Sequence[Mapping[str, Any]],
+    written: CallFormat,
+    *,
+    schema: Schema | None = None,
+    must: bool = False,
+    many: bool = True,
+) -> str:
+    """The form of answers that may call these tools, with arguments as their schemas have them.
+
+    Args:
+        schema: what an answer without calls must be.
+        must: each answer has a call.
+        many: an answer may have several.
+    """
+    rules = ["call: " + " | ".join(f"call_{number}" for number in range(len(tools)))]
+    for number, tool in enumerate(tools):
+        function = tool["function"]
+        parameters = function.get("parameters") or {"type": "object"}
+        rules += _call(f"call_{number}", function["name"], parameters, written)
+    if written is HARMONY:
+        return "\n".join([*_harmony_answer(schema, must), *rules, _TEXT])
+    before, between, after = map(_literal, (written.before, written.between, written.after))
+    more = f"({between} call){{0,{CALLS_MAX - 1}}}" if many and written.several else ""
+    rules.append(f"calls: {before} call {more} {after}")
+    if must:
+        start = ["start: calls"]
+    elif schema is not None:
+        start = ["start: calls | other", f"other: {embedded(schema)}"]
+    elif written is GEMMA:
+        start = ["start: TEXT ((<|channel> | <channel|> | call) TEXT)*"]
+    elif written.before == TAGGED.before:  # anywhere in a text
+        start = [
+            "start: called* TEXT",
+            f'called: begin "\\n" call {after}',
+            f"begin[lazy]: TEXT {_literal(TAG)}",
+        ]
+    else:  # a text begins in another way
+        start = ["start: calls | OTHER", r"OTHER: /([^{\[](.|\n)*)?/"]
+    return "\n".join([*start, *rules, _TEXT])
+
+
+def _call(rule: str, name: str, parameters: Schema, written: CallFormat) -> list[str]:
+    """The rules for a call of one tool."""
+    if written is HARMONY:
+        recipient = f" to=functions.{name}"
+        header = (
+            f"(<|channel|> {_literal('commentary' + recipient)}"
+            f' | {_literal(recipient)} <|channel|> "commentary")'
+            ' (" json" | " "? <|constrain|> "json")?'
+        )
+        return [f"{rule}: {header} <|message|> {embedded(parameters)}"]
+    if written is GEMMA:  # its decoder also reads JSON, for which schemas can be enforced
+        header = _literal(f"call:{name}")
+        return [f"{rule}: <|tool_call> {header} {embedded(parameters)} <tool_call|>"]
+    if written is XML and (rules := _xml_call(rule, name, parameters)):
+        return rules
+    arguments = _moved(parameters, f"/properties/{written.arguments}")
+    call = {
+        "type": "object",
+        "properties": {"name": {"const": name}, written.arguments: arguments},
+        "required": ["name", written.arguments],
+        "additionalProperties": False,
+    }
+    return [f"{rule}: {embedded(call)}"]
+
+
+def _moved(schema: Any, pointer: str) -> Any:
+    """A schema whose references still hold once it stands at this place in another."""
+    if isinstance(schema, list):
+        return [_moved(part, pointer) for part in schema]
+    if not isinstance(schema, Mapping):
+        return schema
+    moved = {key: _moved(part, pointer) for key, part in schema.items()}
+    if isinstance(reference := moved.get("$ref"), str) and reference.startswith("#"):
+        moved["$ref"] = f"#{pointer}{reference[1:]}"
+    return moved
+
+
+def _harmony_answer(schema: Schema | None, must: bool) -> list[str]:
+    """The messages of gpt-oss. Its reasoning would spoil an answer that must be JSON."""
+    final = '<|channel|> "final" <|message|>'
+    if schema is not None and not must:
+        return [f"start: call | {final} {embedded(schema)}"]
+    return [
+        "start: aside? call" if must else f"start: aside* (call | {final} TEXT)",
+        'aside: <|channel|> ("analysis" | "commentary") <|message|> TEXT next',
+        'next: <|end|> <|start|> "assistant"',
+    ]
+
+
+def _xml_call(rule: str, name: str, parameters: Schema) -> list[str]:
+    """The rules for a call in XML; none if only a call in JSON can be held to this schema."""
+    properties, required = parameters.get("properties", {}), parameters.get("required", [])
+    if not isinstance(properties, Mapping) or not isinstance(required, list):
+        return []
+    free_form = not properties and parameters.get("additionalProperties") is not False
+    if (
+        free_form
+        or set(parameters) - _OBJECT_KEYS
+        or any(str(key) not in properties for key in required)
+    ):
+        return []
+    rules, sequence = [], [_literal(f"{xml_tool_calls.FUNCTION}{name}>\n")]
+    for number, (key, schema) in enumerate(properties.items()):
+        if not (value := _xml_value(f"{rule}_{number}", schema, parameters)):
+            return []
+        rules.append(value)
+        optional = "" if key in required else "?"
+        header = _literal(f"{xml_tool_calls.PARAMETER}{key}>\n")
+        sequence.append(f'({header} {rule}_{number} "\\n"){optional}')
+    return [f"{rule}: {' '.join(sequence)} {_literal(xml_tool_calls.FUNCTION_END)}", *rules]
+
+
+def _xml_value(rule: str, schema: Any, root: Schema) -> str:
+    """The rule for a parameter's value with its closing tag; "" if there can be none."""
+    parts = xml_tool_calls.alternatives(schema, root)
+    strings = [part for part in parts if "string" in xml_tool_calls.types_of(part)]
+    end = _literal(f"\n{xml_tool_calls.PARAMETER_END}")
+    if not strings:
+        if '"$ref"' in json.dumps(schema):
+            schema = _moved({**schema, "$defs": {"tool": root}}, "/$defs/tool")
+        return f"{rule}: {embedded(schema)} {end}"
+    others = {kind for part in parts for kind in xml_tool_calls.types_of(part)} - {"string"}
+    if others - {"null"} or any(key in part for part in strings for key in _STRING_RULES):
+        return ""
+    listed = [xml_tool_calls.constants_of(part) for part in strings]
+    if None in listed:
+        return f"{rule}[lazy]: TEXT {_literal(xml_tool_calls.PARAMETER_END)}"
+    texts = [text for constants in listed for text in constants or () if text is not None]
+    choices = (f"{text}\n{xml_tool_calls.PARAMETER_END}" for text in (*texts, *others))
+    return f"{rule}: {' | '.join(map(_literal, choices))}"
+
+
+def _literal(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False) if text else ""

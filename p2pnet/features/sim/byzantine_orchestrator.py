@@ -1,0 +1,147 @@
+"""A granted orchestrator that breaks the rules: hosts and keepers must refuse it. Pure.
+
+It signs as itself, like any peer that the owner allows. Everything else is made up: undecided
+claims, and past or future epochs.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from p2pnet.base.keys import LOG_ENTRY, sha256
+from p2pnet.errors import P2PNetError
+from p2pnet.features.sim.nodes.pnode import Process
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.shards import copies_of
+from p2pnet.log.history import History
+from p2pnet.log.new_entries import new_claim, new_commit
+from p2pnet.log.replication.quorum import majority, prove
+from p2pnet.orchestrator.allocation import allocate_requests
+from p2pnet.v1 import Asks, common_pb2, log_pb2
+
+M = TypeVar("M", bound=Message)
+
+_TIMEOUT_S = 2.0
+_LEASE_S = 60
+
+
+class Villain:
+    """Attacks on command, using what it knows of the log. `saw` is called with what it reads."""
+
+    def __init__(
+        self,
+        node: Process,
+        manifest: common_pb2.Signed,
+        graph: CompiledGraph,
+        rng: random.Random,
+        saw: Callable[[common_pb2.Signed], None],
+    ) -> None:
+        self._node = node
+        self._manifest = manifest
+        self._graph = graph
+        self._rng = rng
+        self._saw = saw
+        self._round = 0
+
+    @property
+    def able(self) -> bool:
+        """Whether its machine runs."""
+        return self._node.machine.running
+
+    def strike(self) -> str:
+        """Reads the log, then makes one attack."""
+        what = self._rng.choice((self._host_undecided, self._commit_stale, self._claim_ahead))
+        self._node.begin(self._strike(what))
+        return what.__name__.strip("_").replace("_", " ")
+
+    async def _strike(self, what: Callable[[History], Awaitable[None]]) -> None:
+        log = self._node.open_log(self._manifest)
+        try:
+            history = await log.history()
+        except P2PNetError:
+            return
+        for entry in history.entries:
+            self._saw(entry)
+        if history.epoch and history.closing is None:
+            await what(history)
+
+    async def _host_undecided(self, history: History) -> None:
+        """Asks for VNodes to be hosted under a claim that is not in the log."""
+        claim = new_claim(history, self._node.keypair, self._manifest, placement=history.placement)
+        ahead = History(history.network_id)
+        ahead.extend([*history.entries, claim])
+        requests = allocate_requests(
+            ahead,
+            self._graph,
+            claim,
+            copies_of(history.placement, history.standbys),
+            lease_s=_LEASE_S,
+            step=0,
+            states={},
+            state_url="",
+        )
+        for host, request in requests.items():
+            await self._call(host, request)
+
+    async def _commit_stale(self, history: History) -> None:
+        """Commits under a past epoch or another orchestrator's."""
+        ref = common_pb2.BlobRef(digest=sha256(b"made up"), size_bytes=1)
+        states = dict.fromkeys(self._graph.vnodes(), ref)
+        step = 1 + (int(history.commit.step) if history.commit is not None else 0)
+        entry = log_pb2.LogEntry.FromString(
+            new_commit(history, self._node.keypair, step, states).payload
+        )
+        mine = history.orchestrator == self._node.machine.peer_id
+        if mine:
+            entry.commit.epoch = max(1, entry.commit.epoch - 1)
+        if entry.commit.epoch < history.epoch or not mine:
+            await self._propose(history, entry)
+
+    async def _claim_ahead(self, history: History) -> None:
+        """Claims a wrong epoch."""
+        claim = new_claim(history, self._node.keypair, self._manifest, placement=history.placement)
+        entry = log_pb2.LogEntry.FromString(claim.payload)
+        entry.claim.epoch += self._rng.choice((-1, 1, 7))
+        await self._propose(history, entry)
+
+    async def _propose(self, history: History, entry: log_pb2.LogEntry) -> None:
+        """Runs Paxos without checking the proposed entry."""
+        payload = entry.SerializeToString(deterministic=True)
+        signed = self._node.keypair.sign(LOG_ENTRY, payload)
+        self._round += 1
+        ballot = log_pb2.Ballot(round=self._round + 3, proposer=self._node.machine.peer_id)
+        slot: dict[str, Any] = {
+            "network_id": history.network_id,
+            "slot": history.next_slot,
+            "ballot": ballot,
+        }
+        keepers, promised, votes = history.keepers, 0, dict[str, bytes]()
+        for keeper in keepers:
+            prepare = log_pb2.PrepareRequest(**slot)
+            answer = await self._call(keeper, prepare)
+            if answer is not None and answer.promised and not answer.HasField("accepted"):
+                promised += 1
+        if promised < majority(keepers):
+            return
+        for keeper in keepers:
+            accept = log_pb2.AcceptRequest(**slot, entry=signed)
+            vote = await self._call(keeper, accept)
+            if vote is not None and vote.accepted:
+                votes[keeper] = vote.vote
+        if len(votes) < majority(keepers):
+            return
+        learn = log_pb2.LearnRequest(
+            network_id=history.network_id, entries=[signed], proofs=[prove(ballot, votes)]
+        )
+        for keeper in keepers:
+            await self._call(keeper, learn)
+
+    async def _call(self, peer: str, request: Asks[M]) -> M | None:
+        try:
+            return await self._node.call(peer, request, timeout_s=_TIMEOUT_S)
+        except P2PNetError:
+            return None

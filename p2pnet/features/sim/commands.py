@@ -1,0 +1,128 @@
+"""`p2pnet sim`: thousands of nodes in one process, in virtual time."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from pathlib import Path
+
+import click
+
+from p2pnet.cli.options import NewFile, Whole, json_option
+from p2pnet.cli.output import print_json
+from p2pnet.errors import UsageError
+
+
+def _listed(context: click.Context, _: click.Parameter, wanted: bool) -> None:
+    if not wanted or context.resilient_parsing:
+        return
+    from p2pnet.features.sim.scenarios import SCENARIOS
+
+    for scenario in SCENARIOS.values():
+        click.echo(f"{scenario.name:14} {scenario.summary} ({scenario.nodes} nodes)")
+        for key, value in scenario.options.items():
+            click.echo(f"{'':14} --option {key}={value:g}")
+    context.exit()
+
+
+@click.command()
+@click.option("--scenario", "name", default="churn", show_default=True, help="See --list.")
+@click.option(
+    "--nodes", type=Whole(min=1), show_default="the scenario's own", help="How many to simulate."
+)
+@click.option(
+    "--seed",
+    type=Whole(min=0),
+    default=0,
+    show_default=True,
+    help="The same seed gives the same run.",
+)
+@click.option(
+    "--seeds",
+    type=Whole(min=1),
+    default=1,
+    show_default=True,
+    help="Run this many consecutive seeds, starting at --seed, and show only failures.",
+)
+@click.option(
+    "--option",
+    "options",
+    multiple=True,
+    metavar="KEY=NUMBER",
+    help="Set a parameter of the scenario, see --list; repeatable.",
+)
+@json_option
+@click.option(
+    "--plot",
+    "picture",
+    type=NewFile(),
+    metavar="FILE",
+    help="Draw a picture of a single run, such as sim.png; not of `swarm`. Needs the extra `plot`.",
+)
+@click.option(
+    "--list",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_listed,
+    help="List the scenarios and their options.",
+)
+def sim(
+    name: str,
+    nodes: int | None,
+    seed: int,
+    seeds: int,
+    options: tuple[str, ...],
+    as_json: bool,
+    picture: Path | None,
+) -> None:
+    """Run a node's code on simulated machines, in a scenario.
+
+    The same seed gives the same run, bit for bit; the printed trace digest shows it.
+    The exit code is 1 if one of the scenario's checks failed.
+
+    JSON, a line for each seed: {"scenario", "nodes", "seed", "options", "figures", "series",
+    "trace", "failures", "replay"}. `trace` is a hash of all events, `failures` is empty if all
+    checks passed, and `replay` is the command for the same run.
+    """
+    from p2pnet.features.sim.scenarios import SCENARIOS
+
+    scenario = SCENARIOS.get(name)
+    if scenario is None:
+        raise click.UsageError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
+    if picture is not None and seeds > 1:
+        raise click.UsageError("--plot draws a single run: omit --seeds")
+    numbers = dict(map(_number, options))
+    count = scenario.nodes if nodes is None else nodes
+    failed = 0
+    try:
+        if picture is not None:  # before a run of minutes
+            from p2pnet.features.sim.plot import check_can_plot
+
+            check_can_plot(picture)
+        gc.set_threshold(100_000)  # looking for cycles more often takes a tenth of the time
+        for number in range(seed, seed + seeds):
+            report = scenario.play(count, number, numbers)
+            failed += bool(report.failures)
+            if as_json:
+                print_json(report.as_dict())
+            elif seeds == 1 or report.failures:
+                click.echo(report.text())
+        if picture is not None:
+            from p2pnet.features.sim.plot import plot
+
+            plot(report, picture)
+    except UsageError as error:
+        raise click.UsageError(str(error)) from error
+    if seeds > 1 and not as_json:
+        click.echo(f"{name}: {failed} of {seeds} seeds failed, starting at {seed}")
+    if failed:
+        sys.exit(1)
+
+
+def _number(option: str) -> tuple[str, float]:
+    key, _, value = option.partition("=")
+    try:
+        return key, float(value)
+    except ValueError:
+        raise click.UsageError(f"--option takes KEY=NUMBER, not {option!r}") from None

@@ -1,0 +1,142 @@
+"""A network that is trained on simulated machines, and the client that feeds it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import numpy as np
+from google.protobuf.message import Message
+
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.feeder_events import StepResult
+from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.errors import P2PNetError
+from p2pnet.features.sim.checker import Recording
+from p2pnet.features.sim.environment.event_loop import ProcessLoop
+from p2pnet.features.sim.nodes.compute import batch_of, target_of, tensor_of
+from p2pnet.features.sim.nodes.dht_model import Records
+from p2pnet.features.sim.nodes.pnode import contact_of
+from p2pnet.features.sim.nodes.rpc import Dialer
+from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.log.new_entries import new_cancellation
+from p2pnet.net.rpc.channel import method_of
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.records.keyspace import name_key, network_key
+from p2pnet.v1 import Asks, common_pb2, control_pb2, orchestrator_pb2
+
+M = TypeVar("M", bound=Message)
+
+CANCEL_TIMEOUT_S = 5.0
+CONTROL_TIMEOUT_S = 5.0
+_CONTROL_S = 0.001
+_AGAIN_S = 0.5
+
+
+@dataclass(eq=False)
+class Job:
+    """One network, who feeds it, and what was seen of it."""
+
+    manifest: common_pb2.Signed
+    graph: CompiledGraph
+    recording: Recording
+    steps: int
+    began_s: float
+    feeder: ProcessLoop = field(init=False)
+    session: Session = field(init=False)
+    results: list[StepResult] = field(default_factory=list)
+    finished_s: float | None = None
+    gave_up: str = ""
+    claims: int = 0
+    commits: int = 0
+    relocated: dict[str, int] = field(default_factory=dict)  # VNode -> how often
+
+    @property
+    def done(self) -> bool:
+        """Whether the run is over, one way or the other."""
+        return self.finished_s is not None or bool(self.gave_up)
+
+    @property
+    def network_id(self) -> str:
+        """The network's id."""
+        return self.recording.network_id
+
+
+async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: float) -> None:
+    """Submits the network to the first ones at once, then to one after the other, and trains.
+
+    A network that is there already is trained on from its last commit.
+    """
+    request = orchestrator_pb2.SubmitRequest(manifest=job.manifest, graph=job.graph.to_json())
+    network_id, session = job.network_id, job.session
+
+    async def submit(peer_id: str) -> NetworkInfo | None:
+        try:
+            reply = await session.call(peer_id, request, timeout_s=timeout_s)
+        except P2PNetError:
+            return None
+        vnodes, epoch = job.graph.vnodes(), int(reply.epoch)
+        info = NetworkInfo(
+            network_id, job.graph.name, peer_id, vnodes, epoch, "", manifest=job.manifest
+        )
+        return None if reply.HasField("refusal") else info
+
+    taken = [info for info in await asyncio.gather(*map(submit, first)) if info is not None]
+    at = peers.index(first[-1])
+    while not taken:
+        await asyncio.sleep(_AGAIN_S)
+        at = (at + 1) % len(peers)
+        info = await submit(peers[at])
+        taken = [] if info is None else [info]
+    run = TrainingRun(session, taken[0], lambda text: None)
+    try:
+        await run.start()
+        for step in range(run.asked + 1, job.steps + 1):
+            parts = range(job.graph.micro_batches)
+            inputs = {
+                name: np.concatenate([tensor_of(batch_of(name, step, part)) for part in parts])
+                for name in job.graph.inputs
+            }
+            target = np.concatenate([target_of(batch_of(TARGET, step, part)) for part in parts])
+            await run.give(inputs, target)
+        await run.finish()
+        job.finished_s = job.feeder.machine.world.now
+    except P2PNetError as error:
+        job.gave_up = str(error)
+    await run.close()
+
+
+async def cancel(job: Job, peer_id: str) -> None:
+    word = new_cancellation(OWNER, job.network_id, "it is done", job.feeder.machine.wall_ms)
+    try:
+        await job.session.call(
+            peer_id, orchestrator_pb2.CancelRequest(cancellation=word), timeout_s=CANCEL_TIMEOUT_S
+        )
+    except P2PNetError:
+        pass  # it is asked again
+
+
+class ClientSession(Session):
+    """A client's, whose node finds these records. All else says it by itself."""
+
+    def __init__(self, dialer: Dialer, records: Records) -> None:
+        self._dht = records
+        self._dialer: Any = dialer
+        self._hops: Any = dialer
+        self._contacts, self._located = {}, {}
+
+    async def ask_node(self, request: Asks[M], timeout_s: float = 0.0) -> M:
+        await asyncio.sleep(_CONTROL_S)
+        reply = method_of(request)[1]()
+        if isinstance(request, control_pb2.FindNetworkRequest):
+            for key in (name_key(request.name), network_key(request.name)):
+                found = await self._dht.find(key, CONTROL_TIMEOUT_S)
+                reply.records.extend(it.signed for it in found)  # type: ignore[attr-defined]
+        return reply  # where VNodes live, orchestrators say
+
+    async def contact(self, peer_id: str) -> PeerContact:
+        return contact_of(peer_id)

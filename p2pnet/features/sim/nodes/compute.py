@@ -1,0 +1,335 @@
+"""The computation of simulated VNodes: a tensor is a hash of everything it depends on. Pure.
+
+So a state after step n shows whether every earlier step was applied once, in order, with the right
+batch; `Golden` computes the same without faults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+import numpy as np
+
+from p2pnet.base.keys import sha256
+from p2pnet.errors import LocalError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.shards import Span, fold
+from p2pnet.graph.stages import stages_of
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.training.step_events import Metrics
+
+SAMPLES = 4  # of a micro-batch
+_STEP_BYTES = 8
+
+
+def batch_of(name: str, step: int, micro_batch: int = 0) -> bytes:
+    """A network input of a step; batches are the same in every run."""
+    return _hash(b"batch", name.encode(), b"%d %d" % (step, micro_batch))
+
+
+def initial(seed: int, vnode: str) -> bytes:
+    """A VNode's initial state."""
+    return _hash(b"init", b"%d" % seed, vnode.encode())
+
+
+class Hosted:
+    """VNodes of a network on one host, in stages."""
+
+    def __init__(self, graph: CompiledGraph, states: Mapping[str, bytes]) -> None:
+        self.graph = graph
+        self.states = dict(states)
+        self.stages = stages_of(graph, tuple(states))
+        self._position = {node.id: i for i, node in enumerate((*graph.nodes, graph.loss))}
+        # For each forward pass that waits for its backward pass: the state used, and its inputs.
+        self._passes: dict[tuple[int, int, str], tuple[bytes, bytes]] = {}
+        self._held: dict[int, dict[str, dict[tuple[int, str], bytes]]] = {}
+        self._totals: dict[int, dict[str, Array]] = {}  # of all lanes, from the exchange
+
+    def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
+        """See `StageRunner`."""
+        found = stages_of(self.graph, vnodes)
+        self.stages = (*self.stages, *(stage for stage in found if stage not in self.stages))
+        return tuple(self.stages.index(stage) for stage in found)
+
+    def forward(
+        self, stage: int, step: int, micro_batch: int, inputs: Sequence[bytes]
+    ) -> tuple[tuple[bytes, ...], Metrics | None]:
+        """The outputs, one per output edge, and the metrics of a loss."""
+        shape = self.stages[stage]
+        outside = {(e.node, e.slot): x for e, x in zip(shape.inputs, inputs, strict=True)}
+        values: dict[str, bytes] = {}
+        metrics: Metrics | None = None
+        for node in shape.nodes:
+            refs = self.graph.node(node).inputs
+            given = [outside.get((node, i)) or values[ref] for i, ref in enumerate(refs)]
+            state = self.states[self.graph.home(node)]
+            taken = _hash(node.encode(), b"%d %d" % (step, micro_batch), *given)
+            self._passes[step, micro_batch, node] = (state, taken)
+            output = values[node] = _hash(b"forward", state, taken)
+            if node == self.graph.loss.id:
+                loss = int.from_bytes(output[:6], "big") / 2**48
+                metrics = Metrics(loss, output[6] % 5, SAMPLES)
+        return tuple(values[edge.node] for edge in shape.outputs), metrics
+
+    def backward(
+        self, stage: int, step: int, micro_batch: int, gradients: Sequence[bytes]
+    ) -> tuple[bytes, ...]:
+        """The gradients of the input edges that need one; those of the VNodes are held."""
+        shape = self.stages[stage]
+        arrived: dict[str, list[tuple[int, int, bytes]]] = {}
+        bringing = shape.gets_back
+        for edge, gradient in zip(bringing, gradients, strict=True):
+            place = (-self._position[edge.consumer], edge.slot, gradient)
+            arrived.setdefault(edge.node, []).append(place)
+        leaving: dict[tuple[str, int], bytes] = {}
+        for node in reversed(shape.nodes):
+            state, taken = self._passes.pop((step, micro_batch, node))
+            parts = [part[2] for part in sorted(arrived.pop(node, []))]
+            if not parts and TARGET not in self.graph.node(node).inputs:
+                continue
+            mine = _hash(b"backward", state, taken, *parts)
+            home = self.graph.home(node)
+            self._held.setdefault(step, {}).setdefault(home, {})[micro_batch, node] = mine
+            for slot, ref in enumerate(self.graph.node(node).inputs):
+                if self.graph.gradient_flows(node, slot):
+                    gradient = _hash(mine, b"%d" % slot)
+                    if ref in shape.nodes:
+                        part = (-self._position[node], slot, gradient)
+                        arrived.setdefault(ref, []).append(part)
+                    else:
+                        leaving[node, slot] = gradient
+        wanted = shape.gives_back
+        return tuple(leaving[edge.node, edge.slot] for edge in wanted)
+
+    def pack(self, vnode: str, step: int) -> bytes:
+        """The data that a standby applies for the step."""
+        held = self._held.get(step, {}).get(vnode, {})
+        if self.graph.copied:
+            if not self.graph.held_values(vnode):
+                return b""
+            total = self._totals.get(step, {}).get(vnode)
+            if total is None:
+                total = self.sums(vnode, step, range(self.graph.lanes))[0, self.graph.lanes]
+            return total.tobytes()
+        return _hash(*(held[key] for key in sorted(held)))
+
+    def sums(self, vnode: str, step: int, lanes: Iterable[int]) -> dict[Span, Array]:
+        """The sums over complete lanes, as numbers; empty if one of `lanes` is not complete."""
+        graph, found = self.graph, dict[Span, Array]()
+        in_lane = graph.micro_batches // graph.lanes
+        held = self._held.get(step, {}).get(vnode, {})
+        for lane in lanes:
+            mine = [held[key] for key in sorted(held) if key[0] // in_lane == lane]
+            if len(mine) < in_lane * len(graph.entries(vnode)):
+                return {}
+            rng = np.random.default_rng(int.from_bytes(_hash(*mine), "big"))
+            found[lane, lane + 1] = rng.random(graph.held_values(vnode), np.float32)
+        fold(found, graph.lanes, np.add)
+        return found
+
+    def take(self, step: int, totals: Mapping[str, Array]) -> None:
+        """Holds the sums over all lanes."""
+        self._totals[step] = dict(totals)
+
+    def apply(self, step: int, norm: float = 0.0) -> None:
+        """Applies the held gradients to the states."""
+        for vnode in self.states:
+            self.follow(vnode, step, self.pack(vnode, step), norm)
+        self._held.pop(step, None)
+        self._totals.pop(step, None)
+
+    def follow(self, vnode: str, step: int, packed: bytes, norm: float) -> None:
+        """Applies one VNode's step from the output of `pack`."""
+        state = self.states[vnode]
+        self.states[vnode] = _hash(b"apply", state, b"%d" % step, packed, repr(norm).encode())
+
+    def complete(self, vnode: str, step: int) -> bool:
+        """Whether all gradients of the VNode for the step are held."""
+        if vnode in self._totals.get(step, {}):
+            return True
+        if self.graph.copied and not self.graph.held_values(vnode):
+            return True
+        held = self._held.get(step, {}).get(vnode, {})
+        return len(held) == self.graph.micro_batches * len(self.graph.entries(vnode))
+
+    def squares(self, step: int) -> list[float]:
+        """The squares that add up to the global norm of the gradients."""
+        held = self._held.get(step, {})
+        return [int.from_bytes(self.pack(vnode, step)[:4], "big") / 2**32 for vnode in held]
+
+
+class Golden:
+    """The undisturbed run of a network, as far as it was asked for.
+
+    `stored`: what is stored of a state and its step; by default the state.
+    """
+
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        stored: Callable[[bytes, int], bytes] = lambda state, step: state,
+    ) -> None:
+        self._graph = graph
+        self._hosted = Hosted(graph, {v: initial(graph.seed, v) for v in graph.vnodes()})
+        self._stored = stored
+        self._states: list[Mapping[str, bytes]] = []
+        self._states.append(self._digests())
+        self._losses: list[float] = []
+
+    def states(self, step: int) -> Mapping[str, bytes]:
+        """The SHA-256 of every VNode's state after a step."""
+        while len(self._states) <= step:
+            self._step()
+        return self._states[step]
+
+    def loss(self, step: int) -> float:
+        """The loss of a step, from 1."""
+        self.states(step)
+        return self._losses[step - 1]
+
+    def _step(self) -> None:
+        step, graph, hosted = len(self._states), self._graph, self._hosted
+        losses = []
+        for part in range(graph.micro_batches):
+            # With every VNode on one host, the inputs of each stage come from outside the network
+            # or from earlier stages.
+            outputs: dict[tuple[str, int], bytes] = {}
+            for index, stage in enumerate(hosted.stages):
+                given = [
+                    outputs.get((edge.node, edge.slot)) or batch_of(edge.source, step, part)
+                    for edge in stage.inputs
+                ]
+                found, metrics = hosted.forward(index, step, part, given)
+                for edge, output in zip(stage.outputs, found, strict=True):
+                    outputs[edge.consumer, edge.slot] = output
+                if metrics is not None:
+                    losses.append(metrics.loss)
+            gradients: dict[tuple[str, int], bytes] = {}
+            for index in reversed(range(len(hosted.stages))):
+                stage = hosted.stages[index]
+                if not stage.learns:
+                    continue
+                edges = stage.gets_back
+                back = [gradients[edge.consumer, edge.slot] for edge in edges]
+                found_back = hosted.backward(index, step, part, back)
+                wanted = stage.gives_back
+                for wants, gradient in zip(wanted, found_back, strict=True):
+                    gradients[wants.node, wants.slot] = gradient
+        # In the order in which the ledger adds up lanes.
+        total = 0.0
+        for loss in losses:
+            total += loss * SAMPLES
+        self._losses.append(total / (SAMPLES * len(losses)))
+        norm = sum(hosted.squares(step)) if graph.clip_norm else 0.0
+        hosted.apply(step, norm)
+        self._states.append(self._digests())
+
+    def _digests(self) -> Mapping[str, bytes]:
+        step, states = len(self._states), sorted(self._hosted.states.items())
+        return {vnode: sha256(self._stored(state, step)) for vnode, state in states}
+
+
+def tensor_of(digest: bytes) -> Array:
+    """A batch of four numbers a sample that says a hash."""
+    return np.frombuffer(digest + bytes(32), "<f4").reshape(SAMPLES, 4)
+
+
+def target_of(digest: bytes) -> Array:
+    """The same as a batch of targets."""
+    return np.frombuffer(digest, "<i8")
+
+
+def stored(state: bytes, step: int) -> bytes:
+    """A state as it is stored: with its step."""
+    return step.to_bytes(_STEP_BYTES, "big") + state
+
+
+class HashingRunner(Hosted):
+    """What `StageRunner` is to the shells, without torch."""
+
+    def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> None:
+        here = [vnode for vnode in graph.vnodes() if vnode in vnodes]
+        super().__init__(graph, dict.fromkeys(here, b""))
+        self._step = 0
+        self.on_sums: Callable[[int, str, Mapping[Span, Array]], None] | None = None
+        self.shared: Mapping[str, Collection[int]] = {}
+        self.repeats = 0
+
+    def do_make(self, vnode: str, state: bytes | None) -> int:
+        """See `StageRunner`."""
+        if state is None:
+            self.do_adopt(vnode, initial(self.graph.seed, vnode), 0)
+        else:
+            step = int.from_bytes(state[:_STEP_BYTES], "big")
+            self.do_adopt(vnode, state[_STEP_BYTES:], step)
+        return self._step
+
+    def do_adopt(self, vnode: str, state: bytes, step: int) -> None:
+        """See `StageRunner`."""
+        self.states[vnode] = state
+        self._step = step
+
+    def do_save(self, step: int, vnodes: Collection[str]) -> Mapping[str, bytes]:
+        """See `StageRunner`."""
+        if step != self._step:
+            raise LocalError(f"{self.graph.name} is at step {self._step} here, not {step}")
+        return {vnode: stored(self.states[vnode], step) for vnode in sorted(vnodes)}
+
+    def do_forward(
+        self, stage: int, step: int, micro_batch: int, inputs: Sequence[Array], samples: int
+    ) -> tuple[tuple[Array, ...], Metrics | None]:
+        """See `StageRunner`."""
+        found, metrics = self.forward(stage, step, micro_batch, _digests(inputs))
+        return tuple(map(tensor_of, found)), metrics
+
+    def do_backward(
+        self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array]
+    ) -> tuple[Array, ...]:
+        """See `StageRunner`."""
+        found = self.backward(stage, step, micro_batch, _digests(gradients))
+        self._share(step)
+        return tuple(map(tensor_of, found))
+
+    def _share(self, step: int) -> None:
+        for vnode, lanes in self.shared.items():
+            if (sums := self.sums(vnode, step, lanes)) and self.on_sums is not None:
+                self.on_sums(step, vnode, sums)
+
+    def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
+        """See `StageRunner`."""
+        self.take(step, totals)
+
+    def do_restart(
+        self,
+        lanes: Sequence[int],
+        from_step: int,
+        shared: Mapping[str, Collection[int]],
+        repeats: int,
+    ) -> None:
+        """See `StageRunner`: what is computed again comes out the same."""
+        self.shared, self.repeats = shared, repeats
+        for step in range(from_step, from_step + self.graph.window):
+            self._share(step)
+
+    def do_squares(self, step: int, vnodes: Collection[str]) -> list[float]:
+        """See `StageRunner`."""
+        return self.squares(step)
+
+    def do_apply(self, step: int, norm: float) -> None:
+        """See `StageRunner`."""
+        if step != self._step + 1:
+            raise LocalError(f"{self.graph.name} is at step {self._step} here: no {step}")
+        for vnode in self.states:
+            if not self.complete(vnode, step):
+                raise LocalError(f"{vnode} holds no gradients for step {step}")
+        self.apply(step, norm)
+        self._step = step
+
+
+def _digests(arrays: Sequence[Array]) -> list[bytes]:
+    return [array.tobytes()[:32] for array in arrays]
+
+
+def _hash(*parts: bytes) -> bytes:
+    return sha256(b"".join(len(part).to_bytes(4, "big") + part for part in parts))

@@ -1,0 +1,139 @@
+"""What one machine finds in the DHT and keeps there: a simple model, or the DHT that ships. Pure.
+
+In the model records arrive late, never, or outdated. It is for runs that do not test the DHT.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from p2pnet.dht import dht_events as ev
+from p2pnet.errors import UnreachableError
+from p2pnet.features.sim.environment.event_loop import running
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.nodes.dht_node import DhtNode
+from p2pnet.records.record import OpenRecord, open_record
+from p2pnet.v1 import common_pb2
+
+_SAY_AGAIN_S = 2.0
+_RECORD_S = 60.0
+_DELAY_S = 0.5  # at most
+_LOSS = 0.1  # of updates, in addition to those stopped by partitions
+
+
+class Records(Protocol):
+    """The records of the DHT, for one machine."""
+
+    async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
+        """Those under a key, newest first."""
+
+    async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
+        """Puts one and renews it; returns how many peers have it."""
+
+    def drop(self, key: bytes) -> None:
+        """Lets it expire."""
+
+
+class DhtRecords:
+    """Those of the DHT that ships, through the machine's node."""
+
+    def __init__(self, node: DhtNode) -> None:
+        self._node = node
+
+    async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
+        """See `Records`."""
+        result = await self._ask(lambda op_id: ev.Get(op_id, key, timeout_s))
+        return result.records if isinstance(result, ev.Records) else ()
+
+    async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
+        """See `Records`."""
+        machine = self._node.machine
+
+        def record() -> OpenRecord:
+            return open_record(make(), key, machine.wall_ms, is_ours=True)
+
+        result = await self._ask(lambda op_id: self._node.keeping(key, record, op_id))
+        return result.holders if isinstance(result, ev.Stored) else 0
+
+    def drop(self, key: bytes) -> None:
+        """See `Records`."""
+        self._node.unkeep(key)
+
+    async def _ask(self, make: Callable[[int], ev.Event]) -> ev.Result:
+        loop = running()
+        answer = loop.create_future()
+
+        def done(result: ev.Result) -> None:
+            if not answer.done():
+                loop.enter(answer.set_result, result)
+
+        self._node.start(make, done)
+        result: ev.Result = await answer
+        if isinstance(result, ev.Failed):
+            raise UnreachableError(f"the DHT request failed: {result.reason}")
+        return result
+
+
+class Hints:
+    """The model: a map of which each machine has a copy, somewhat delayed."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng: random.Random = world.rng_of("hints")
+        self._copies: dict[tuple[int, bytes], tuple[OpenRecord, float]] = {}  # with its end
+
+    def put(self, machine: Machine, record: OpenRecord) -> None:
+        """Stores a record, which expires unless it is put again."""
+        world, rng, until = self._world, self._rng, self._world.now + _RECORD_S
+        for other in world.machines:
+            if other is machine:
+                self._arrive(other, record, until)
+                continue
+            lost = rng.random() < _LOSS
+            if not lost and not world.links.parted(machine.number, other.number):
+                late_s = rng.uniform(0.0, _DELAY_S)
+                world.after(late_s, self._arrive, other, record, until)
+
+    def get(self, machine: Machine, key: bytes) -> OpenRecord | None:
+        """The record that this machine finds."""
+        record, until = self._copies.get((machine.number, key), (None, 0.0))
+        return record if until > self._world.now else None
+
+    def _arrive(self, machine: Machine, record: OpenRecord, until: float) -> None:
+        at = machine.number, record.key
+        known, ends = self._copies.get(at, (record, 0.0))
+        newer = (known.epoch, known.sequence) <= (record.epoch, record.sequence)
+        if newer or ends <= self._world.now:
+            self._copies[at] = record, until
+
+
+class HintedRecords:
+    """What the model knows."""
+
+    def __init__(self, machine: Machine, hints: Hints) -> None:
+        self._machine = machine
+        self._hints = hints
+        self._kept: dict[bytes, None] = {}
+
+    async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
+        """See `Records`."""
+        found = self._hints.get(self._machine, key)
+        return () if found is None else (found,)
+
+    async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
+        """See `Records`."""
+        self._kept[key] = None
+        self._say(open_record(make(), key, self._machine.wall_ms))
+        return 1
+
+    def drop(self, key: bytes) -> None:
+        """See `Records`."""
+        self._kept.pop(key, None)
+
+    def _say(self, record: OpenRecord) -> None:
+        if self._machine.alive and record.key in self._kept:
+            self._hints.put(self._machine, record)
+            self._machine.after(_SAY_AGAIN_S, self._say, record)

@@ -1,0 +1,241 @@
+"""Runs the DHT core on simulated machines, in place of its shell. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from p2pnet.base.core import Core, Tick
+from p2pnet.dht import dht_events as ev
+from p2pnet.dht import snapshot
+from p2pnet.dht import wire as kad_wire
+from p2pnet.dht.kademlia import Kademlia
+from p2pnet.dht.wire import Kind, Message
+from p2pnet.errors import MalformedError
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.nodes.core_driver import Driver
+from p2pnet.net.network import PeerInfo
+from p2pnet.records.record import OpenRecord
+
+DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
+RECORD_PROTOCOL = kad_wire.RECORD_PROTOCOL
+# As the shell has them.
+CHECK_TIMEOUT_S = 5.0
+CHECKS_MAX = 256
+_FILE = "records"
+
+
+class DhtNode(Driver[ev.Event, ev.Effect]):
+    """One peer of the DHT. Each restart of the machine creates a new `core`.
+
+    `save_s`: how often records stored for others are saved to the machine's disk; None: never.
+    """
+
+    protocol = DHT_PROTOCOL
+
+    def __init__(self, machine: Machine, *, save_s: float | None = None) -> None:
+        super().__init__(machine)
+        self.results: dict[int, ev.Result] = {}  # of operations, until `ask` takes them
+        self.requests = 0  # sent
+        self._then: dict[int, Callable[[ev.Result], None]] = {}
+        self._makers: dict[bytes, Callable[[], OpenRecord]] = {}
+        self._save_s = save_s
+        self._last_id = 0
+        self._reply: Message | MalformedError | None = None
+        self._checking: dict[str, None] = {}
+        self.core: Kademlia
+        machine.announces += (RECORD_PROTOCOL,)
+        machine.install(self)
+
+    # For scenarios
+
+    def meet(self, other: Machine) -> None:
+        """Tells it the address of a peer, such as a bootstrap peer. Takes a moment."""
+        self.seen(other.peer_id, other.addrs)
+
+    def seen(self, peer_id: str, addrs: Sequence[str] = (), *, hidden: bool | None = None) -> None:
+        """A peer is alive, or said to be: see `Dht.seen`."""
+        self.feed(ev.PeerMoved(peer_id, tuple(addrs), hidden))
+        self._consider(peer_id, tuple(addrs))
+
+    def gone(self, peer_id: str) -> None:
+        """A peer has left or failed."""
+        self.feed(ev.PeerGone(peer_id))
+
+    def start(
+        self, make: Callable[[int], ev.Event], then: Callable[[ev.Result], None] | None = None
+    ) -> int:
+        """Starts an operation, created with its id; the result goes to `then` or `results`."""
+        self._last_id += 1
+        if then is not None:
+            self._then[self._last_id] = then
+        self.feed(make(self._last_id))
+        return self._last_id
+
+    def ask(self, make: Callable[[int], ev.Event], *, limit_s: float = 60.0) -> ev.Result:
+        """Runs the world until an operation is done. AssertionError: not within `limit_s`."""
+        op_id = self.start(make)
+        took_s = self.machine.world.run(lambda: op_id in self.results, limit_s)
+        assert took_s is not None, f"not done within {limit_s} s of virtual time"
+        return self.results.pop(op_id)
+
+    def keep(self, key: bytes, make: Callable[[], OpenRecord]) -> None:
+        """Keeps a record alive: puts the one that `make` creates, and renews it in time."""
+        self.feed(self.keeping(key, make, 0))
+
+    def keeping(self, key: bytes, make: Callable[[], OpenRecord], op_id: int) -> ev.Event:
+        """The operation that does so, for `start`."""
+        self._makers[key] = make
+        return ev.Keep(make(), op_id)
+
+    def unkeep(self, key: bytes) -> None:
+        """Lets it expire."""
+        self._makers.pop(key, None)
+        self.feed(ev.Unkeep(key))
+
+    # Events
+
+    def feed(self, event: ev.Event) -> Sequence[ev.Effect]:
+        """Passes the core an event, and carries out the effects."""
+        match event:
+            case ev.RequestArrived(_, peer_id, message):
+                return self.hand_in(event, 12, peer_id.encode() + _digest(message))
+            case ev.ReplyArrived(rpc_id, message):
+                return self.hand_in(event, 13, b"%d " % rpc_id + _digest(message))
+            case ev.RequestFailed(rpc_id):
+                return self.hand_in(event, 14, b"%d" % rpc_id)
+            case ev.PeerSeen(peer_id) | ev.PeerMoved(peer_id) | ev.PeerGone(peer_id):
+                return self.hand_in(event, 15, type(event).__name__.encode() + peer_id.encode())
+            case ev.Put(op_id, record):
+                return self.hand_in(event, 16, b"%d " % op_id + record.signed.signature)
+            case ev.Keep(record, op_id):
+                return self.hand_in(event, 17, b"%d " % op_id + record.signed.signature)
+            case _:
+                return self.hand_in(event, 18, repr(event).encode())
+
+    def boot(self) -> None:
+        """See `Program`."""
+        self._checking.clear()
+        self._then.clear()
+        self._makers.clear()
+        machine = self.machine
+        rng = machine.world.rng_of("dht", machine.number, machine.boots)
+        self.core = Kademlia(machine.peer_id, rng, server=True)
+        kept = self.machine.disk.get(_FILE)
+        if kept is not None:
+            for part in snapshot.parse(kept, lambda: self.machine.wall_ms):
+                self.core.restore(part, self.machine.now)
+        self.booted()
+        self._save_later()
+
+    def connected(self, peer_id: str, addr: str) -> None:
+        """See `Program`."""
+        self.seen(peer_id)
+
+    def serve(self, peer_id: str, message: Message) -> Message | None:
+        """See `Program`."""
+        self._last_id += 1
+        self._reply = None
+        machine = self.machine
+        addr = machine.seen_at(peer_id)
+        self.feed(ev.RequestArrived(self._last_id, peer_id, message, machine.wall_ms, addr))
+        reply, self._reply = self._reply, None
+        if isinstance(reply, MalformedError):
+            raise reply
+        addrs = [peer.addrs for peer in message.closer[:1] if peer.peer_id == peer_id]
+        self._consider(peer_id, addrs[0] if addrs else ())
+        return None if reply is None else kad_wire.reply_with_us(reply, self._us())
+
+    def size_bytes(self, message: Message) -> int:
+        """See `Program`."""
+        return len(kad_wire.serialise(message))
+
+    def _save_later(self) -> None:
+        if self._save_s is not None:
+            self.machine.after(self._save_s, self._save)
+
+    def _save(self) -> None:
+        held = self.core.held(self.machine.now)
+        self.machine.disk[_FILE] = snapshot.serialise(held, self.machine.wall_ms)
+        self._save_later()
+
+    def _driven(self) -> Core[ev.Event | Tick, ev.Effect]:
+        return self.core
+
+    def _carry_out(self, effect: ev.Effect) -> None:
+        match effect:
+            case ev.SendRequest():
+                self._ask(effect)
+            case ev.SendReply(_, message):
+                self._reply = message
+            case ev.Refuse(_, reason):
+                self._reply = MalformedError(reason)
+            case ev.OperationDone(op_id, result):
+                then = self._then.pop(op_id, None)
+                if then is not None:
+                    then(result)
+                else:
+                    self.results[op_id] = result
+            case ev.Renew(key):
+                self._renew(key)
+            case _:
+                pass  # whether a connection is dead is the network's to say
+
+    def _ask(self, request: ev.SendRequest) -> None:
+        rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER
+        self.requests += 1
+
+        def done(message: Message | None, who: Machine | None) -> None:
+            if who is None:
+                self.feed(ev.RequestFailed(rpc_id))
+                return
+            holder, wall_ms = who.speaks(RECORD_PROTOCOL), self.machine.wall_ms
+            addr = self.machine.seen_at(who.peer_id)
+            self.feed(ev.ReplyArrived(rpc_id, message, holder, wall_ms, addr, who.addrs))
+
+        self.machine.world.wire.request(
+            self.machine,
+            request.peer.peer_id,
+            DHT_PROTOCOL,
+            kad_wire.request_with_us(request.message, self._us(), server=True),
+            timeout_s=request.timeout_s,
+            addrs=request.peer.addrs,
+            wants_reply=wants_reply,
+            done=done,
+        )
+
+    def _consider(self, peer_id: str, addrs: tuple[str, ...]) -> None:
+        """Checks whether a peer that we met serves the DHT, and so may enter the table."""
+        if (
+            not self.core.wants(peer_id)
+            or peer_id in self._checking
+            or len(self._checking) >= CHECKS_MAX
+        ):
+            return
+        self._checking[peer_id] = None
+
+        def done(reply: None, who: Machine | None) -> None:
+            self._checking.pop(peer_id, None)
+            if who is not None:
+                server, holder = who.speaks(DHT_PROTOCOL), who.speaks(RECORD_PROTOCOL)
+                addr = self.machine.seen_at(peer_id)
+                self.feed(ev.PeerSeen(peer_id, addrs or who.addrs, server, holder, addr))
+
+        self.machine.world.wire.connect(
+            self.machine, peer_id, addrs, timeout_s=CHECK_TIMEOUT_S, done=done
+        )
+
+    def _renew(self, key: bytes) -> None:
+        make = self._makers.get(key)
+        if make is not None:
+            self.keep(key, make)
+
+    def _us(self) -> PeerInfo:
+        return PeerInfo(self.peer_id, self.machine.addrs)
+
+
+def _digest(message: Message | None) -> bytes:
+    """The bytes that represent a message in the trace."""
+    if message is None:
+        return b""
+    peers = " ".join([peer.peer_id for peer in (*message.closer, *message.providers)])
+    return b"%d " % message.kind + message.key + (message.value or b"") + peers.encode()

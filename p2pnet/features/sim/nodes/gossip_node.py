@@ -1,0 +1,155 @@
+"""Runs the membership core on simulated machines, in place of its shell. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from p2pnet.base.core import Core, Tick
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.nodes.core_driver import Driver
+from p2pnet.gossip import gossip_events as ev
+from p2pnet.gossip.member_ring import Roster
+from p2pnet.gossip.membership import Membership
+from p2pnet.gossip.statements import Capabilities
+
+GOSSIP_PROTOCOL = "/p2pnet/gossip/1.0.0"
+
+# (node, change): called at each change that a node sees
+Watcher = Callable[["GossipNode", ev.MemberChanged], None]
+
+
+class GossipNode(Driver[ev.Event, ev.Effect]):
+    """One member. Each restart of the machine creates a new `core`."""
+
+    protocol = GOSSIP_PROTOCOL
+
+    def __init__(self, machine: Machine, *, config: ev.GossipConfig | None = None) -> None:
+        super().__init__(machine)
+        self.config = config or ev.GossipConfig()
+        self.watchers: list[Watcher] = []
+        self.synced: dict[str, None] = {}  # who told this process everything
+        self.core: Membership
+        machine.install(self)
+        machine.on_move.append(self._moved)
+
+    def _moved(self) -> None:
+        self.feed(ev.Describe(_description(self.machine)))
+
+    # For scenarios
+
+    def join(self, other: Machine) -> None:
+        """Syncs with a peer whose address is known, such as a bootstrap peer."""
+        self.machine.remembered[other.peer_id] = other.addrs[0]
+        self.feed(ev.SyncWith(other.peer_id))
+
+    def leave(self) -> None:
+        """Announces that it leaves; the process continues."""
+        self.feed(ev.Leave())
+
+    def members(self) -> list[ev.Member]:
+        """All members that it knows, itself included."""
+        return self.core.members()
+
+    def states(self) -> dict[str, ev.State]:
+        """The state of each member in its view, sorted by peer id."""
+        return {member.peer_id: member.state for member in self.core.members()}
+
+    def live(self) -> list[str]:
+        """The members that are live in its view, itself included."""
+        return [member.peer_id for member in self.core.members() if member.state.live]
+
+    # Events
+
+    def feed(self, event: ev.Event) -> Sequence[ev.Effect]:
+        """Passes the core an event, and carries out the effects.
+
+        Raises RemoteError: a request that no honest peer sends.
+        """
+        match event:
+            case ev.Request(peer_id, message):
+                return self.hand_in(event, 2, peer_id.encode() + message)
+            case ev.Answered(rpc_id, message):
+                return self.hand_in(event, 3, b"%d " % rpc_id + message)
+            case ev.Unanswered(rpc_id):
+                return self.hand_in(event, 4, b"%d" % rpc_id)
+            case ev.PeerConnected(peer_id):
+                return self.hand_in(event, 5, peer_id.encode())
+            case ev.PeerDisconnected(peer_id):
+                return self.hand_in(event, 6, peer_id.encode())
+            case _:
+                return self.hand_in(event, 7, repr(event).encode())
+
+    def boot(self) -> None:
+        """See `Program`."""
+        self.synced.clear()
+        self.core = fresh_membership(self)
+        self.booted()
+
+    def connected(self, peer_id: str, addr: str) -> None:
+        """See `Program`."""
+        self.feed(ev.PeerConnected(peer_id, addr))
+
+    def disconnected(self, peer_id: str) -> None:
+        """See `Program`."""
+        self.feed(ev.PeerDisconnected(peer_id))
+
+    def serve(self, peer_id: str, payload: bytes) -> bytes | None:
+        """See `Program`."""
+        for effect in self.feed(ev.Request(peer_id, payload)):
+            if isinstance(effect, ev.Reply):
+                return effect.message
+        return None
+
+    def size_bytes(self, payload: bytes) -> int:
+        """See `Program`."""
+        return len(payload)
+
+    def _driven(self) -> Core[ev.Event | Tick, ev.Effect]:
+        return self.core
+
+    def _carry_out(self, effect: ev.Effect) -> None:
+        if isinstance(effect, ev.Send):
+            self._ask(effect)
+        elif isinstance(effect, ev.MemberChanged):
+            for watcher in self.watchers:
+                watcher(self, effect)
+        elif isinstance(effect, ev.Synced):
+            self.synced[effect.peer_id] = None
+
+    def _ask(self, send: ev.Send) -> None:
+        rpc_id = send.rpc_id
+
+        def done(reply: bytes | None, who: Machine | None) -> None:
+            if who is None or reply is None:
+                self.feed(ev.Unanswered(rpc_id))
+            else:
+                self.feed(ev.Answered(rpc_id, reply))
+
+        self.machine.world.wire.request(
+            self.machine,
+            send.peer_id,
+            GOSSIP_PROTOCOL,
+            send.message,
+            timeout_s=send.timeout_s,
+            addrs=send.addrs,
+            done=done,
+        )
+
+
+def _description(machine: Machine) -> ev.Description:
+    relays = () if machine.home is None else machine.home.relays
+    return ev.Description(addrs=machine.addrs, capabilities=Capabilities(relays=relays))
+
+
+def fresh_membership(node: GossipNode, base: Roster | None = None) -> Membership:
+    """A core that knows no members, or those of a shared roster."""
+    machine = node.machine
+    return Membership(
+        machine.key,
+        incarnation=machine.wall_ms,
+        now=machine.now,
+        rng=machine.world.rng_of("gossip", machine.number, machine.boots),
+        description=_description(machine),
+        config=node.config,
+        base=base,
+    )

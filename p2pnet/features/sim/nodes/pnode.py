@@ -1,0 +1,488 @@
+"""PNodes above their network, on simulated machines: the shells that ship."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from p2pnet.base.keys import KeyPair
+from p2pnet.errors import NotFoundError, RefusedError
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.features.sim.environment.event_loop import ProcessLoop
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.nodes.compute import HashingRunner
+from p2pnet.features.sim.nodes.dht_model import Records
+from p2pnet.features.sim.nodes.membership_model import View
+from p2pnet.features.sim.nodes.rpc import Dialer, Server
+from p2pnet.gossip.statements import open_advert
+from p2pnet.hops.frames import Buffer, Request
+from p2pnet.hops.hops_shell import Answer
+from p2pnet.hops.peers import MemberView, Peers
+from p2pnet.log.network_log import Log, open_log
+from p2pnet.log.replication.replica import Forget, Keeper, Persist
+from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.net.rpc.channel import method_of
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.node.draining import Draining
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.leader_takeover import sightings_of
+from p2pnet.orchestrator.orchestrator_shell import Orchestrator
+from p2pnet.records.datasets import OpenDataset
+from p2pnet.records.manifest import network_id_of
+from p2pnet.records.record import OpenRecord
+from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.dataset_service import COPIES, DatasetKeeper, nearest
+from p2pnet.storage.transfers import Transfers
+from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.host_shell import Host
+from p2pnet.vnode.hosting.hosted_vnodes import Usage
+from p2pnet.vnode.hosting.tenancy_events import Persist as PersistTenancy
+from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
+
+M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+
+MEMORY_BYTES = 1 << 30
+NEAR_BYTES_PER_S = 300_000_000  # between machines in one place
+_CALL_TIMEOUT_S = 5.0
+
+
+class Process(Transfers):
+    """One process after another on a machine; implements `hops.peers.Peers` for their shells.
+
+    Attributes:
+        errors: that nobody caught, of all of them.
+    """
+
+    records: Records  # of the DHT
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.errors: list[str] = []
+        self.server = Server(machine)
+        self.dialer: Any = Dialer(machine)
+        machine.on_boot.append(self.boot)
+
+    def boot(self) -> None:
+        """A process begins with what the disk holds."""
+        self.loop = self.server.loop = ProcessLoop(self.machine, self.errors)
+        self.loop.enter(self._boot)
+
+    def _boot(self) -> None:
+        raise NotImplementedError
+
+    def begin(self, work: Coroutine[Any, Any, None]) -> None:
+        """Does something in this process, unless that is over."""
+        if self.loop.alive:
+            self.loop.enter(lambda: self.loop.create_task(work))
+        else:
+            work.close()
+
+    def open_log(self, manifest: common_pb2.Signed) -> Log:
+        """The log of a network, as this node reads and writes it."""
+        return open_log(self, network_id_of(manifest), manifest)
+
+    def _serve(self, part: Any) -> None:
+        for service, methods in part.services().items():
+            self.server.methods |= {f"{service}/{name}": it for name, it in methods.items()}
+
+    # As `Peers`
+
+    @property
+    def peer_id(self) -> str:
+        """The machine's."""
+        return self.machine.peer_id
+
+    @property
+    def keypair(self) -> KeyPair:
+        """See `Peers`."""
+        return self.machine.key
+
+    def now(self) -> float:
+        """See `Peers`."""
+        return self.machine.now
+
+    def advert(self) -> common_pb2.Signed | None:
+        """See `Peers`."""
+        return None
+
+    async def introduce(self, peer_id: str, advert: common_pb2.Signed) -> None:
+        """See `Peers`: everybody is known already."""
+        if open_advert(advert).peer_id != peer_id:
+            raise RefusedError("an advert that is somebody else's")
+
+    def members(self) -> Sequence[MemberView]:
+        """See `Peers`."""
+        return ()
+
+    async def call(self, peer_id: str, request: Asks[M], *, timeout_s: float) -> M:
+        """See `Peers`."""
+        method, reply_type = method_of(request)
+        reply: M = await self.dialer.call(
+            contact_of(peer_id), method, request, reply_type, timeout_s=timeout_s
+        )
+        return reply
+
+    async def hop(
+        self, peer_id: str, request: Request, payload: Buffer | None, *, timeout_s: float
+    ) -> Answer:
+        """See `Peers`."""
+        answer: Answer = await self.dialer.hop(
+            contact_of(peer_id), request, payload, timeout_s=timeout_s
+        )
+        return answer
+
+    def stream(
+        self, peer_id: str, method: str, reply_type: type[M], *, timeout_s: float
+    ) -> AbstractAsyncContextManager[Any]:
+        """See `Transfers`."""
+        stream: AbstractAsyncContextManager[Any]
+        stream = self.dialer.stream(contact_of(peer_id), method, reply_type, timeout_s=timeout_s)
+        return stream
+
+    async def find_records(self, key: bytes, *, timeout_s: float) -> Sequence[OpenRecord]:
+        """See `Peers`."""
+        return await self.records.find(key, timeout_s)
+
+    async def keep_record(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
+        """See `Peers`."""
+        return await self.records.keep(key, make)
+
+    async def drop_record(self, key: bytes) -> None:
+        """See `Peers`."""
+        self.records.drop(key)
+
+    async def provide(self, key: bytes) -> None:
+        """See `Peers`."""
+
+    def emit(self, event: str, **fields: Any) -> None:
+        """See `Peers`; who wants to know watches the cores."""
+
+
+def contact_of(peer_id: str) -> PeerContact:
+    """Machines find each other by their ids alone."""
+    return PeerContact(peer_id, (), b"")
+
+
+class KeepingNode(Process):
+    """One that only keeps logs. `learned` is called with each entry of which it learns."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        learned: Callable[[str, common_pb2.Signed], None] = lambda peer_id, entry: None,
+        disk: Disk | None = None,
+    ) -> None:
+        super().__init__(machine)
+        self._learned = learned
+        self._disk = disk or Disk(machine.disk)
+        self.boot()
+
+    def _boot(self) -> None:
+        self.keeper = self._disk.keeper(self.keypair, self._emit)
+        self._serve(self.keeper)
+
+    def _emit(self, event: str, network_id: str, slot: int) -> None:
+        (log,) = [log for log in self.keeper.histories() if log.network_id == network_id]
+        if (entry := log.entry(slot)) is not None:
+            self._learned(self.machine.peer_id, entry)
+
+
+class ShellNode(Process):
+    """All roles that a PNode has.
+
+    Args:
+        nodes: all of them, by peer id; this one is added.
+        compute: makes what computes, for each process: `Hashing`, or torch's `ComputeThread`.
+        disk: what outlasts a process; by default in memory.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        records: Records,
+        view: View,
+        nodes: dict[str, ShellNode],
+        *,
+        compute: Callable[[], ComputeThread],
+        disk: Disk | None = None,
+        memory_bytes: int = MEMORY_BYTES,
+        gflops: float = 1.0,
+        hosting: bool = True,
+        state_url: str = "",
+    ) -> None:
+        super().__init__(machine)
+        self.records = records
+        self.neighbours = AttachedGateways()
+        self._view = view
+        self._nodes = nodes
+        self._compute = compute
+        self._disk = disk or Disk(machine.disk)
+        self._memory_bytes = memory_bytes
+        self._gflops = gflops
+        self._hosting = hosting
+        self._state_url = state_url
+        self._said: tuple[Usage, MemberView] | None = None
+        nodes[machine.peer_id] = self
+        view.watchers.append(self._member_changed)
+        self.boot()
+
+    def register(self, dataset: OpenDataset, part: bytes) -> None:
+        """Has peers keep a dataset of one part, as `p2pnet data register` does."""
+        keepers = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
+
+        async def keep() -> None:
+            await self.put_blob(
+                keepers[0], part, network_id=dataset.dataset_id, timeout_s=_CALL_TIMEOUT_S
+            )
+            for keeper in keepers:
+                request = data_pb2.KeepRequest(dataset=dataset.signed, holders=keepers[:1])
+                await self.call(keeper, request, timeout_s=_CALL_TIMEOUT_S)
+
+        self.begin(keep())
+
+    def leave(self, then: Callable[[], None] | None = None) -> None:
+        """Moves everything away, as `p2pnet drain` does; then the process starts anew."""
+
+        async def drain() -> None:
+            keeps_for = [history.orchestrator for history in self.keeper.histories()]
+            await Draining(
+                self, self.host, self.orchestrator, lambda: keeps_for, lambda: None
+            ).drain()
+            self.machine.after(0.0, then or self.machine.restart)
+
+        self.begin(drain())
+
+    def _boot(self) -> None:
+        disk, machine = self._disk, self.machine
+        self.store = disk.blobs()
+        self.blobs = BlobKeeper(self.store, self, disk.guards, disk.blob_owners)
+        self.host = _Host(
+            self,
+            self._compute(),
+            self.blobs,
+            Breakpoints(False, self.emit),
+            memory_bytes=self._memory_bytes,
+            hosting=self._hosting,
+            state_url=self._state_url,
+            directory=disk.hosting,
+            neighbours=self.neighbours,
+        )
+        self.keeper = disk.keeper(self.keypair)
+        self.orchestrator = _Orchestrator(
+            self,
+            self._state_url,
+            sightings=lambda: sightings_of(self.keeper, self.host),
+            draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
+            records=disk.hosts,
+        )
+        self.datasets = disk.datasets(self, self.blobs)
+        for part in (self.host, self.blobs, self.keeper, self.orchestrator, self.datasets):
+            self._serve(part)
+        self.server.hop = self.host.hop
+        for each in (self.orchestrator, self.datasets):
+            machine.after(0.0, self.loop.enter, each.start)  # when all are there
+
+    def _member_changed(self, peer_id: str, alive: bool) -> None:
+        self.loop.enter(self.orchestrator.member_changed, peer_id, alive, "has failed")
+
+    def members(self) -> Sequence[MemberView]:
+        """See `Peers`: the living, and what they say of themselves is never out of date."""
+        return [self._nodes[peer_id].member() for peer_id in self._view.alive()]
+
+    def member(self) -> MemberView:
+        """This node as others see it."""
+        usage = self.host.usage
+        if self._said is None or self._said[0] is not usage:
+            self._said = usage, self._member(usage)
+        return self._said[1]
+
+    def _member(self, usage: Usage) -> MemberView:
+        return MemberView(
+            peer_id=self.machine.peer_id,
+            alive=True,
+            hosting=self._hosting,
+            addrs=self.machine.addrs,
+            cpus=1.0,
+            memory_bytes=self._memory_bytes,
+            memory_used_bytes=usage.memory_bytes,
+            gflops=self._gflops,
+            vnodes=usage.vnodes,
+            ip_group=self.machine.peer_id,
+            near_bytes_per_s=NEAR_BYTES_PER_S,
+        )
+
+
+# What only scenarios ask for
+
+
+class _Host(Host):
+    def hosted(self) -> list[pnode_pb2.HostedVNode]:
+        """The VNodes that run here."""
+        return [row for row in self._hosted.rows("") if not row.standby]
+
+
+class _Orchestrator(Orchestrator):
+    def conducted(self, network_id: str) -> ConductorState | None:
+        """What it knows of a network that it orchestrates."""
+        network = self._networks.get(network_id)
+        return None if network is None else network.state
+
+
+class Hashing(ComputeThread):
+    """Computes hashes in the place of tensors, each in a fixed time."""
+
+    make_runner = HashingRunner
+
+    def __init__(self, compute_s: float) -> None:
+        self.device, self.fingerprint = "cpu", ""
+        self.steps = 0
+        self._compute_s = compute_s
+        self._turn = asyncio.Lock()
+
+    async def run(self, fn: Callable[..., T], *args: Any) -> T:
+        async with self._turn:
+            await asyncio.sleep(self._compute_s)
+            return fn(*args)
+
+    async def warm(self) -> None:
+        pass
+
+
+# Disks
+
+
+class Disk:
+    """What a node keeps, in memory: `files` outlasts its processes."""
+
+    guards: Path | None = None
+    hosts: Path | None = None
+    blob_owners: Path | None = None
+
+    def __init__(self, files: dict[str, Any]) -> None:
+        self._files = files
+
+    def blobs(self) -> BlobStore:
+        """Its states."""
+        return _Blobs(self._files.setdefault("blobs", {}))
+
+    @property
+    def hosting(self) -> TenancyFiles | Path:
+        """What it knows of networks that it hosts."""
+        return _Tenancy(self._files.setdefault("hosting", {}))
+
+    def keeper(self, key: KeyPair, emit: Callable[..., None] | None = None) -> KeeperService:
+        """Its part of networks' logs."""
+        return _Keeper(key, self._files.setdefault("logs", {}), emit)
+
+    def datasets(self, swarm: Peers, blobs: BlobKeeper) -> DatasetKeeper:
+        """The datasets that it keeps."""
+        return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
+
+
+class Folder(Disk):
+    """The same in a directory, as a real node does."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.guards, self.hosts = path / "guards", path / "hosts"
+        self.blob_owners = path / "blob_owners"
+
+    def blobs(self) -> BlobStore:
+        """See `Disk`."""
+        return BlobStore(self._path / "blobs", MEMORY_BYTES)
+
+    @property
+    def hosting(self) -> TenancyFiles | Path:
+        """See `Disk`."""
+        return self._path / "hosting"
+
+    def keeper(self, key: KeyPair, emit: Callable[..., None] | None = None) -> KeeperService:
+        """See `Disk`."""
+        return KeeperService(key, self._path / "keeper", emit)
+
+    def datasets(self, swarm: Peers, blobs: BlobKeeper) -> DatasetKeeper:
+        """See `Disk`."""
+        return DatasetKeeper(swarm, blobs, self._path / "datasets")
+
+
+class _Blobs(BlobStore):
+    def __init__(self, blobs: dict[str, bytes]) -> None:
+        self._blobs = blobs
+
+    def put(self, data: bytes, digest: str = "") -> str:
+        self._blobs[digest] = data
+        return digest
+
+    def get(self, digest: str) -> bytes:
+        if digest not in self._blobs:
+            raise NotFoundError(f"the state {digest[:12]}… is not here")
+        return self._blobs[digest]
+
+    def has(self, digest: str) -> bool:
+        return digest in self._blobs
+
+    def drop(self, digest: str) -> None:
+        self._blobs.pop(digest, None)
+
+    def written_at(self) -> dict[str, float]:
+        return dict.fromkeys(self._blobs, 0.0)
+
+    def tidy(self) -> None:
+        pass
+
+
+class _Tenancy(TenancyFiles):
+    def __init__(self, files: dict[str, bytes]) -> None:
+        self._files = files
+
+    def read_all(self) -> dict[str, bytes]:
+        return dict(sorted(self._files.items()))
+
+    def write(self, effect: PersistTenancy) -> None:
+        if effect.data is None:
+            self._files.pop(effect.network_id, None)
+        else:
+            self._files[effect.network_id] = effect.data
+
+
+class _Datasets(DatasetKeeper):
+    def __init__(self, swarm: Peers, blobs: BlobKeeper, files: dict[str, bytes]) -> None:
+        super().__init__(swarm, blobs, Path("/nonexistent"))
+        self._files = files
+        for name, data in sorted(files.items()):
+            self._recall(name, lambda data=data: data)  # type: ignore[misc]
+
+    def _write(self, name: str, signed: common_pb2.Signed) -> None:
+        self._files[name] = signed.SerializeToString(deterministic=True)
+
+    def _unlink(self, name: str) -> None:
+        self._files.pop(name, None)
+
+
+class _Keeper(KeeperService):
+    def __init__(
+        self,
+        key: KeyPair,
+        files: dict[tuple[str, int], bytes],
+        emit: Callable[..., None] | None,
+    ) -> None:
+        super().__init__(key, Path("/nonexistent"), emit)
+        self._core = Keeper.load(key, files)
+        self._files = files
+
+    def _write(self, kept: Sequence[Persist | Forget]) -> None:
+        for effect in kept:
+            if isinstance(effect, Persist):
+                self._files[effect.network_id, effect.slot] = effect.data
+            else:
+                for name in [name for name in self._files if effect.covers(*name)]:
+                    del self._files[name]

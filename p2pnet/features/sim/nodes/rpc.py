@@ -1,0 +1,380 @@
+"""What shells stand on in a simulated world: gRPC between its machines, and their clocks.
+
+Messages cross as bytes. Lost ones come after TCP's time-outs; streams are ordered and complete, or
+over. A hop is a call of its own, though it shares a stream in reality.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from p2pnet.base import clock
+from p2pnet.base.keys import short
+from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError
+from p2pnet.features.sim.environment import streams
+from p2pnet.features.sim.environment.connections import Later
+from p2pnet.features.sim.environment.event_loop import ProcessLoop, current, running
+from p2pnet.features.sim.environment.machine import WALL_MS, Machine, Program
+from p2pnet.features.sim.environment.streams import End
+from p2pnet.features.sim.environment.world import World
+from p2pnet.hops.frames import Buffer, Request
+from p2pnet.hops.hops_shell import Answer, Handler
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.net.rpc.server import Caller, Method, refusal_for, refusal_of
+from p2pnet.v1 import vnode_pb2
+
+M = TypeVar("M", bound=Message)
+
+PROTOCOL = "calls"
+CALL = 40  # in the trace
+HOP = "VNode/Hop"
+_OPEN_TIMEOUT_S = 5.0
+_ALMOST_S = 0.001
+
+# (method, request, reply): what was answered
+Witness = Callable[[str, bytes, bytes], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Packet:
+    """A hop's message, or its answer, with the bytes that it carries."""
+
+    kind: type[Message]
+    message: bytes
+    payload: bytes | None
+
+    @classmethod
+    def of(cls, message: Message, payload: Buffer | None = None) -> Packet:
+        """What crosses of a message."""
+        data = None if payload is None else bytes(payload)
+        return cls(type(message), message.SerializeToString(deterministic=True), data)
+
+    @property
+    def data(self) -> memoryview | None:
+        """What it carries."""
+        return None if self.payload is None else memoryview(self.payload)
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """What gRPC makes of a handler's error."""
+
+    why: str
+
+
+class Server(Program):
+    """What one machine answers.
+
+    Attributes:
+        methods: by "Service/Method"; `hop` answers hops.
+        loop: of the process that answers.
+        witness: is told of each answer.
+        caller: makes a `Caller` of a peer id and a time limit.
+        replays: the share of requests that are replayed once more, up to `replay_s` later.
+    """
+
+    protocol = PROTOCOL
+
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
+        self.methods: dict[str, Method] = {}
+        self.hop: Handler
+        self.loop: ProcessLoop
+        self.witness: Witness = lambda method, request, reply: None
+        self.caller: Callable[[str, float], Caller] = Caller
+        self.replays = 0.0
+        self.replay_s = 5.0
+        self._rng: random.Random = machine.world.rng_of("replays", machine.number)
+        machine.install(self)
+
+    # As a `Program`
+
+    def serve(self, peer_id: str, payload: Any) -> Later:
+        """See `Program`."""
+        if self.replays and self._rng.random() < self.replays:
+            late_s = self._rng.uniform(0.0, self.replay_s)
+            self.machine.after(late_s, self._serve, peer_id, *payload)
+        return self._serve(peer_id, *payload)
+
+    def size_bytes(self, payload: Any) -> int:
+        """See `Program`."""
+        return len(_bytes(payload[1] if isinstance(payload, tuple) else payload))
+
+    # Answering
+
+    def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Later:
+        machine, later = self.machine, Later()
+        machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode() + _bytes(request))
+        if isinstance(request, End):
+            # Else the request came twice, or after its caller gave up: nothing would end its task.
+            if request.heard is None and request.open:
+                self.loop.enter(self._stream, peer_id, method, request)
+            later.answer(b"")
+        elif isinstance(request, Packet):
+            self.loop.enter(self._hop, self.caller(peer_id, timeout_s), request, later)
+        else:
+            answer = self._answer(self.caller(peer_id, timeout_s), method, request, later)
+            self.loop.enter(lambda: self.loop.create_task(answer))
+        return later
+
+    async def _answer(self, who: Caller, method: str, raw: bytes, later: Later) -> None:
+        written: list[bytes] = []
+
+        async def requests() -> AsyncIterator[bytes]:
+            yield raw
+
+        async def write(reply: bytes) -> None:
+            written.append(reply)
+
+        try:
+            reply = await self._method(method).run(requests(), who, write)
+        except Exception as error:
+            later.answer(self._refused(method, error))
+        else:
+            answer = written[0] if reply is None else reply
+            self.witness(method, raw, answer)
+            later.answer(answer)
+
+    def _stream(self, peer_id: str, method: str, end: End) -> None:
+        came: asyncio.Queue[bytes | None] = asyncio.Queue()
+
+        async def requests() -> AsyncIterator[bytes]:
+            while (raw := await came.get()) is not None:
+                yield raw
+
+        async def write(reply: bytes) -> None:
+            end.send(reply)
+
+        async def run() -> None:
+            over: Refused | None = None
+            try:
+                served = self._method(method)
+                await served.run(requests(), self.caller(peer_id, served.timeout_s), write)
+            except Exception as error:
+                over = self._refused(method, error)
+            finally:
+                if loop.alive:
+                    end.close(over)
+
+        loop = self.loop
+        task = loop.create_task(run())
+        end.heard = lambda raw: loop.enter(came.put_nowait, raw)
+        end.ended = lambda why: loop.enter(task.cancel)
+
+    def _method(self, name: str) -> Method:
+        if name not in self.methods:
+            raise RemoteError(f"there is no method {name}")
+        return self.methods[name]
+
+    def _hop(self, who: Caller, packet: Packet, later: Later) -> None:
+        async def wait(found: Awaitable[Any]) -> None:
+            try:
+                later.answer(Packet.of(*await found))
+            except Exception as error:
+                fail(error)
+
+        def fail(error: Exception) -> None:
+            self._refused(HOP, error)
+            refused = vnode_pb2.HopReply(refusal=refusal_for(error), reads_also=True)
+            later.answer(Packet.of(refused))
+
+        request: Any = packet.kind.FromString(packet.message)
+        try:
+            found = self.hop(request, packet.data, who)
+        except Exception as error:
+            fail(error)
+        else:
+            if isinstance(found, tuple):
+                later.answer(Packet.of(*found))
+            else:
+                self.loop.create_task(wait(found))
+
+    def _refused(self, method: str, error: Exception) -> Refused:
+        if not isinstance(error, (P2PNetError, TimeoutError)):
+            self.loop.errors.append(f"{method}: {type(error).__name__}: {error}")
+        return Refused(refusal_of(error)[1])
+
+
+def _bytes(message: Any) -> bytes:
+    if isinstance(message, Packet):
+        return message.message + (message.payload or b"")
+    return message if isinstance(message, bytes) else b""
+
+
+class Dialer:
+    """Calls from a machine, by whichever task; `net.dialer.Dialer` and `hops_shell.Hops` in one.
+
+    `where`: the addresses at which the machine knows a peer.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self.where: Callable[[str], Sequence[str]] = self._anywhere
+        self._machine = machine
+        machine.world.wire.repeated[PROTOCOL] = None
+
+    async def call(
+        self,
+        contact: PeerContact,
+        method: str,
+        request: Message,
+        reply_type: type[M],
+        *,
+        timeout_s: float,
+    ) -> M:
+        """See `net.dialer.Dialer`."""
+        raw = request.SerializeToString(deterministic=True)
+        return reply_type.FromString(await self._ask(contact.peer_id, method, raw, timeout_s))
+
+    async def hop(
+        self, contact: PeerContact, request: Request, payload: Buffer | None, *, timeout_s: float
+    ) -> Answer:
+        """See `Hops`."""
+        reply = await self._ask(contact.peer_id, HOP, Packet.of(request, payload), timeout_s)
+        return vnode_pb2.HopReply.FromString(reply.message), reply.data
+
+    @asynccontextmanager
+    async def stream(
+        self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
+    ) -> AsyncIterator[MessageStream[M]]:
+        """See `net.dialer.Dialer`."""
+        machine, peer_id = self._machine, contact.peer_id
+        if (other := machine.world.by_id.get(peer_id)) is None:
+            raise UnreachableError(f"peer {short(peer_id)} is unknown")
+        mine, theirs = streams.pair(machine, other)
+        loop = running()
+        stream = MessageStream(loop, mine, reply_type)
+        try:
+            await self._ask(peer_id, method, theirs, min(timeout_s, _OPEN_TIMEOUT_S))
+            if (line := machine.lines.get(peer_id)) is not None:
+                mine.lead(line)
+            yield stream
+        finally:
+            if loop.alive:
+                mine.close()
+
+    async def forget(self, peer_id: str) -> None:
+        """See `net.dialer.Dialer`; connections are the machine's."""
+
+    async def close(self) -> None:
+        """See `net.dialer.Dialer`."""
+
+    async def _ask(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Any:
+        loop, machine = running(), self._machine
+        until = loop.time() + timeout_s
+        answer: asyncio.Future[Any] = loop.create_future()
+
+        def done(reply: Any) -> None:
+            if not answer.done():
+                loop.enter(answer.set_result, reply)
+
+        if not (loop.alive and machine.alive):
+            pass  # it has died within the call that it is in
+        elif peer_id == machine.peer_id:
+            # A node calls itself without a socket, but not within its own call either.
+            machine.after(0.0, self._ask_here, (method, request, timeout_s), done)
+        else:
+            machine.world.wire.request(
+                machine,
+                peer_id,
+                PROTOCOL,
+                (method, request, timeout_s),
+                timeout_s=timeout_s,
+                addrs=self.where(peer_id),
+                done=lambda reply, who: done(reply if who is not None else None),
+            )
+        reply = await answer
+        if reply is None:
+            late = loop.time() >= until - _ALMOST_S
+            who = f"peer {short(peer_id)}"
+            raise UnreachableError(
+                f"{who} did not answer in time" if late else f"cannot reach {who}"
+            )
+        if isinstance(reply, Refused):
+            raise RefusedError(f"the peer refused: {reply.why}")
+        return reply
+
+    def _ask_here(self, payload: Any, done: Callable[[Any], None]) -> None:
+        machine = self._machine
+        boots, later = machine.boots, machine.programs[PROTOCOL].serve(machine.peer_id, payload)
+        later.then(lambda what, good: machine.does(boots, done, what if good else None))
+
+    def _anywhere(self, peer_id: str) -> Sequence[str]:
+        other = self._machine.world.by_id.get(peer_id)
+        return () if other is None else other.addrs
+
+
+class MessageStream(Generic[M]):
+    """What `Dialer.stream` opens: as much of `net.channel.Stream` as its callers need."""
+
+    def __init__(self, loop: ProcessLoop, end: End, reply_type: type[M]) -> None:
+        self._end = end
+        self._reply_type = reply_type
+        self._came: asyncio.Queue[bytes | P2PNetError | None] = asyncio.Queue()
+        end.heard = lambda raw: loop.enter(self._came.put_nowait, raw)
+        end.ended = lambda why: loop.enter(self._came.put_nowait, _error_of(why))
+
+    def reset(self) -> None:
+        """The connection breaks."""
+        self._end.reset("the connection was lost")
+
+    async def write(self, message: Message) -> None:
+        """Sends a message."""
+        self._end.send(message.SerializeToString(deterministic=True))
+
+    async def done_writing(self) -> None:
+        """Says that it was the last one."""
+        self._end.send(None)
+
+    async def read(self, *, timeout_s: float | None = None) -> M | None:
+        """The next one, or None after the last; raises why the stream is over."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                raw = await self._came.get()
+        except TimeoutError:
+            raise UnreachableError("the peer sent nothing in time") from None
+        if isinstance(raw, bytes):
+            return self._reply_type.FromString(raw)
+        self._came.put_nowait(raw)  # it stays over
+        if raw is not None:
+            raise raw
+        return None
+
+
+def _error_of(why: object) -> P2PNetError | None:
+    if isinstance(why, Refused):
+        return RefusedError(f"the peer refused: {why.why}")
+    return None if why is None else UnreachableError(str(why))
+
+
+class Clocks(clock.Clocks):
+    """Those of the machine whose process runs."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def now(self) -> float:
+        """See `clock.now`."""
+        loop = current()
+        return loop.machine.now if loop is not None else self._world.now
+
+    def wall_ms(self) -> int:
+        """See `clock.wall_ms`."""
+        loop = current()
+        return loop.machine.wall_ms if loop is not None else WALL_MS
+
+
+@contextmanager
+def clocks_of(world: World) -> Iterator[None]:
+    """As long as this lasts, the shells' clocks are the machines'."""
+    usual, clock.clocks = clock.clocks, Clocks(world)
+    try:
+        yield
+    finally:
+        clock.clocks = usual

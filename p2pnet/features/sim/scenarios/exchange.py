@@ -1,0 +1,168 @@
+"""Copies exchange gradients over links of limited bandwidth: how long is a step? Pure.
+
+Each machine computes one lane and gives its sum to the shipped `Exchange`. Links do what parallel
+connections do to one: a machine sends to all others in turns, packet by packet, and receives what
+comes first.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Mapping
+
+import numpy as np
+
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.graph.shards import Lineup
+from p2pnet.graph.spec import load_spec
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.training.all_reduce import Exchange, Send
+
+_VNODE = "fc"
+_WIDTH = 1024  # its weights are cut for 100 copies, as those of larger networks are
+_PACKET_BYTES = 1 << 16
+_LIMIT_S = 1e6
+_OVERHEAD = 1.25  # by which a step may take longer than calculated
+
+
+class _Link:
+    """A machine's way to the others: so many bytes a second out, and as many in."""
+
+    def __init__(
+        self, world: World, machine: Machine, bytes_s: float, deliver: Callable[[Send], None]
+    ) -> None:
+        self._world = world
+        self._machine = machine
+        self._bytes_s = bytes_s
+        self._deliver = deliver  # called at the receiver
+        self._waiting: dict[_Link, deque[tuple[float, Send]]] = {}  # bytes left of each
+        self._turns: deque[_Link] = deque()
+        self._sending = False
+        self._busy_until = 0.0  # receiving
+
+    def send(self, to: _Link, send: Send, size_bytes: float) -> None:
+        """Sends something once it is its turn."""
+        if to not in self._waiting:
+            self._waiting[to] = deque()
+            self._turns.append(to)
+        self._waiting[to].append((size_bytes, send))
+        if not self._sending:
+            self._next()
+
+    def _next(self) -> None:
+        self._sending = bool(self._turns)
+        if self._turns:
+            to = self._turns.popleft()
+            packet_bytes = min(_PACKET_BYTES, self._waiting[to][0][0])
+            self._world.after(packet_bytes / self._bytes_s, self._sent, to, packet_bytes)
+
+    def _sent(self, to: _Link, packet_bytes: float) -> None:
+        left_bytes, send = self._waiting[to].popleft()
+        if left_bytes > packet_bytes:
+            self._waiting[to].appendleft((left_bytes - packet_bytes, send))
+        come = to._receive(packet_bytes)
+        if left_bytes <= packet_bytes:
+            delay_s = self._world.links.base_s(self._machine, to._machine)
+            self._world.at(come + delay_s, to._deliver, send)
+        if self._waiting[to]:
+            self._turns.append(to)
+        else:
+            del self._waiting[to]
+        self._next()
+
+    def _receive(self, packet_bytes: float) -> float:
+        """When a packet has come in."""
+        self._busy_until = max(self._busy_until, self._world.now) + packet_bytes / self._bytes_s
+        return self._busy_until
+
+
+class _Step:
+    """One step of a network with a copy on each machine."""
+
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.world = World(seed)
+        machines = [self.world.machine() for _ in range(nodes)]
+        hosts = tuple(machine.peer_id for machine in machines)
+        config = {"in_features": _WIDTH, "out_features": _WIDTH}
+        spec = {
+            "name": "copies",
+            "inputs": {"x": {"shape": [_WIDTH]}},
+            "nodes": [{"id": _VNODE, "type": "Linear", "config": config}],
+            "loss": {"id": "loss", "type": "MSELoss"},
+            "optimizer": {"type": "SGD", "lr": 0.1},
+        }
+        # More than a spec may ask for: what would more copies bring?
+        graph = dataclasses.replace(load_spec(spec), lanes=nodes, micro_batches=nodes)
+        self._size = graph.gradient_values(_VNODE)
+        self._scale = options["mbytes"] * 1e6 / self._size  # bytes a number stands for
+        lineup = Lineup(nodes, {_VNODE: hosts, "loss": hosts})
+        self.cores = {host: Exchange(graph, host, lineup) for host in hosts}
+        bytes_s = options["mbit_s"] * 1e6 / 8
+        self._links = {
+            machine.peer_id: _Link(self.world, machine, bytes_s, self._receiver(machine))
+            for machine in machines
+        }
+        self.done_s: dict[str, float] = {}
+        for lane, machine in enumerate(machines):
+            self.world.at(options["compute_s"] / nodes, self._computed, lane, machine.peer_id)
+
+    def _computed(self, lane: int, host: str) -> None:
+        gradients: Array = np.broadcast_to(np.float32(lane + 1), self._size)
+        self._carry_out(host, self.cores[host].computed(1, _VNODE, {(lane, lane + 1): gradients}))
+
+    def _receiver(self, machine: Machine) -> Callable[[Send], None]:
+        def arrived(send: Send) -> None:
+            self.world.note(machine.number, 0, b"%d %d %d" % (send.part, *send.span))
+            core = self.cores[machine.peer_id]
+            sends = core.arrived(send.step, send.vnode, send.part, send.span, send.values)
+            self._carry_out(machine.peer_id, sends)
+
+        return arrived
+
+    def _carry_out(self, host: str, sends: list[Send]) -> None:
+        for send in sends:
+            self._links[host].send(self._links[send.to], send, len(send.values) * self._scale)
+            self.cores[host].delivered(send)  # those who wait for it have their own clock
+        if self.cores[host].gathered():
+            self.done_s[host] = self.world.now
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    nodes = report.nodes
+    step = _Step(nodes, report.seed, options)
+    step.world.run(lambda: len(step.done_s) == nodes, _LIMIT_S)
+    took_s = max(step.done_s.values(), default=0.0)
+    transfer_s = 2 * options["mbytes"] * 8 / options["mbit_s"] * (nodes - 1) / nodes
+    calculated_s = options["compute_s"] / nodes + transfer_s
+    report.trace = step.world.trace
+    report.figures = {
+        "step s": took_s,
+        "calculated s": calculated_s,
+        "times as fast as one machine": options["compute_s"] / took_s if took_s else 0.0,
+    }
+    total = np.float32(nodes * (nodes + 1) // 2)
+    right = [host for host in step.done_s if (step.cores[host].totals(1)[_VNODE] == total).all()]
+    report.expect(
+        len(right) == nodes,
+        f"{len(right)} of {nodes} copies have the right gradients",
+    )
+    report.expect(
+        took_s <= _OVERHEAD * calculated_s, f"a step takes {took_s:.3g} s, not {calculated_s:.3g}"
+    )
+
+
+SCENARIO = Scenario(
+    "exchange",
+    "copies add up their gradients over slow links: how long is a step?",
+    _run,
+    nodes=100,
+    nodes_max=200,
+    options={
+        "mbit_s": 100.0,  # of each machine's link, out and in
+        "mbytes": 43.0,  # of gradients
+        "compute_s": 60.0,  # of one machine for the whole batch
+    },
+)

@@ -1,0 +1,209 @@
+"""Several writers compete for one log on keepers that die, return and are replaced. Pure.
+
+It consists almost only of claims and commits, a hundred times as often as in a network that trains.
+Afterwards `features/sim/checker.py` judges what everybody was told.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from p2pnet.base.keys import sha256
+from p2pnet.errors import P2PNetError, RemoteError
+from p2pnet.features.sim.checker import Acknowledged, Decided, Recording, check
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.faults import Faults, any_clock, any_world
+from p2pnet.features.sim.sample_networks import manifest_of
+from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.log.history import History
+from p2pnet.log.new_entries import new_claim, new_commit
+from p2pnet.records.manifest import network_id_of
+from p2pnet.v1 import common_pb2, log_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.features.sim.nodes.pnode import KeepingNode
+
+_KEEPERS = 3
+_PAUSE_S = 0.3  # between two things that a writer does, on average
+_GRAPH = b"{}"
+_STORM_PAUSE_S = 0.06
+_DIES_THEN = 0.2  # a writer, as soon as it hears that its entry is decided
+_FAULTS = 0.2  # of what strikes; the rest are restarts
+_CALM_S = 60.0
+
+
+class _Writer:
+    """Repeatedly reads, claims and commits; a restart loses its memory."""
+
+    def __init__(self, storm: _Storm, node: KeepingNode) -> None:
+        self._storm = storm
+        self._node = node
+        self._rng: random.Random = node.machine.world.rng_of("writer", node.machine.number)
+        self.history = History(storm.network_id)
+        node.machine.on_boot.append(self.boot)
+        self.boot()
+
+    def boot(self) -> None:
+        self._log = self._node.open_log(self._storm.manifest)
+        self._next = 1  # the first slot that it has not read
+        self._later()
+
+    def _later(self) -> None:
+        pause_s = self._rng.expovariate(1.0 / _PAUSE_S)
+        self._node.machine.after(pause_s, lambda: self._node.begin(self._write()))
+
+    async def _write(self) -> None:
+        storm, key = self._storm, self._node.keypair
+        try:
+            history = self.history = await self._log.history()
+            for known in history.since(self._next):
+                storm.told(key.peer_id, known)
+            self._next = history.next_slot
+            entry = self._entry(history)
+            storm.tried += 1
+            decided = await self._log.append(history, entry)
+        except P2PNetError:  # its keepers cannot be reached, or somebody was faster
+            pass
+        else:
+            storm.told(key.peer_id, decided)
+            if decided == entry:
+                storm.recording.note(Acknowledged(key.peer_id, entry))
+                storm.acknowledged += 1
+        self._later()
+
+    def _entry(self, history: History) -> common_pb2.Signed:
+        storm, key = self._storm, self._node.keypair
+        keepers = storm.next_keepers(history, self._rng)
+        mine = history.orchestrator == key.peer_id
+        if not history.epoch or not mine or self._rng.random() < 0.2:
+            genesis = None if history.epoch else log_pb2.Genesis(graph=_GRAPH)
+            return new_claim(
+                history, key, storm.manifest, placement={}, keepers=keepers, genesis=genesis
+            )
+        step = 1 + (int(history.commit.step) if history.commit is not None else 0)
+        ref = common_pb2.BlobRef(digest=sha256(b"%d" % step), size_bytes=1)
+        return new_commit(history, key, step, {"only": ref}, keepers=keepers)
+
+
+class _Storm:
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.options = options
+        self.world, self.rng = world, _ = any_world(seed, "storm")
+        world.links.loss = self.rng.uniform(0.0, 0.3)
+        self.tried = self.acknowledged = 0
+        self.storming = True
+        self.machines = [
+            world.machine(clock=any_clock(self.rng, wrong=self.rng.random() < 0.5))
+            for _ in range(nodes)
+        ]
+        self.keepers = tuple(sorted(m.peer_id for m in self.machines[:_KEEPERS]))
+        self.manifest = manifest_of("race", sha256(_GRAPH), self.keepers)
+        self.network_id = network_id_of(self.manifest)
+        self.recording = Recording(self.network_id)
+        self.writers: list[_Writer] = []
+        self.nodes: list[KeepingNode] = []
+        # A keeper that has lost its disk must be a new one: Paxos relies on its memory.
+        self.faults = Faults(world, self.machines, world.rng_of("faults"), keep_disks=True)
+
+    def _begin(self) -> None:
+        """Starts the keepers, and those of them that write."""
+        from p2pnet.features.sim.nodes.pnode import KeepingNode
+
+        for machine in self.machines:
+            node = KeepingNode(machine, self.told)
+            self.nodes.append(node)
+            node.server.replays = self.options["replays"]
+            if len(self.writers) < self.options["writers"]:
+                self.writers.append(_Writer(self, node))
+
+    def told(self, peer_id: str, entry: common_pb2.Signed) -> None:
+        """A peer learned that an entry is decided."""
+        self.recording.note(Decided(peer_id, entry))
+        writer = self.world.by_id[peer_id]
+        if not self.storming or writer.key.public_key != entry.public_key:
+            return
+        if self.rng.random() < _DIES_THEN:
+            # The worst moment: only the writer knows of the decision, and keepers must remember it.
+            writer.kill()
+            self.world.after(self.rng.uniform(0.1, 2.0), writer.restart)
+            for keeper in self.rng.sample(self._keeping(), 2):
+                self.world.after(0.0, keeper.restart)
+
+    def next_keepers(self, history: History, rng: random.Random) -> tuple[str, ...]:
+        """The next keepers; sometimes one of them is replaced."""
+        keepers = list(history.keepers or self.keepers)
+        others = [m.peer_id for m in self.machines if m.alive and m.peer_id not in keepers]
+        if others and rng.random() < 0.2:
+            keepers[rng.randrange(len(keepers))] = rng.choice(others)
+        return tuple(sorted(keepers))
+
+    def _keeping(self) -> list[Machine]:
+        """The keepers of the newest slot known to anybody."""
+        newest = max((w.history for w in self.writers), key=lambda h: h.next_slot)
+        return [self.world.by_id[keeper] for keeper in newest.keepers or self.keepers]
+
+    def play(self) -> None:
+        """Everything at once; then all is well, and somebody has to get something written."""
+        self._begin()
+        end = self.world.now + self.options["storm_s"]
+        while self.world.now < end:
+            self.world.run_for(self.rng.expovariate(1.0 / _STORM_PAUSE_S))
+            what = self.rng.random()
+            if what < _FAULTS:
+                self.faults.strike()
+            else:  # what a keeper promised and accepted has to outlive its process
+                self.rng.choice(self._keeping()).restart()
+        self.storming = False
+        self.faults.cease()
+        for machine in self.machines:
+            if not machine.alive:
+                machine.restart()
+        before = self.acknowledged
+        self.world.run(lambda: self.acknowledged >= before + 2, _CALM_S, every_s=0.5)
+        if self.acknowledged < before + 2:
+            raise RemoteError(f"nothing is written any more, {_CALM_S:g} s after the last fault")
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    # Here, because shells load gRPC, and other scenarios should not wait for that.
+    from p2pnet.features.sim.nodes.rpc import clocks_of
+
+    storm = _Storm(report.nodes, report.seed, options)
+    try:
+        with clocks_of(storm.world):
+            storm.play()
+            for machine in storm.machines:
+                machine.vanish()
+    except Exception as error:  # a core may raise anything: that is what is looked for
+        report.failures.append(f"at {storm.world.now:.3f} s: {type(error).__name__}: {error}")
+    report.failures += [error for node in storm.nodes for error in node.errors]
+    report.failures += [str(violation) for violation in check(storm.recording)]
+    report.trace = storm.world.trace
+    report.figures = {
+        "virtual seconds": storm.world.now,
+        "events": storm.world.events,
+        "faults": len(storm.faults.log),
+        "entries tried": storm.tried,
+        "entries acknowledged": storm.acknowledged,
+        "slots": max(writer.history.next_slot - 1 for writer in storm.writers),
+    }
+    if options["log"]:
+        report.figures |= {f"{at:9.3f} s": what for at, what in storm.faults.log}
+
+
+SCENARIO = Scenario(
+    "log",
+    "writers race for one log while its keepers die and are replaced: one history?",
+    _run,
+    nodes=6,
+    nodes_min=4,
+    nodes_max=64,
+    options={
+        "writers": 3.0,
+        "storm_s": 8.0,
+        "replays": 0.05,  # the share of messages that come again later
+        "log": 0.0,  # 1: list the faults
+    },
+)

@@ -1,0 +1,197 @@
+"""All machines are switched off, and started again by `join` alone (RELIABILITY, R27).
+
+They stop in the middle of whatever they do: all at once, or each after it has moved its VNodes
+away. Some stay off, but never most of those who keep the network's log, nor all who have a copy of
+something. The members, a dataset and the network must be there again, and the network is then
+trained to its end. At last those who stayed away come back, too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from p2pnet.base.keys import sha256
+from p2pnet.dht import dht_events as ev
+from p2pnet.features.sim.environment.links import Links
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.sample_networks import OWNER
+from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.records.datasets import OpenDataset, sign_dataset
+from p2pnet.records.keyspace import dataset_key, network_key
+from p2pnet.v1 import records_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.features.sim.job import Job
+
+READY_S = 30.0  # T is 1 s
+_LIMIT_S = 200.0
+_BEFORE_S = 10.0
+_LEAVE_S = 10.0
+_GOODBYE_S = 1.0
+_SAVE_S = 2.0
+_LOOK_S = 0.25
+_CALL_TIMEOUT_S = 5.0
+
+
+class _Nights:
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.options = options
+        world = self.world = World(seed, Links(loss=0.01))
+        self.rng = world.rng_of("nights")
+        self.peers = acquainted(world, nodes, save_s=_SAVE_S)
+        for peer in self.peers:
+            peer.bootstrap = []  # `join` is the only command
+        self.drill = Drill(world, self.peers)
+        self.swarm = self.drill.swarm
+        self.ready_s: list[float] = []
+        self.dataset: OpenDataset
+        self.job: Job
+
+    def play(self, report: Report) -> None:
+        """Some nights; then the network is trained to its end."""
+        nights = round(self.options["nights"])
+        steps = round(self.options["steps"])
+        self.world.run_for(_BEFORE_S)
+        self._register()
+        self.job = self.swarm.submit(steps=steps, vnodes=3, cut_every=2)
+        for _ in range(nights):
+            self.world.run_for(self.rng.uniform(0.5, 2.0) + self.rng.choice((0.0, 5.0)))
+            self._stop()
+            self.world.run_for(self.options["off_s"])
+            away = self._away()
+            self._start([peer for peer in self.peers if peer not in away])
+            self._ready(report, "after the night")
+            self._start(away)
+            self._ready(report, "when the last were back")
+            if self.job.done:
+                break
+            here = next(n for n, peer in enumerate(self.peers) if peer.machine.alive)
+            self.swarm.feed(self.job, (here,))
+        self.drill.finish(report, _LIMIT_S)
+
+    def _register(self) -> None:
+        """Has some nodes keep a dataset."""
+        node, part = self.swarm.nodes[0], b"two samples"
+        dataset = self.dataset = sign_dataset(
+            OWNER,
+            name="mine",
+            samples=2,
+            part_samples=2,
+            parts=[sha256(part)],
+            size_bytes=len(part),
+            columns=[records_pb2.Column(dtype="float32"), records_pb2.Column(dtype="int64")],
+            source="",
+            now_ms=node.machine.wall_ms,
+            expires_at_ms=0,
+        )
+        node.register(dataset, part)
+        self.world.run_for(_CALL_TIMEOUT_S)
+
+    def _stop(self) -> None:
+        at_once = self.rng.random() < self.options["power_cuts"]
+        self.drill.say("the power fails" if at_once else "all are switched off")
+        self.job.feeder.machine.kill()
+        if not at_once:
+            for peer, node in zip(self.peers, self.swarm.nodes, strict=True):
+                node.leave(partial(self._leave, peer))
+            self.world.run_for(_LEAVE_S)
+        for peer in self.peers:
+            peer.machine.kill()
+
+    def _leave(self, peer: Peer) -> None:
+        peer.gossip.leave()
+        peer.machine.after(self.rng.uniform(0.0, _GOODBYE_S), self._off, peer)
+
+    def _off(self, peer: Peer) -> None:
+        peer.remember()
+        peer.machine.kill()
+
+    def _away(self) -> list[Peer]:
+        """Who stays off: fewer than half, also of those who keep the network's log."""
+        log = self.swarm.newest(self.job)
+        keepers = () if log is None else log.keepers
+        copies = Counter(name for peer in self.peers for name in _blobs(peer))
+        away: list[Peer] = []
+        for peer in self.rng.sample(self.peers, self.rng.randint(0, (len(self.peers) - 1) // 2)):
+            gone = sum(other.peer_id in keepers for other in (*away, peer))
+            if (peer.peer_id not in keepers or 2 * gone < len(keepers)) and all(
+                copies[name] > 1 for name in _blobs(peer)
+            ):
+                copies.subtract(_blobs(peer))
+                away.append(peer)
+        return away
+
+    def _start(self, peers: list[Peer]) -> None:
+        for peer in peers:
+            if not self.options["ports"]:
+                where = peer.machine.addr.rpartition("/")[0]
+                peer.machine.move(f"{where}/{4001 + peer.machine.boots}")
+            self.world.after(self.rng.uniform(0.0, self.options["over_s"]), peer.machine.restart)
+        self.world.run_for(self.options["over_s"])
+
+    def _ready(self, report: Report, when: str) -> None:
+        took_s = self.world.run(lambda: not self._lacks(), READY_S, every_s=_LOOK_S)
+        if took_s is None:
+            report.failures.append(f"{READY_S:g} s {when}: {self._lacks()}")
+        else:
+            self.ready_s.append(took_s)
+
+    def _lacks(self) -> str:
+        """What is not as it was."""
+        running = [peer for peer in self.peers if peer.machine.running]
+        here = sorted(peer.peer_id for peer in running)
+        for peer in running:
+            if (live := peer.gossip.live()) != here:
+                return f"{peer.machine} sees {len(live)} of {len(here)} members"
+        if not self.swarm.conductors(self.job):
+            return "nobody orchestrates the network"
+        keys = {
+            "network": network_key(self.job.network_id),
+            "dataset": dataset_key(self.dataset.dataset_id),
+        }
+        for what, key in keys.items():
+            found = self.rng.choice(running).dht.ask(partial(_get, key))
+            living = isinstance(found, ev.Records) and [
+                it for it in found.records if it.author in here
+            ]
+            if not living:
+                return f"the DHT does not know the {what}, or only from somebody who is off"
+        return ""
+
+
+def _blobs(peer: Peer) -> tuple[str, ...]:
+    return tuple(peer.machine.disk["blobs"])
+
+
+def _get(key: bytes, op_id: int) -> ev.Get:
+    return ev.Get(op_id, key, _CALL_TIMEOUT_S)
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    nights = _Nights(report.nodes, report.seed, options)
+    nights.drill.play(report, nights.play, options)
+    report.series["ready s"] = nights.ready_s
+
+
+SCENARIO = Scenario(
+    "nights",
+    "all machines are switched off and on again: is everything there?",
+    _run,
+    nodes=5,
+    nodes_min=1,
+    nodes_max=64,
+    options={
+        "nights": 2.0,
+        "off_s": 180.0,
+        "over_s": 5.0,  # in which they are started, one by one
+        "power_cuts": 0.5,  # the share of nights in which all stop at once, without a word
+        "ports": 1.0,  # 0: each start has another address, as if ports were not kept
+        "steps": 30.0,
+        "log": 0.0,
+    },
+)

@@ -1,0 +1,129 @@
+"""A small swarm trains while everything happens to it (RELIABILITY, R26).
+
+First the seed draws faults of every kind while jobs are submitted, sometimes one to two nodes at
+once. Then all faults end, and every job must finish within a while. Afterwards
+`features/sim/checker.py` checks what everybody was told: one history, nothing acknowledged was
+lost, and every state results from applying each earlier step once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+from p2pnet.features.sim.checker import Decided
+from p2pnet.features.sim.faults import Faults, any_clock, any_world
+from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.v1 import common_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.features.sim.byzantine_orchestrator import Villain
+    from p2pnet.features.sim.job import Job
+    from p2pnet.features.sim.nodes.pnode import ShellNode
+
+_NODES_MIN = 5
+_PAUSE_S = 0.7  # between two faults, on average
+
+
+class _Storm:
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.options = options
+        self.world, self.rng = world, rng = any_world(seed, "orchestration")
+        wrong = rng.random() < 0.5
+        self.drill = Drill(
+            world,
+            min(rng.randint(_NODES_MIN, nodes) for _ in range(2)),
+            clock=lambda number: any_clock(rng, wrong=wrong),
+            gossip=rng.random() < options["gossip"],
+            wrong=rng.choice((0.0, 0.0, 0.01)),
+            replays=rng.choice((0.0, 0.1, 0.5)),
+        )
+        self.swarm = self.drill.swarm
+        # Who has lost its disk has lost its key with it: that is somebody else.
+        machines = list(world.machines)
+        self.faults = Faults(world, machines, world.rng_of("faults"), keep_disks=True)
+        self.took_s: float | None = None  # from the last fault until all was done
+        self.job: Job
+        self.villain: Villain | None = None
+
+    def _turn(self, node: ShellNode) -> Villain:
+        from p2pnet.features.sim.byzantine_orchestrator import Villain
+
+        job, who = self.job, node.machine.peer_id
+
+        def saw(entry: common_pb2.Signed) -> None:
+            self.swarm.saw(job.network_id, Decided(who, entry))
+
+        return Villain(node, job.manifest, job.graph, self.world.rng_of("villain"), saw)
+
+    def _submit(self) -> Job:
+        rng = self.rng
+        orchestrators = (0, 1) if rng.random() < 0.3 else (0,)
+        replicas, lanes = rng.choice(((1, 1), (1, 1), (2, 1), (3, 4)))
+        return self.swarm.submit(
+            steps=rng.randint(3, round(self.options["steps"])),
+            vnodes=rng.randint(2, 4),
+            cut_every=rng.randint(1, 3),
+            orchestrators=orchestrators,
+            replicas=replicas,
+            lanes=lanes,
+        )
+
+    def _drain(self, node: ShellNode) -> None:
+        """A node announces that it leaves, but then stays."""
+        self.drill.say(f"{node.machine.number} wants to leave")
+        node.leave()
+
+    def play(self, report: Report) -> None:
+        """Everything at once; then all is well, and the job has to be done."""
+        self.job = self._submit()
+        if self.rng.random() < self.options["villains"]:
+            self.villain = self._turn(self.rng.choice(self.swarm.nodes))
+        end = self.world.now + self.options["storm_s"]
+        while self.world.now < end:
+            self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
+            if self.rng.random() < self.options["faults"]:
+                self.faults.strike()
+            elif self.rng.random() < self.options["drains"]:
+                self._drain(self.rng.choice(self.swarm.nodes))
+            elif self.villain is not None and self.villain.able:
+                self.drill.say(f"a villain: {self.villain.strike()}")
+        self.faults.cease()
+        for node in self.swarm.nodes:
+            if not node.machine.alive:
+                node.machine.restart()
+        self.took_s = self.drill.finish(report, self.options["recover_s"])
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    storm = _Storm(report.nodes, report.seed, options)
+    storm.drill.judge(report, lambda: storm.play(report))
+    report.figures = {
+        "machines": len(storm.swarm.nodes),
+        "faults": len(storm.faults.log),
+        "done after s": -1.0 if storm.took_s is None else storm.took_s,
+    }
+    storm.drill.log = sorted(storm.drill.log + storm.faults.log, key=itemgetter(0))
+    storm.drill.figures(report, log=bool(options["log"]))
+
+
+SCENARIO = Scenario(
+    "orchestration",
+    "a swarm trains while the seed does everything to it: one history, and all jobs done?",
+    _run,
+    nodes=8,
+    nodes_min=_NODES_MIN,
+    nodes_max=64,
+    options={
+        "storm_s": 12.0,
+        "steps": 8.0,
+        "faults": 0.7,  # the share of what might strike that does
+        "drains": 0.1,  # the share of what else happens that is somebody who wants to leave
+        "villains": 0.5,  # the share of seeds in which a node breaks the rules
+        "gossip": 0.0,  # the share of seeds with the shipped membership
+        "recover_s": 200.0,
+        "log": 0.0,  # 1: list the faults, and what orchestrators note
+    },
+)

@@ -1,0 +1,94 @@
+"""Two orchestrators race for one network (RELIABILITY, R7).
+
+Either it was submitted to both at once, or its orchestrator dies, and two nodes that consider each
+other dead both take over. The log decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from p2pnet.features.sim.faults import any_clock, any_world
+from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.scenario import Report, Scenario
+
+if TYPE_CHECKING:
+    from p2pnet.features.sim.job import Job
+
+_LEASES_S = 20.0  # two of them: within this one has won
+_LIMIT_S = 120.0
+_MOVES_MAX = 2  # of one VNode
+
+
+class _Race:
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.options = options
+        self.world, self.rng = world, rng = any_world(seed, "race")
+        wrong = rng.random() < 0.5
+        self.drill = Drill(
+            world,
+            nodes,
+            clock=lambda number: any_clock(rng, wrong=wrong),
+            late_s=(0.2, 3.0),
+            submit_timeout_s=2.0,
+        )
+        self.swarm = self.drill.swarm
+        self.submitted_twice = rng.random() < 0.5
+        self.racers: tuple[int, ...] = (0, 1) if self.submitted_twice else (0,)
+        self.job: Job
+
+    def play(self, report: Report) -> None:
+        """The race, and the rest of the run."""
+        rng, machines = self.rng, [node.machine for node in self.swarm.nodes]
+        self.job = self.swarm.submit(
+            steps=round(self.options["steps"]), cut_every=2, orchestrators=self.racers
+        )
+        if rng.random() < 0.5:  # the two do not hear each other, or not both ways
+            one, other = machines[:2]
+            self.world.links.cut(one, other, both_ways=rng.random() < 0.5)
+            self.world.after(rng.uniform(0.5, 6.0), self.world.links.mend, one, other)
+        if not self.submitted_twice:
+            self.world.run_for(rng.uniform(0.5, 4.0))
+            assert self.swarm.oracle is not None
+            views = self.swarm.oracle.views
+            for machine in machines:  # most take most for dead: all think that it is their turn
+                for other in machines:
+                    if other is not machine and rng.random() < 0.6:
+                        views[machine.number].set(other.peer_id, False)
+            if rng.random() < 0.7:
+                self.drill.kill(machines[0])
+        began_s = self.world.now
+        self.world.run(
+            lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
+        )
+        busy = [it.epoch for it in self.swarm.conductors(self.job).values() if it.ready]
+        winners = busy.count(max(busy, default=0))
+        report.expect(
+            winners <= 1 and (self.job.done or bool(busy)),
+            f"{_LEASES_S:g} s later nobody has won",
+        )
+        self.drill.finish(report, _LIMIT_S)
+        for vnode, times in self.job.relocated.items():
+            report.expect(times <= self.moves_max, f"{vnode} was moved {times} times")
+
+    @property
+    def moves_max(self) -> int:
+        """The allowed number of moves: one more if a host has died."""
+        return _MOVES_MAX + (not self.submitted_twice)
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    race = _Race(report.nodes, report.seed, options)
+    race.drill.play(report, race.play, options)
+
+
+SCENARIO = Scenario(
+    "race",
+    "two orchestrators race for one network: does one win, and only one?",
+    _run,
+    nodes=5,
+    nodes_min=4,
+    nodes_max=64,
+    options={"steps": 4.0, "log": 0.0},
+)

@@ -1,0 +1,131 @@
+"""Machines stall, clocks are wrong, and messages are duplicated, late or replayed.
+
+It covers RELIABILITY R9 (some machines are paused for a while, the orchestrator among them), R10
+(wrong clocks that drift and jump, and sleep) and R15 (duplicates, reordering, replays), with
+different options.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from p2pnet.features.sim.environment.links import Links
+from p2pnet.features.sim.environment.machine import Clock
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.scenario import Report, Scenario
+
+if TYPE_CHECKING:
+    from p2pnet.features.sim.job import Job
+    from p2pnet.features.sim.nodes.pnode import ShellNode
+
+_BEGIN_S = 3.0
+_LIMIT_S = 400.0
+_LOOK_S = 0.1
+
+
+class _Stalls:
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        self.options = options
+        share = options["repeats"]
+        links = Links(loss=0.01, duplication=share, reordering=share)
+        world = self.world = World(seed, links)
+        rng = self.rng = world.rng_of("stalls")
+        offset_s, drift = options["offset_s"], options["drift"]
+        self.drill = Drill(
+            world,
+            nodes,
+            clock=lambda number: Clock(
+                rng.uniform(-offset_s, offset_s), rng.uniform(-drift, drift)
+            ),
+            replays=share,
+            compute_s=options["compute_s"],
+        )
+        self.swarm = self.drill.swarm
+        self.dropped_s: list[float] = []
+        self.job: Job
+
+    def play(self, report: Report) -> None:
+        """Several stalls, then the rest of the run."""
+        steps = round(self.options["steps"])
+        self.job = self.swarm.submit(steps=steps, vnodes=4, cut_every=3)
+        self.world.run_for(_BEGIN_S)
+        for _ in range(round(self.options["times"])):
+            if self.options["offset_s"]:
+                self._jump()
+            stalled = self._stop()
+            self.world.run_for(self.options["stall_s"])
+            for node in stalled:
+                node.machine.resume()
+            self.drill.say(f"woken: {[node.machine.number for node in stalled]}")
+            self._watch(stalled)
+            self.world.run_for(self.options["stall_s"])
+        self.drill.finish(report, _LIMIT_S)
+
+    def _stop(self) -> list[ShellNode]:
+        nodes = self.swarm.nodes
+        stalled = self.rng.sample(nodes, round(len(nodes) * self.options["share"]))
+        first = next(iter(self.swarm.conductors(self.job)), None)
+        if stalled and first is not None and self.rng.random() < 0.7:
+            stalled[0] = next(node for node in nodes if node.machine is first)
+        for node in stalled:
+            node.machine.pause()
+        self.drill.say(f"stopped: {[node.machine.number for node in stalled]}")
+        return stalled
+
+    def _jump(self) -> None:
+        node, offset_s = self.rng.choice(self.swarm.nodes), self.options["offset_s"]
+        node.machine.clock.offset_s = self.rng.uniform(-offset_s, offset_s)
+
+    def _watch(self, woken: list[ShellNode]) -> None:
+        """Measures how long they still run VNodes that the newest claim assigns to others."""
+        since = self.world.now
+        waiting = dict.fromkeys(node for node in woken if self._has_lost(node))
+
+        def look() -> None:
+            for node in list(waiting):
+                if not self._has_lost(node):
+                    del waiting[node]
+                    self.dropped_s.append(self.world.now - since)
+            if waiting:
+                self.world.after(_LOOK_S, look)
+
+        look()
+
+    def _has_lost(self, node: ShellNode) -> bool:
+        newest = self.swarm.newest(self.job)
+        assert newest is not None
+        return any(
+            newest.placement.get(row.vnode) != node.machine.peer_id or row.epoch < newest.epoch
+            for row in node.host.hosted()
+        )
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    stalls = _Stalls(report.nodes, report.seed, options)
+    stalls.drill.play(report, stalls.play, options)
+    if stalls.dropped_s:
+        report.figures["woken and dropped after s, at most"] = max(stalls.dropped_s)
+        report.figures["woken that had to drop"] = len(stalls.dropped_s)
+
+
+SCENARIO = Scenario(
+    "stalls",
+    "machines stand still, clocks are wrong, messages come twice and late: one history?",
+    _run,
+    nodes=10,
+    nodes_min=5,
+    nodes_max=200,
+    options={
+        "share": 0.2,  # of the machines, that is stopped
+        "stall_s": 10.0,
+        "times": 2.0,
+        "offset_s": 0.0,  # how wrong a wall clock may be
+        "drift": 0.0,
+        "repeats": 0.0,  # the share of messages that is doubled, reordered, replayed
+        "steps": 30.0,
+        "compute_s": 0.05,
+        "log": 0.0,
+    },
+)

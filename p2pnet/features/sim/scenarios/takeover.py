@@ -1,0 +1,105 @@
+"""An orchestrator dies before or after each of its effects (RELIABILITY, R6).
+
+There is one run for each effect that the conductor has in an undisturbed run, and for each of
+before and after it: with kill -9, and with a pulled plug.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.orchestrator import controller_events as m
+
+_LATE_S = (1.0, 6.0)  # after how long the membership tells of a death
+_LOOK_S = 0.5  # in which it looks
+_TAKEOVER_S = 10.0  # what R6 asks of it, after the end of the lease
+_LIMIT_S = 120.0
+
+
+@dataclass
+class _Run:
+    drill: Drill
+    points: int  # effects that were carried out, or were about to be
+    died: str  # at which, and when
+
+
+def _play(report: Report, options: Mapping[str, float], point: int, *, after: bool) -> _Run:
+    world = World(report.seed)
+    drill = Drill(world, report.nodes, late_s=_LATE_S, homes=options["homes"])
+    points, died = 0, ""
+
+    def crash(machine: Machine, effect: m.Effect, done: bool) -> Callable[[], None] | None:
+        nonlocal points, died
+        if done is not after:
+            return None
+        points += 1
+        if points - 1 != point or died:
+            return None
+        died = f"{'after' if after else 'before'} effect {point}, {type(effect).__name__}"
+
+        def end() -> None:
+            drill.say(f"dies {died}")
+            drill.lost(machine)
+            (machine.vanish if point % 3 == 2 else machine.kill)()
+            if options["back_s"]:
+                world.after(options["back_s"], machine.restart)
+
+        return end
+
+    def play() -> None:
+        drill.swarm.submit(steps=round(options["steps"]), cut_every=2)
+        drill.finish(report, _LIMIT_S)
+
+    drill.swarm.crash_point = crash
+    before = len(report.failures)
+    drill.judge(report, play)
+    for took_s in drill.takeover_s:
+        limit_s = _LATE_S[1] + _LOOK_S + _TAKEOVER_S
+        report.expect(took_s <= limit_s, f"taken over {took_s:.1f} s after the death")
+    report.failures[before:] = [
+        f"{died}: {failure} (--option point={point} --option after={after:d})"
+        for failure in report.failures[before:]
+    ]
+    return _Run(drill, points, died)
+
+
+def _run(report: Report, options: Mapping[str, float]) -> None:
+    if options["point"] >= 0:
+        one = _play(report, options, round(options["point"]), after=bool(options["after"]))
+        one.drill.figures(report, log=bool(options["log"]))
+        return
+    quiet = _play(report, options, -1, after=False)
+    took_s: list[float] = []
+    runs = 0
+    for point in range(quiet.points):
+        for after in (False, True):
+            run = _play(report, options, point, after=after)
+            took_s += run.drill.takeover_s
+            runs += 1
+    quiet.drill.takeover_s = took_s
+    quiet.drill.figures(report, log=bool(options["log"]))
+    report.figures["crash points"] = quiet.points
+    report.figures["runs"] = runs
+
+
+SCENARIO = Scenario(
+    "takeover",
+    "an orchestrator dies before and after every thing that it does: is it taken over?",
+    _run,
+    nodes=6,
+    nodes_min=4,
+    nodes_max=64,
+    options={
+        "steps": 4.0,
+        "point": -1.0,  # at which effect it dies; -1: at each, in a run of its own
+        "after": 0.0,  # 1: after it, 0: before
+        "back_s": 0.0,  # it comes back so long after; 0: never
+        "homes": 0.0,  # the share behind routers that let nobody in
+        "log": 0.0,
+    },
+)

@@ -1,0 +1,253 @@
+"""Creates swarms: by real joins, or in the state of a long-running swarm. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from p2pnet.base.backoff import Tries
+from p2pnet.dht.routing_table import Contact, K
+from p2pnet.features.sim.environment.machine import Clock, Machine
+from p2pnet.features.sim.environment.nat import connect_homes, send_home
+from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.nodes.dht_node import DhtNode
+from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
+from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
+from p2pnet.gossip.member_ring import Roster
+from p2pnet.gossip.snapshot import Known, choose
+from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.net.multiaddr import ip_group
+from p2pnet.records.keyspace import POSITION_BITS, peer_position
+
+# As in `node`.
+_LOOK_S = 0.05  # between looks at who is to be tried, at least
+_ENOUGH_MET = 4
+_DIAL_TIMEOUT_S = 5.0
+_REFRESH_S = 5.0
+_REFRESH_PEERS = 20
+_KNOWN_MAX = 8  # whom a peer remembers on its disk, to turn to at its next start
+_FILE = "peers"
+_MET = 4  # times as many as a bucket's places, in the life of a long-running swarm
+
+
+@dataclass(eq=False)
+class Peer:
+    """A complete node: a machine with both cores, connected as in `node/pnode.py`.
+
+    `bootstrap`: the peers that it contacts at each start, until each has answered.
+    """
+
+    machine: Machine
+    maybe_dht: DhtNode | None
+    maybe_gossip: GossipNode | None
+    bootstrap: list[Machine] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.machine.on_boot.append(self.join)
+        if self.maybe_dht is not None and self.maybe_gossip is not None:
+            self.maybe_gossip.watchers.append(self._changed)
+            self.machine.on_boot.append(self._keep_fresh)
+            self._keep_fresh()
+
+    @property
+    def dht(self) -> DhtNode:
+        """The node of its DHT core."""
+        assert self.maybe_dht is not None, "a peer without a DHT"
+        return self.maybe_dht
+
+    @property
+    def gossip(self) -> GossipNode:
+        """The node of its membership core."""
+        assert self.maybe_gossip is not None, "a peer without membership"
+        return self.maybe_gossip
+
+    @property
+    def peer_id(self) -> str:
+        """The machine's peer id."""
+        return self.machine.peer_id
+
+    def where(self, peer_id: str) -> Sequence[str]:
+        """The addresses at which it knows a living member."""
+        member = self.gossip.core.member(peer_id)
+        return () if member is None or not member.state.live else member.advert.addrs
+
+    def join(self) -> None:
+        """Tries the bootstrap peers and the members of its last run, as `bootstrap.joining`."""
+        known: Sequence[Known] = self.machine.disk.get(_FILE, ())
+        first = {other.peer_id: other.addrs for other in self.bootstrap}
+        before = {it.advert.peer_id: it.advert.addrs for it in known}
+        self._try(self._tries("first", first), first, self._reached)
+        self._try(self._tries("before", before), before, self._needless)
+
+    def _tries(self, which: str, peers: Mapping[str, Sequence[str]]) -> Tries:
+        machine = self.machine
+        rng = machine.world.rng_of("joining", which, machine.number, machine.boots)
+        return Tries([peer for peer in peers if peer != self.peer_id], rng, machine.now)
+
+    def _try(
+        self, tries: Tries, addrs: Mapping[str, Sequence[str]], needless: Callable[[str], bool]
+    ) -> None:
+        machine = self.machine
+
+        def ended(peer_id: str, _: None, who: Machine | None) -> None:
+            if who is not None:
+                if self.maybe_gossip is not None:
+                    self.maybe_gossip.join(who)
+                if self.maybe_dht is not None:
+                    self.maybe_dht.meet(who)
+            alone = not any(map(self._reached, machine.lines))
+            tries.ended(peer_id, machine.now, reached=who is not None, alone=alone)
+
+        for peer_id in tries.due(machine.now, needless):
+            machine.world.wire.connect(
+                machine,
+                peer_id,
+                addrs[peer_id],
+                timeout_s=_DIAL_TIMEOUT_S,
+                done=partial(ended, peer_id),
+            )
+        if addrs:
+            due = tries.deadline()
+            wait_s = _LOOK_S if due is None else max(_LOOK_S, due - machine.now)
+            machine.after(wait_s, self._try, tries, addrs, needless)
+
+    def _reached(self, peer_id: str) -> bool:
+        if self.maybe_gossip is not None:
+            return peer_id in self.maybe_gossip.synced
+        return self.dht.core.local.table.get(peer_id) is not None
+
+    def _needless(self, peer_id: str) -> bool:
+        return self._reached(peer_id) or sum(map(self._reached, self.machine.lines)) >= _ENOUGH_MET
+
+    def _changed(self, node: GossipNode, change: MemberChanged) -> None:
+        # Wait until the core has finished the event that caused the change.
+        if change.peer_id != self.peer_id:
+            self.machine.after(0.0, self._tell_dht, change)
+
+    def _tell_dht(self, change: MemberChanged) -> None:
+        if change.new.live:
+            self._see(change.advert)
+        else:
+            self.dht.gone(change.peer_id)
+
+    def _see(self, advert: OpenAdvert) -> None:
+        hidden = bool(advert.capabilities.relays)
+        self.dht.seen(advert.peer_id, advert.addrs, hidden=hidden)
+
+    def _keep_fresh(self) -> None:
+        self.machine.after(_REFRESH_S, self._refresh)
+
+    def _refresh(self) -> None:
+        alive = [member for member in self.gossip.members() if member.state.live]
+        rng = self.machine.world.rng
+        for member in rng.sample(alive, min(len(alive), _REFRESH_PEERS)):
+            if member.peer_id != self.peer_id:
+                self._see(member.advert)
+        self.remember()
+        self._keep_fresh()
+
+    def remember(self) -> None:
+        """Stores the members that it turns to at its next start, as `node.restart` does."""
+        now, wall_ms = self.machine.now, self.machine.wall_ms
+        if known := choose(self.gossip.members(), self.peer_id, now, wall_ms):
+            self.machine.disk[_FILE] = known[:_KNOWN_MAX]
+
+
+def settle(
+    world: World,
+    *,
+    dht: bool = True,
+    gossip: bool = True,
+    config: GossipConfig | None = None,
+    clock: Clock | None = None,
+    save_s: float | None = None,
+) -> Peer:
+    """Adds a peer that runs and knows nobody. `save_s`: see `DhtNode`."""
+    machine = world.machine(clock=clock)
+    return Peer(
+        machine,
+        DhtNode(machine, save_s=save_s) if dht else None,
+        GossipNode(machine, config=config) if gossip else None,
+    )
+
+
+def acquainted(
+    world: World,
+    n: int,
+    *,
+    dht: bool = True,
+    gossip: bool = True,
+    config: GossipConfig | None = None,
+    homes: float = 0.0,
+    save_s: float | None = None,
+) -> list[Peer]:
+    """`n` peers in the state of a long-running swarm: they know each other.
+
+    Their DHT does no upkeep until it meets a new peer. `homes`: the share of them behind routers
+    that let nobody in; see `send_home`. `save_s`: see `DhtNode`.
+    """
+    peers = [settle(world, dht=dht, gossip=gossip, config=config, save_s=save_s) for _ in range(n)]
+    for peer in peers:
+        peer.bootstrap = [peers[0].machine, peers[n // 2].machine]
+    send_home([peer.machine for peer in peers], homes, stay=(0, n // 2))
+    if dht:
+        acquaint_dht([peer.dht for peer in peers])
+    if gossip:
+        acquaint_gossip([peer.gossip for peer in peers])
+    connect_homes(world)
+    return peers
+
+
+def acquaint_dht(nodes: Sequence[DhtNode]) -> None:
+    """Fills routing tables as in a long-running swarm.
+
+    Each bucket gets up to K random peers that belong there. All tables share one object per
+    contact: 10,000 tables have two million places.
+    """
+    world = nodes[0].machine.world
+    rng = world.rng_of("acquaintances")
+    contacts = sorted((_contact(node) for node in nodes), key=lambda c: peer_position(c.peer_id))
+    places = [peer_position(contact.peer_id) for contact in contacts]
+    hidden = {node.peer_id for node in nodes if node.machine.home is not None}
+    many = _MET * K if hidden else K  # those who can be dialled replace the others
+    for node in nodes:
+        own, table = peer_position(node.peer_id), node.core.local.table
+        first, last = 0, len(places)
+        bits = 0
+        # Go down the tree: at each level, the half without us is one bucket.
+        while last - first > 1 and bits < POSITION_BITS:
+            half = 1 << (POSITION_BITS - 1 - bits)
+            middle = bisect_left(
+                places, (own >> (POSITION_BITS - bits) << 1 | 1) * half, first, last
+            )
+            upper = bool(own & half)
+            others = range(first, middle) if upper else range(middle, last)
+            for index in rng.sample(others, many) if len(others) > many else others:
+                if contacts[index].peer_id in hidden:
+                    table.hide(contacts[index].peer_id, True)
+                table.seen(contacts[index])
+            first, last = (middle, last) if upper else (first, middle)
+            bits += 1
+
+
+def _contact(node: DhtNode) -> Contact:
+    machine = node.machine
+    group = ip_group(node.peer_id, machine.addrs[0])
+    return Contact(node.peer_id, machine.addrs, True, machine.now, group)
+
+
+def acquaint_gossip(nodes: Sequence[GossipNode]) -> None:
+    """Lets all nodes know each other: they start from one shared roster."""
+    adverts = []
+    for node in nodes:
+        if node.machine.home is not None:
+            node.core = fresh_membership(node)  # with the addresses of its relays
+        own = node.core.member(node.peer_id)
+        assert own is not None, "a client is no member"
+        adverts.append(own.advert)
+    roster = Roster.shared(adverts, nodes[0].machine.now)
+    for node in nodes:
+        node.core = fresh_membership(node, roster)
+        node.booted()

@@ -1,0 +1,1 @@
+"""Verification of untrusted hosts' results by recomputation; quarantine; audits."""

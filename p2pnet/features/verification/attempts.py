@@ -1,0 +1,186 @@
+"""What hosts have stated about a step, and how attempts at it compare. Pure (DESIGN D14)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from google.protobuf.message import DecodeError
+
+from p2pnet.base.keys import STEP, verify
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.graph.attestations import Named, norms_name, parse_name, unpack_norms
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.shards import Lineup
+from p2pnet.log.entries import STATEMENTS_MAX
+from p2pnet.v1 import common_pb2, orchestrator_pb2
+
+NORM_TOLERANCE = 1e-2  # of squares: see `p2pnet.features.verification.comparison`
+PROOF_BYTES_MAX = 256 << 10
+
+Proof = tuple[common_pb2.Signed, ...]  # a liar's statement, and those of hosts that contradict it
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What a host has signed about a step."""
+
+    host: str
+    got: Mapping[str, bytes]
+    made: Mapping[str, bytes]
+    fingerprint: str  # of how it rounds
+    signed: common_pb2.Signed
+
+
+def open_statement(
+    signed: common_pb2.Signed, host: str, network_id: str, epoch: int, step: int
+) -> Statement:
+    """Opens a host's statement of a step.
+
+    Raises:
+        MalformedError, ForgedError: it is not one, or of something else.
+    """
+    if verify(STEP, signed) != host:
+        raise ForgedError("a host's statement is signed by another")
+    try:
+        said = orchestrator_pb2.StepStatement.FromString(signed.payload)
+    except DecodeError:
+        raise MalformedError("a host's statement cannot be read") from None
+    if (said.network_id, said.epoch, said.step) != (network_id, epoch, step):
+        raise ForgedError("a host's statement is of another step")
+    for name in (*said.got, *said.made):
+        parse_name(name)
+    return Statement(host, dict(said.got), dict(said.made), said.fingerprint, signed)
+
+
+@dataclass(slots=True)
+class Attempt:
+    """A step as it was computed once; `lineup` says by whom."""
+
+    lineup: Lineup
+    statements: dict[str, Statement] = field(default_factory=dict)
+
+    def values(self) -> dict[str, bytes]:
+        """Everything that is known of the step, by name."""
+        found: dict[str, bytes] = {}
+        for said in self.statements.values():
+            found |= {name: value for name, value in said.got.items() if name not in found}
+        for said in self.statements.values():
+            found |= said.made
+        return found
+
+    @property
+    def fingerprints(self) -> dict[str, None]:
+        """The fingerprints of all hosts."""
+        return {said.fingerprint: None for said in self.statements.values()}
+
+    def contradiction(self) -> tuple[str, ...]:
+        """Two hosts that say different things of the same tensor, of which one has lied."""
+        made: dict[str, tuple[bytes, str]] = {}
+        alike = len(self.fingerprints) == 1
+        for said in self.statements.values():
+            for name, value in said.made.items():
+                known, host = made.setdefault(name, (value, said.host))
+                if known != value and (alike or not _is_same_norm(name, known, value)):
+                    return host, said.host
+        for said in self.statements.values():
+            for name, value in said.got.items():
+                known, host = made.get(name, (value, ""))
+                if known != value:
+                    return host, said.host
+        return ()
+
+
+class Order:
+    """When in a step tensors are computed: so no lie is excused by what came back of it."""
+
+    def __init__(self, graph: CompiledGraph) -> None:
+        nodes = (*graph.inputs, TARGET, *(node.id for node in graph.nodes), graph.loss.id)
+        self._at = {node: at for at, node in enumerate(nodes)}
+        self._micro_batches = graph.micro_batches
+        self._in_lane = graph.micro_batches // graph.lanes
+
+    def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
+        """Whether a host has made something wrong of what was right; `values` has what is right."""
+        made, got = self._first_wrong(said.made, values), self._first_wrong(said.got, values)
+        return any(at < got.get(micro_batch, math.inf) for micro_batch, at in made.items())
+
+    def first(self, names: Iterable[str]) -> str:
+        """The one of these tensors that is computed first."""
+        return min(names, key=lambda name: (self._when(parse_name(name))[0], name))
+
+    def _first_wrong(
+        self, stated: Mapping[str, bytes], values: Mapping[str, bytes]
+    ) -> dict[int, int]:
+        """The earliest difference from what is right, by micro-batch."""
+        found: dict[int, int] = {}
+        for name, value in stated.items():
+            if values.get(name, value) != value:
+                at, micro_batches = self._when(parse_name(name))
+                for micro_batch in micro_batches:
+                    found[micro_batch] = min(at, found.get(micro_batch, at))
+        return found
+
+    def _when(self, tensor: Named) -> tuple[int, Iterable[int]]:
+        node, last = self._at.get(tensor.node, 0), 2 * len(self._at)
+        if tensor.micro_batch is not None:  # backward passes come in the opposite order
+            return (node if tensor.slot is None else last - node), (tensor.micro_batch,)
+        if tensor.lanes is None:  # norms: they follow from all sums
+            return last + 1, range(self._micro_batches)
+        first, end = tensor.lanes
+        lanes = range(first * self._in_lane, end * self._in_lane)
+        return (last if tensor.node else len(self._at) - 1), lanes
+
+
+def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
+    """Whether these are norms, which each copy computes itself, up to rounding."""
+    if name != norms_name(parse_name(name).node):
+        return False
+    try:
+        squares = zip(unpack_norms(one), unpack_norms(other), strict=True)
+        return all(math.isclose(a, b, rel_tol=NORM_TOLERANCE) for a, b in squares)
+    except (MalformedError, ValueError):
+        return False
+
+
+def differ(one: Attempt, other: Attempt) -> bool:
+    """Whether two attempts have made something different."""
+    values = other.values()
+    return any(
+        values.get(name, value) != value
+        for said in one.statements.values()
+        for name, value in said.made.items()
+    )
+
+
+def agree(one: Attempt, other: Attempt) -> bool:
+    """Whether two attempts have the same result. Sums of gradients must be known of both."""
+    sums, known = ({name for name in it.values() if "+" in name} for it in (one, other))
+    return sums == known and not differ(one, other)
+
+
+def by_others(graph: CompiledGraph, one: Lineup, other: Lineup) -> bool:
+    """Whether no host has computed the same in both lineups."""
+    return all(
+        one.host(vnode, lane) != other.host(vnode, lane)
+        for vnode in graph.vnodes()
+        for lane in range(one.lanes)
+    )
+
+
+def contradicting(liar: Statement, witnesses: Iterable[Statement]) -> dict[str, common_pb2.Signed]:
+    """What others have stated who made something else than a host."""
+    return {
+        it.host: it.signed
+        for it in witnesses
+        if it.host != liar.host
+        and any(it.made.get(name, value) != value for name, value in liar.made.items())
+    }
+
+
+def proof_of(liar: Statement, against: Mapping[str, common_pb2.Signed]) -> Proof:
+    """What shows that a host has lied, without much that does not."""
+    proof = (liar.signed, *list(against.values())[: STATEMENTS_MAX - 1])
+    return proof if sum(it.ByteSize() for it in proof) <= PROOF_BYTES_MAX else ()

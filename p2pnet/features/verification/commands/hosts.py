@@ -1,0 +1,109 @@
+"""`p2pnet quarantine` and `credits`: what a network's log says of its hosts."""
+
+from __future__ import annotations
+
+import click
+
+from p2pnet.cli.options import Asked, Verbs, client_options
+from p2pnet.errors import UsageError
+
+
+@click.group(cls=Verbs)
+def quarantine() -> None:
+    """Show hosts that have lied, and get no VNodes of a network for a while (docs/trust.md)."""
+
+
+@quarantine.command("list")
+@click.argument("name", required=False)
+@client_options
+def list_(name: str | None, asked: Asked) -> None:
+    """List hosts that have lied, of one network or of all.
+
+    JSON: a list of {"network", "peer_id", "step", "until_step", "times"}.
+    """
+    rows = []
+    with asked.connect() as client:
+        for of in [name] if name else [row["network_id"] for row in client.networks()]:
+            network = client.network(of)
+            rows += [{"network": network.name, **row} for row in network.quarantined()]
+    lines = (
+        f"{row['peer_id']}  {row['network']}: lied about step {row['step']}, "
+        f"gets nothing before step {row['until_step']}"
+        for row in rows
+    )
+    asked.print(rows, lines, "No host is in quarantine.")
+
+
+@quarantine.command()
+@click.argument("name")
+@click.argument("peer_id")
+@client_options
+def show(name: str, peer_id: str, asked: Asked) -> None:
+    """Show what a host has stated, and who contradicts it.
+
+    JSON: a list of {"step", "witnesses", "differs"}.
+    """
+    with asked.connect() as client:
+        rows = client.network(name).lies(peer_id)
+    lines: list[str] = []
+    for row in rows:
+        what = ", ".join(row["differs"][:8]) or "its state afterwards"
+        lines += [f"Step {row['step']}: {what}"]
+        lines += [f"    contradicted by {witness}" for witness in row["witnesses"]]
+    asked.print(rows, lines)
+
+
+@quarantine.command()
+@click.argument("name")
+@click.argument("peer_id")
+@client_options
+def lift(name: str, peer_id: str, asked: Asked) -> None:
+    """Let a host get VNodes again, if you submitted the network.
+
+    JSON: {"peer_id"}.
+    """
+    with asked.connect() as client:
+        client.network(name).pardon(peer_id)
+    asked.print({"peer_id": peer_id}, f"{peer_id} may get VNodes of {name} again.")
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "--call-me", "called", metavar="TEXT",
+    help="Sign, as the local node, by which name it wants to be credited from now on.",
+)  # fmt: skip
+@click.option("--leave-me-out", is_flag=True, help="Likewise, that it wants to be left out.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print a table for spreadsheets.")
+@client_options
+def credits(name: str, called: str | None, leave_me_out: bool, as_csv: bool, asked: Asked) -> None:
+    """Show how much each host has computed for a network, by its log.
+
+    `steps`: in how many it took part. `flops_per_sample`: the operations that it has done, if each
+    step had one sample; copies of a VNode share them. `stored_bytes`: all states that it has saved.
+    Only committed steps count. A fork counts what was done before, too.
+
+    JSON: a list, the most first, of {"peer_id", "steps", "flops_per_sample", "stored_bytes",
+    "name"}; `name`: as the host wants to be called, or null. Who wants to be left out is not in the
+    list, but stays in the network's log.
+    """
+    from p2pnet.base.keys import short
+    from p2pnet.client.inspection import credits as credited
+
+    if called is not None and leave_me_out:
+        raise UsageError("--call-me and --leave-me-out exclude each other")
+    with asked.connect() as client:
+        network = client.network(name)
+        if called is not None or leave_me_out:
+            client.run(credited.choose_name(client.session, asked.data_dir, called or ""))
+        rows = client.run(credited.credits(client.session, asked.data_dir, network.info))
+    if as_csv and not asked.as_json:
+        click.echo(credited.as_csv(rows), nl=False)
+        return
+    lines = (
+        (f"{row['name']} ({short(row['peer_id'])})" if row["name"] else row["peer_id"])
+        + f"  {row['steps']} steps, {row['flops_per_sample'] / 1e9:.3g} GFLOP a sample, "
+        f"{row['stored_bytes'] / 1e6:.3g} MB stored"
+        for row in rows
+    )
+    asked.print(rows, lines, f"No host has computed for {name} yet: the first commit counts.")

@@ -1,0 +1,139 @@
+"""Compares what another copy has computed in a step; the shell of
+`p2pnet.features.verification.comparison`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+
+from p2pnet.errors import ForgedError, MalformedError, RefusedError
+from p2pnet.features.verification import comparison
+from p2pnet.graph.attestations import result_name, sum_name
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.tensors import Array, decode, short_digest
+from p2pnet.v1 import vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.training.stage_runner import StageRunner
+
+FETCHES_MAX = 16  # at a time
+FETCH_TIMEOUT_S = 20.0
+
+
+class Comparison:
+    """The comparison of one host's part of a step, which is not applied yet.
+
+    Args:
+        runner: has a copy of the same VNodes, after the step before.
+        parts: where the parts of a VNode's gradients begin and end.
+        kept: a tensor of the step that is here already, such as the sums that copies exchange.
+    """
+
+    def __init__(
+        self,
+        request: vnode_pb2.CompareRequest,
+        runner: StageRunner,
+        parts: Callable[[str], Sequence[tuple[int, int]]],
+        kept: Callable[[str], Array | None],
+        compute: ComputeThread,
+        swarm: Peers,
+    ) -> None:
+        self._request = request
+        self._stated = dict(request.stated)
+        self._runner = runner
+        self._parts = parts
+        self._kept = kept
+        self._compute = compute
+        self._swarm = swarm
+        self._at_a_time = asyncio.Semaphore(FETCHES_MAX)
+
+    async def wrong(self) -> list[str]:
+        """What is not right, by the names of tensors; of a VNode if the host does not show it.
+
+        Raises:
+            RemoteError: it cannot be reached.
+            LocalError: this host cannot repeat the step.
+        """
+        found: list[str] = []
+        for part in self._request.parts:
+            task = comparison.Task(
+                self._request.step, part.vnode, tuple(part.lanes), self._request.answers
+            )
+            try:
+                given = await self._fetch(
+                    task.vnode, comparison.given_for(self._runner.graph, task)
+                )
+                made = await self._compute.run(comparison.do_repeat, self._runner, task, given)
+                found += await self._compare(task, made)
+            except (MalformedError, ForgedError):
+                found.append(task.vnode)
+        return found
+
+    async def _compare(self, task: comparison.Task, made: comparison.Made) -> list[str]:
+        graph, mine = self._runner.graph, self._compute.fingerprint
+        found = [
+            name
+            for lane, metrics in made.results.items()
+            if not comparison.is_near_result(
+                metrics, self._stated.get(name := result_name(lane), b""), mine
+            )
+        ]
+        for name, array in made.tensors.items():
+            (theirs,) = await self._theirs(task.vnode, {name: array})
+            if not comparison.is_near(
+                [array], [theirs], mine, comparison.noise_of(graph, task, name, array)
+            ):
+                found.append(name)
+        for span, row in made.sums.items():
+            rows: list[dict[str, Array]] = [{}, {}]  # gradients, and statistics
+            for number, (begin, end) in enumerate(self._parts(task.vnode)):
+                kind = begin >= graph.gradient_values(task.vnode) > 0
+                rows[kind][sum_name(task.vnode, number, span)] = row[begin:end]
+            for named in rows:
+                theirs_too = await self._theirs(task.vnode, named)
+                if not comparison.is_near(list(named.values()), theirs_too, mine):
+                    found.append(next(iter(named)))
+        return found
+
+    async def _theirs(self, vnode: str, mine: Mapping[str, Array]) -> list[Array]:
+        """The host's tensors; those that are the same here are not fetched."""
+        digests = await asyncio.gather(
+            *(asyncio.to_thread(short_digest, it) for it in mine.values())
+        )
+        other = [
+            name
+            for name, digest in zip(mine, digests, strict=True)
+            if self._stated.get(name) != digest
+        ]
+        fetched = await self._fetch(vnode, other)
+        return [fetched.get(name, array) for name, array in mine.items()]
+
+    async def _fetch(self, vnode: str, names: Sequence[str]) -> dict[str, Array]:
+        fetched = await asyncio.gather(*(self._fetch_one(vnode, name) for name in names))
+        return dict(zip(names, fetched, strict=True))
+
+    async def _fetch_one(self, vnode: str, name: str) -> Array:
+        """Raises ForgedError if the host shows something else than it has stated."""
+        it, here = self._request, self._kept(name)
+        if here is not None and await self._is_stated(name, here):
+            return here
+        request = vnode_pb2.StatedRequest(
+            id=vnode_pb2.StepId(
+                network_id=it.network_id, epoch=it.epoch, step=it.step, attempt=it.repeats
+            ),
+            vnode=vnode,
+            name=name,
+        )
+        async with self._at_a_time:
+            reply, payload = await self._swarm.hop(
+                it.host, request, None, timeout_s=FETCH_TIMEOUT_S
+            )
+        if reply.HasField("refusal"):
+            raise RefusedError(reply.refusal.detail, code=reply.refusal.code)
+        array = decode(reply.tensor, payload)
+        if not await self._is_stated(name, array):
+            raise ForgedError(f"a host shows something else as {name} than it has stated")
+        return array
+
+    async def _is_stated(self, name: str, array: Array) -> bool:
+        return await asyncio.to_thread(short_digest, array) == self._stated.get(name)

@@ -1,0 +1,95 @@
+"""The hosts' records on disk, so that a restarted orchestrator does not check everybody anew."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.keys import public_key_of
+from p2pnet.base.versioned_files import seal, unseal_message
+from p2pnet.errors import LocalError, MalformedError
+from p2pnet.features.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Records
+from p2pnet.v1 import kept_pb2
+
+logger = logging.getLogger(__name__)
+
+SAVE_EVERY_S = 30.0
+FILE_BYTES_MAX = 8 << 20
+_KIND, _VERSION = b"seen", 1
+
+
+class KeptRecords(Records):
+    """`Records` in a file. Lives on the gRPC thread.
+
+    They are worth no more than a few checks: if the file is damaged or the disk full, this says so
+    and goes on.
+    """
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self._path = path
+        self._written = b""
+        self._one_at_a_time = asyncio.Lock()
+        try:
+            data = read_whole(path, FILE_BYTES_MAX)
+            if data is not None:
+                self._recall(data)
+                self._written = data
+        except LocalError as error:
+            logger.warning("%s is ignored, and all hosts are checked anew: %s", path, error)
+
+    async def run(self) -> None:
+        """Writes down what changes, until cancelled."""
+        while True:
+            await asyncio.sleep(SAVE_EVERY_S)
+            await self.save()
+
+    async def save(self) -> None:
+        """Writes it down now, if something has changed."""
+        # A cancelled caller must not release the lock while a thread is still writing.
+        await asyncio.shield(asyncio.ensure_future(self._save()))
+
+    async def _save(self) -> None:
+        async with self._one_at_a_time:
+            data = self._sealed()
+            if data == self._written:
+                return
+            try:
+                await asyncio.to_thread(write_whole, self._path, data)
+                self._written = data
+            except LocalError as error:
+                logger.warning("after a restart, all hosts will be checked anew: %s", error)
+
+    def _sealed(self) -> bytes:
+        """The content of the file; liars are last, as they must not be forgotten."""
+        hosts = dict.fromkeys((*self._contradicted, *self._valid, *self._liars))
+        kept = kept_pb2.KeptHosts(
+            hosts=(
+                kept_pb2.KeptHost(
+                    peer_id=host,
+                    valid=self._valid.get(host, 0),
+                    has_lied=host in self._liars,
+                    contradicted=self._contradicted.get(host, ())[:CONTRADICTED_KEPT],
+                )
+                for host in hosts
+            )
+        )
+        return seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+
+    def _recall(self, data: bytes) -> None:
+        kept = unseal_message(kept_pb2.KeptHosts, _KIND, _VERSION, data, FILE_BYTES_MAX)
+        hosts = kept.hosts[-HOSTS_MAX:]
+        try:
+            for host in hosts:
+                public_key_of(host.peer_id)
+        except MalformedError as error:
+            raise LocalError(str(error)) from None
+        for host in hosts:
+            if host.valid:
+                self._valid[host.peer_id] = host.valid
+            if host.has_lied:
+                self._liars[host.peer_id] = None
+            if host.contradicted:
+                self._contradicted[host.peer_id] = tuple(host.contradicted)

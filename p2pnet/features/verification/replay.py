@@ -1,0 +1,166 @@
+"""Repeats training steps of a whole network in one place (DESIGN D14).
+
+What is trained between two commits follows from the states of the first one and the batches alone,
+to the bit on machines of one kind. So anybody can check it, also long after.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+
+from p2pnet.base.units import CPU
+from p2pnet.errors import UsageError
+from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import OFF, TRAIN
+from p2pnet.graph.shards import Lineup, Span, halves
+from p2pnet.hops.tensors import Array
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.vnode.training.all_reduce import Exchange
+from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import Metrics, combined
+
+_HERE = "here"
+
+
+class Replay:
+    """All VNodes of a network, from the states after some step on."""
+
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        states: Mapping[str, bytes],
+        after_step: int,
+        device: str = CPU,
+        make_runner: Callable[..., StageRunner] | None = None,
+        like: Replay | None = None,
+    ) -> None:
+        """Gets ready for the step after `after_step`.
+
+        Args:
+            states: safetensors by VNode; others are initialised from the seed.
+            make_runner: see `Breakpoints`.
+            like: an earlier one of the network, whose frozen VNodes it takes over.
+
+        Raises:
+            UsageError: steps of this network do not follow from states and batches alone.
+            MalformedError: a state is invalid.
+        """
+        self._runner = (make_runner or StageRunner)(graph, graph.vnodes(), device)
+        why = ""
+        if graph.staleness:
+            why = "the weights that a step uses depend on when training last began (staleness)"
+        elif graph.experts == TRAIN:
+            why = "callers train it (experts: train)"
+        elif graph.rounds:
+            why = "its peers train apart, in rounds"
+        elif len(self._runner.stages) > 1:
+            why = "other systems compute parts of it"
+        if why:
+            raise UsageError(f"{graph.name} cannot be repeated: {why}")
+        self._graph = graph
+        for vnode in graph.vnodes():
+            if like is not None and graph.is_frozen(vnode):
+                self._runner.share(vnode, like._runner)
+            else:
+                self._runner.do_make(vnode, states.get(vnode))
+        self._numbers: dict[str, bytes] = {}
+        self.metrics = Metrics(math.nan, 0, 0)  # of the last step
+        self._unchanged = {it: state for it, state in states.items() if graph.is_frozen(it)}
+        self._runner.step = after_step
+        self._exchange: Exchange | None = None
+        self._notes: Statements | None = None
+        if graph.checked != OFF:
+            self._notes = self._runner.statements = Statements()
+            self._runner.lanes_apart = True
+        if graph.is_rounded or graph.checked != OFF:  # as a host without other copies does
+            lineup = Lineup(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
+            self._exchange = exchange = Exchange(graph, _HERE, lineup)
+            self._runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
+            self._runner.on_sums = self._summed
+
+    def step(
+        self,
+        micro_batches: Sequence[Mapping[str, Array]],
+        terms: TrainingTerms = NO_TERMS,
+    ) -> float:
+        """Trains the next step by the terms that its hosts had, and returns its loss.
+
+        A micro-batch has the network's inputs and the target by name.
+
+        Raises:
+            MalformedError: there is NaN or infinity.
+        """
+        runner, number = self._runner, self._runner.step + 1
+        runner.terms = terms
+        runner.do_note_all(number)
+        sources = [edge.source for edge in runner.stages[0].inputs]
+        samples = sum(len(batch[sources[0]]) for batch in micro_batches)
+        found: list[Metrics] = []
+        for index, batch in enumerate(micro_batches):
+            inputs = [batch[source] for source in sources]
+            _, metrics = runner.do_forward(0, number, index, inputs, samples)
+            assert metrics is not None  # the whole network is here
+            found.append(metrics)
+            runner.do_backward(0, number, index, ())
+        lanes = self._lanes(found)
+        if self._exchange is not None:
+            runner.do_hold(number, self._exchange.totals(number))
+            self._exchange.applied(number)
+        self._note_numbers(number, lanes)
+        self.metrics = lanes[0] if len(lanes) == 1 else combined(lanes)
+        runner.do_apply(number, math.sqrt(math.fsum(runner.do_squares(number))))
+        return self.metrics.loss
+
+    def noted(self, step: int) -> dict[str, bytes]:
+        """What hosts state of a step if all do as they should, by name; of a checked network."""
+        if self._notes is None:
+            return {}
+        got, made = self._notes.of(0, step)
+        self._notes.forget(step)
+        return got | made | self._numbers
+
+    def _lanes(self, found: Sequence[Metrics]) -> list[Metrics]:
+        in_lane = len(found) // self._graph.lanes
+        return [combined(found[at : at + in_lane]) for at in range(0, len(found), in_lane)]
+
+    def _note_numbers(self, step: int, lanes: Sequence[Metrics]) -> None:
+        """Notes what statements have as numbers, not as digests."""
+        self._numbers = {
+            result_name(lane): pack_result(it.loss, it.correct, it.samples)
+            for lane, it in enumerate(lanes)
+        }
+        for vnode in self._graph.vnodes() if self._graph.clip_norm else ():
+            squares = self._runner.do_squares(step, (vnode,))
+            self._numbers[norms_name(vnode)] = pack_norms(squares)
+
+    def _summed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
+        """Adds up lanes, and notes all sums that a copy may have sent another."""
+        assert self._exchange is not None
+        self._exchange.computed(step, vnode, sums)
+        if self._notes is None:
+            return
+        parts = {part: None for part, _, _ in self._exchange.own(step, vnode)}
+        every = dict(sums)
+        if not self._graph.is_rounded:  # else only lanes are sent
+            _add_up(every, (0, self._graph.lanes))
+        for span, row in every.items():
+            for part in parts:
+                begin, end = self._exchange.range(vnode, part)
+                self._notes.made(0, step, sum_name(vnode, part, span), row[begin:end])
+
+    def states(self, vnodes: Sequence[str] = ()) -> dict[str, bytes]:
+        """The states after the last step, by VNode, as safetensors; of some, or of all."""
+        wanted = vnodes or self._graph.vnodes()
+        changed = [vnode for vnode in wanted if vnode not in self._unchanged]
+        return self._unchanged | self._runner.do_save(self._runner.step, changed)
+
+
+def _add_up(sums: dict[Span, Array], span: Span) -> Array:
+    """Adds the sums of all branches of the tree below `span`."""
+    if span not in sums:
+        left, right = halves(span)
+        sums[span] = _add_up(sums, left) + _add_up(sums, right)
+    return sums[span]

@@ -1,0 +1,88 @@
+"""Checks steps of copies that round differently. Pure (DESIGN D14).
+
+Their digests differ, so hosts keep the tensors of a step until it is applied (`Lineup.keeps`). If a
+step is drawn, another copy of each VNode gets what its host got, computes the same, and compares
+the results within a tolerance (`p2pnet.features.verification.comparison`). What counts for all
+copies are the results of whoever computed a lane first, so copies never drift apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from p2pnet.errors import MalformedError
+from p2pnet.graph.attestations import result_name, unpack_result
+from p2pnet.graph.shards import Lineup
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """One copy repeats what a host has computed of a step.
+
+    Attributes:
+        by, host: the copy's host, and the one that is checked.
+        lanes: by VNode.
+        stated: digests of what the host got and made, by name.
+        answers: in the whole batch.
+    """
+
+    by: str
+    host: str
+    lanes: Mapping[str, tuple[int, ...]]
+    stated: Mapping[str, bytes]
+    answers: int
+
+
+@dataclass(slots=True)
+class Open:
+    """The comparisons of a step that are not answered yet, by who makes them and of whom."""
+
+    step: int
+    waiting: dict[tuple[str, str], None]
+    done: dict[str, None] = field(default_factory=dict)  # hosts whose results agree
+
+    def agrees(self, by: str, host: str) -> bool:
+        """Two hosts have the same results. Returns whether that was the last answer."""
+        self.waiting.pop((by, host), None)
+        self.done |= dict.fromkeys((by, host))
+        return not self.waiting
+
+
+def comparisons(
+    lineup: Lineup,
+    stated: Mapping[str, Mapping[str, bytes]],
+    draw: Callable[[], float],
+) -> tuple[Comparison, ...]:
+    """Who is to repeat what of a step; nothing if a VNode has no other copy.
+
+    `stated`: by host, what it got and made.
+    """
+    found: dict[tuple[str, str], dict[str, tuple[int, ...]]] = {}
+    for vnode in lineup.copies:
+        lanes: dict[str, tuple[int, ...]] = {}
+        for lane in range(lineup.lanes):
+            host = lineup.host(vnode, lane)
+            lanes[host] = (*lanes.get(host, ()), lane)
+        for host, mine in lanes.items():
+            others = [it for it in lineup.living(vnode) if it != host]
+            if not others:
+                return ()
+            by = others[int(draw() * len(others))]
+            found.setdefault((by, host), {})[vnode] = mine
+    answers = _answers(lineup, stated)
+    return tuple(
+        Comparison(by, host, vnodes, stated[host], answers) for (by, host), vnodes in found.items()
+    )
+
+
+def _answers(lineup: Lineup, stated: Mapping[str, Mapping[str, bytes]]) -> int:
+    total = 0
+    for said in stated.values():
+        for lane in range(lineup.lanes):
+            if result_name(lane) in said:
+                try:
+                    total += unpack_result(said[result_name(lane)])[2]
+                except MalformedError:  # its host is found out by the loss
+                    continue
+    return total

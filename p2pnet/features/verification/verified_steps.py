@@ -1,0 +1,247 @@
+"""Has steps of a network that is checked computed again by others, and acts on what is found. Pure.
+
+A part of `Training`; `Checks` decides what is checked, and who has lied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pnet.base.keys import short
+from p2pnet.errors import RemoteError
+from p2pnet.features.verification.attempts import Proof, open_statement
+from p2pnet.features.verification.journal import Journal
+from p2pnet.features.verification.verifier import (
+    Approve,
+    Checks,
+    Compare,
+    Disputed,
+    Point,
+    Repeat,
+    Unchecked,
+)
+from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
+from p2pnet.graph.shards import Lineup, others
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredCut
+from p2pnet.orchestrator.training.step_ledger import Approved, Reported
+from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2
+
+COMPARE_TIMEOUT_S = 60.0
+
+
+class CheckedSteps:
+    """The steps of one network, whose hosts sign what they did."""
+
+    def __init__(self, network: ConductorState, checks: Checks, journal: Journal) -> None:
+        self._network = network
+        self._checks = checks
+        self._journal = journal
+        self._invalid: dict[int, dict[str, None]] = {}  # hosts that call a step's batch invalid
+        self._to_compare: tuple[int, Compare] | None = None  # once the feeder has said its batch
+
+    @property
+    def disputed(self) -> bool:
+        """Whether a third host is needed to settle a dispute."""
+        return self._checks.disputed
+
+    def begin_epoch(self) -> None:
+        """The network starts from its last commit."""
+        self._to_compare = None
+        self._checks.begin_epoch(self._network.committed_step)
+
+    def reported(
+        self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
+    ) -> Reported | None:
+        """A host has reported a step; None: that does not count."""
+        network, lineup, step = self._network, self._network.lineup, int(report.id.step)
+        if report.id.attempt != lineup.number:
+            return None
+        try:
+            said = open_statement(
+                report.held.statement, host, network.network_id, network.epoch, step
+            )
+            results = [
+                (lane, *unpack_result(said.made[name]))
+                for lane in range(lineup.lanes)
+                if (name := result_name(lane)) in said.made
+            ]
+            squares = [
+                square
+                for vnode in lineup.copies
+                if lineup.living(vnode)[:1] == (host,)  # the first copy answers for its norm
+                for square in unpack_norms(said.made.get(norms_name(vnode), b""))
+            ]
+        except RemoteError as error:
+            network.hosts.shun(host, network.now)
+            network.trouble(f"peer {short(host)} reported step {step} wrongly: {error}", host)
+            return None
+        self._checks.stated(said, step, lineup)
+        self._journal.stated(step, said, lineup.repeats)
+        return Reported(
+            vnodes, network.epoch, step,
+            squares=tuple(squares), results=tuple(results), attempt=lineup.number,
+        )  # fmt: skip
+
+    def complete(self, step: int, saved: int, *, is_last: bool) -> Approved | Lineup | None:
+        """All hosts have reported a step: it counts, or others compute it again in a lineup.
+
+        None: that is found out later. `saved`, `is_last`: see `Checks.complete`.
+        """
+        network = self._network
+        match self._checks.complete(self._point(step), saved, is_last=is_last):
+            case Approve() as found:
+                self._invalid.pop(step, None)
+                self._judge(step, found.verdicts, found.proofs)
+                if not self._returns(found.verdicts):
+                    return Approved(step)
+            case Repeat(lineup):
+                network.note("repeated", step=step, epoch=network.epoch)
+                return lineup
+            case Compare() as found:
+                network.note("repeated", step=step, epoch=network.epoch, within_rounding=True)
+                if network.feeder.begin.says_fed:
+                    self._to_compare = step, found
+                    which = orchestrator_pb2.WhichBatch(epoch=network.epoch, step=step)
+                    network.tell_feeder(orchestrator_pb2.TrainEvent(which=which))
+                else:
+                    self._compare(step, found)
+            case Unchecked(without):
+                for host in without:
+                    network.hosts.shun(host, network.now)
+                network.trouble(f"no other copy can check step {step}", "")
+            case Disputed(suspects):
+                network.one_has_lied(step, suspects)
+        return None
+
+    # Copies that round differently
+
+    def fed(self, fed: orchestrator_pb2.TrainFed) -> None:
+        """Compares what hosts say they got with what they were sent, before others repeat it."""
+        network, waiting = self._network, self._to_compare
+        if waiting is None or (fed.epoch, fed.step) != (network.epoch, waiting[0]):
+            return
+        if not network.ready:
+            return
+        self._to_compare = None
+        step, found = waiting
+        wrong = {
+            it.host: None
+            for it in found.comparisons
+            for name, digest in fed.digests.items()
+            if it.stated.get(name, digest) != digest
+        }
+        if wrong:  # or the feeder has lied: so they are only kept away for a while
+            network.one_has_lied(step, tuple(wrong))
+        else:
+            self._compare(step, found, fed.answers)
+
+    def _compare(self, step: int, found: Compare, answers: int = 0) -> None:
+        """Has hosts that round differently repeat a step.
+
+        `answers`: how many the feeder has sent; 0: whoever computes the loss says it.
+        """
+        network = self._network
+        for it in found.comparisons:
+            request = vnode_pb2.CompareRequest(
+                network_id=network.network_id,
+                epoch=network.epoch,
+                step=step,
+                repeats=found.repeats,
+                host=it.host,
+                parts=(
+                    vnode_pb2.ComparedPart(vnode=vnode, lanes=lanes)
+                    for vnode, lanes in it.lanes.items()
+                ),
+                stated=it.stated,
+                answers=answers or it.answers,
+            )
+            network.out.append(m.AskHost(it.by, request, COMPARE_TIMEOUT_S))
+
+    def compared(
+        self, asked: vnode_pb2.CompareRequest, event: m.HostAnswered | m.HostFailed
+    ) -> Approved | None:
+        """A copy has repeated what another host has computed; returns whether the step counts."""
+        network, by, step = self._network, event.asked.host, int(asked.step)
+        if not network.ready or asked.epoch != network.epoch:
+            return None
+        if isinstance(event, m.HostFailed):
+            network.hosts.blame(asked.host, by, network.now)
+            why = f"peer {short(by)} cannot check step {step}: {event.reason}"
+            network.trouble(why, "")
+            return None
+        is_wrong = bool(event.reply.wrong)
+        found = self._checks.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
+        if isinstance(found, Disputed):
+            verdicts = self._checks.hosts_disagree(asked.host, by)
+            self._one_has_lied(step, verdicts, found.suspects)
+            return None
+        return None if found is None else Approved(step)
+
+    # Lies
+
+    def states_agree(self, cut: StoredCut) -> None:
+        """All copies have the same states after a step."""
+        point, copies = self._point(cut.step), self._network.lineup.copies
+        self._judge(cut.step, self._checks.states_agree(point, cut.states, copies))
+
+    def states_differ(self, step: int, states: StatesDiffer) -> None:
+        """Two copies have stored different states after a step."""
+        verdicts = self._checks.states_differ(self._point(step), states.vnode, states.digests)
+        self._one_has_lied(step, verdicts, tuple(states.digests))
+
+    def doubts(self, host: str, report: orchestrator_pb2.ReportRequest) -> bool:
+        """Whether a host may only say that a batch is invalid; then others compute it.
+
+        An honest host says itself if it gets NaN, and sends none.
+        """
+        network, sender, step = self._network, report.trouble.host, int(report.id.step)
+        if sender not in network.hosts_now:
+            self._invalid.setdefault(step, {})[host] = None
+            if len(self._invalid[step]) > 1 or not any(others(network.lineup.left).values()):
+                return False
+        else:
+            self._judge(step, self._checks.refused(host, sender))
+        network.one_has_lied(step, tuple(filter(None, dict.fromkeys((host, sender)))))
+        return True
+
+    def _point(self, step: int) -> Point:
+        return Point(step, self._network.committed_step, self._network.feeder.stream)
+
+    def _one_has_lied(
+        self, step: int, verdicts: Mapping[str, bool], suspects: tuple[str, ...]
+    ) -> None:
+        """Goes on without whoever is condemned, or without all suspects if nobody is."""
+        self._judge(step, verdicts)
+        if not verdicts or not self._returns(verdicts):
+            self._network.one_has_lied(step, tuple(verdicts) or suspects)
+
+    def _judge(
+        self, step: int, verdicts: Mapping[str, bool], proofs: Mapping[str, Proof] | None = None
+    ) -> None:
+        """Acts on verdicts on hosts from earlier disputes: whether each has lied."""
+        for host, has_lied in verdicts.items():
+            if has_lied:
+                proof = (proofs or {}).get(host, ())
+                self._network.condemn(log_pb2.Verdict(host=host, step=step, statements=proof))
+            else:
+                self._network.hosts.trust(host)
+
+    def _returns(self, verdicts: Mapping[str, bool]) -> bool:
+        """Whether the network leaves its last commit, which may have lies of a condemned host.
+
+        Only if the feeder still has the batches since the commit before it.
+        """
+        network, before = self._network, self._network.history.before
+        held_after = network.feeder.held_after
+        if before is None or held_after is None or held_after > before.step:
+            return False
+        step = network.committed_step
+        for host, has_lied in verdicts.items():
+            if has_lied and self._checks.taints(host, step):
+                network.last_commit_has_lies(
+                    f"peer {short(host)} has lied, maybe before step {step}, too"
+                )
+                return True
+        return False

@@ -1,0 +1,342 @@
+"""Requests that this node sends by itself: news, syncs, accusations, inquiries."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import random
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.keys import KeyPair
+from p2pnet.gossip import gossip_events as ev
+from p2pnet.gossip.member_ring import depth_for
+from p2pnet.gossip.member_states import MemberStates
+from p2pnet.gossip.messages import Kinds, Message, Packer, Summary
+from p2pnet.gossip.statements import OpenAccusation, OpenAdvert, build_accusation, raw_of
+from p2pnet.gossip.vivaldi import Coordinates
+
+
+class Purpose(Enum):
+    """Why a request is sent."""
+
+    PROBE = auto()
+    NEWS = auto()
+    SYNC = auto()
+    FAREWELL = auto()
+    REST = auto()
+    INQUIRY = auto()
+
+
+@dataclass(slots=True)
+class Asked:
+    """A pending request."""
+
+    purpose: Purpose
+    peer_id: str
+    sent_at: float
+    summary: Summary | None = None  # of a sync
+    void: bool = False  # we stalled meanwhile, so a missing answer means nothing
+
+
+class Pending:
+    """Pending requests, by the id with which the shell reports their results."""
+
+    def __init__(self, config: ev.GossipConfig, table: MemberStates) -> None:
+        self._config = config
+        self._table = table
+        self._asked: dict[int, Asked] = {}
+        self._next_rpc_id = 1
+
+    def __contains__(self, rpc_id: int) -> bool:
+        return rpc_id in self._asked
+
+    @property
+    def full(self) -> bool:
+        """Whether the limit is reached; then only probes and farewells are sent."""
+        return len(self._asked) >= self._config.pending_max
+
+    def any(self, purpose: Purpose) -> bool:
+        """Whether a request for this purpose is pending."""
+        return any(asked.purpose is purpose for asked in self._asked.values())
+
+    def send(
+        self,
+        purpose: Purpose,
+        peer_id: str,
+        data: bytes,
+        now: float,
+        summary: Summary | None = None,
+    ) -> ev.Send:
+        """Registers a request and returns its effect."""
+        rpc_id = self._next_rpc_id
+        self._next_rpc_id += 1
+        self._asked[rpc_id] = Asked(purpose, peer_id, now, summary)
+        probe = purpose in (Purpose.PROBE, Purpose.INQUIRY)
+        timeout_s = self._config.probe_timeout_s if probe else self._config.request_timeout_s
+        entry = self._table.roster.get(peer_id)
+        return ev.Send(rpc_id, peer_id, entry.advert.addrs if entry else (), data, timeout_s)
+
+    def ended(self, rpc_id: int) -> Asked | None:
+        """Removes a request that was answered or failed; None if there is no such request."""
+        return self._asked.pop(rpc_id, None)
+
+    def stalled(self) -> None:
+        """This node stalled: answers may have been lost."""
+        for asked in self._asked.values():
+            asked.void = True
+
+
+# News, pushed to a few random members
+#
+# News on probes and answers is chosen by `Packer`.
+
+_BURST = 5.0
+_ADVERTS_A_S = 1.0
+_TOLD_MAX = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """What all have that send messages."""
+
+    config: ev.GossipConfig
+    table: MemberStates
+    packer: Packer
+    pending: Pending
+    rng: random.Random
+
+
+class Sender:
+    """Sends messages of one kind."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._config, self._table = shared.config, shared.table
+        self._packer, self._pending, self._rng = shared.packer, shared.pending, shared.rng
+
+
+class News(Sender):
+    """Spreads news, and knows when the next push is due; a client has none."""
+
+    def __init__(self, shared: Shared, *, client: bool) -> None:
+        super().__init__(shared)
+        self._client = client
+        self._pushed_at = -math.inf
+        # Token buckets: how many adverts of each member may be spread, as of which time.
+        self._allowed: dict[str, tuple[float, float]] = {}
+        self.push_at: float | None = None  # when `push` must be called next
+
+    def spread(self, statement: OpenAdvert | OpenAccusation, now: float) -> None:
+        """Spreads a new statement."""
+        if self._client or not self._may_tell(statement, now):
+            return
+        self._packer.spread(statement)
+        if self.push_at is None:
+            self.push_at = max(now, self._pushed_at + self._config.push_interval_s)
+
+    def _may_tell(self, statement: OpenAdvert | OpenAccusation, now: float) -> bool:
+        # A peer that signs new adverts all the time must not keep everybody busy: those not
+        # spread now are found by the next comparison of digests.
+        if isinstance(statement, OpenAccusation):
+            return True
+        left, at = self._allowed.get(statement.peer_id, (_BURST, now))
+        left = min(_BURST, left + _ADVERTS_A_S * (now - at))
+        may = left >= 1.0
+        keep_latest(self._allowed, statement.peer_id, (left - may, now), _TOLD_MAX)
+        return may
+
+    def push(self, now: float) -> list[ev.Send]:
+        """Sends news to a few random members."""
+        self.push_at = None
+        self._pushed_at = now
+        sends: list[ev.Send] = []
+        for peer_id in self._table.sample(self._rng, self._config.fanout, ev.State.ALIVE):
+            if not self._pending.full:
+                data = self._packer.news(Kinds.KIND_NEWS)
+                if data is not None:
+                    sends.append(self._pending.send(Purpose.NEWS, peer_id, data, now))
+        return sends
+
+
+# Anti-entropy: digests are compared with a random member from time to time
+#
+# This repairs what news missed (Demers et al., PODC 1987, section 1.3). The requester sends a
+# summary, the answer has the differences in the buckets that it covers, and a second message has
+# what the requester knows of those buckets and the other does not. If one summary does not cover
+# the ring, each round continues where the last one ended.
+
+
+class Syncing(Sender):
+    """Decides when to sync, with whom, and from which bucket on."""
+
+    def __init__(self, shared: Shared, now: float) -> None:
+        super().__init__(shared)
+        self._rounds = 0
+        self._pause_s = self._config.sync_interval_s
+        self._cursor = 0  # the first bucket of the next sync
+        self._members_told = 0  # how many live members the last peer knew
+        self.at = now + self._pause_s * self._rng.uniform(0.5, 1.5)  # when a round is due
+
+    def soon(self, now: float) -> None:
+        """Makes the next round due now, as we may have missed much."""
+        self.at = min(self.at, now)
+
+    def round(self, now: float, *, left: bool) -> list[ev.Send]:
+        """Does a due round; after leaving there are none."""
+        self._pause_s = min(2 * self._pause_s, self._config.sync_interval_s)
+        self.at = now + self._pause_s * self._rng.uniform(0.8, 1.2)
+        if left or self._pending.full:
+            return []
+        chosen = self._table.sample(self._rng, 1, ev.State.ALIVE, ev.State.SUSPECT)
+        self._rounds += 1
+        if self._rounds % 3 == 0 or not chosen:
+            # The two halves of a partitioned swarm consider each other failed, so try a
+            # failed member from time to time.
+            chosen += self._table.sample(self._rng, 1, ev.State.FAILED)
+        return [self.sync(peer_id, now) for peer_id in chosen]
+
+    def sync(self, peer_id: str, now: float) -> ev.Send:
+        """Starts a sync with one peer."""
+        depth = depth_for(
+            max(self._table.roster.live, min(self._members_told, self._config.members_max))
+        )
+        summary = self._packer.summary(self._cursor, depth)
+        data = self._packer.sync(peer_id, summary)
+        return self._pending.send(Purpose.SYNC, peer_id, data, now, summary)
+
+    def synced(self, asked: Asked, message: Message, now: float, *, grown: bool) -> list[ev.Effect]:
+        """Handles an answer after its statements are taken; `grown`: some members were new."""
+        effects: list[ev.Effect] = [ev.Synced(asked.peer_id)]
+        summary, result = asked.summary, message.result
+        assert summary is not None
+        buckets = 1 << summary.depth
+        span = len(summary.digests)
+        told = [
+            index
+            for index in dict.fromkeys(result.told)
+            if index < buckets and (index - summary.first) % buckets < span
+        ]
+        rest = self._packer.missing_statements(
+            summary.depth, told, {raw_of(s) for s in (*message.adverts, *message.accusations)}
+        )
+        if rest is not None:
+            effects.append(self._pending.send(Purpose.REST, asked.peer_id, rest, now))
+        self._members_told = result.members
+        self._cursor = summary.first + span
+        if result.more:
+            self._cursor = told[-1] + 1 if told else summary.first
+        if grown:  # there may be more; if it is certain, sync again at once
+            self._pause_s = self._config.sync_again_s
+            self.soon(now if result.more else now + self._pause_s)
+        return effects
+
+
+# Accusations
+
+
+class Accuser(Sender):
+    """Signs and sends accusations that the detector decides on."""
+
+    def __init__(self, shared: Shared, keypair: KeyPair, news: News) -> None:
+        super().__init__(shared)
+        self._keypair, self._news = keypair, news
+
+    def accuse(self, peer_id: str, failed: bool, now: float) -> list[ev.Effect]:
+        """Accuses a member of having failed, or otherwise of being silent."""
+        member = self._table.roster.member(peer_id)
+        if member is None:
+            return []
+        accusation = build_accusation(
+            self._keypair, peer_id, incarnation=member.advert.incarnation, failed=failed
+        )
+        changes = self._table.add_accusation(accusation, now)
+        if changes is None:
+            return []
+        effects: list[ev.Effect] = [ev.Accused(peer_id, failed), *changes]
+        if failed:
+            self._news.spread(accusation, now)
+            return effects
+        # A suspicion only concerns other observers; the suspect hears of it when probed.
+        data = self._packer.accusation(accusation)
+        for observer in self._table.observers(peer_id):
+            if observer != self._table.me and not self._pending.full:
+                effects.append(self._pending.send(Purpose.NEWS, observer, data, now))
+        return effects
+
+
+# Inquiries: a convicted member is probed before it is declared failed
+#
+# Not at once: most live members will have refuted by then, and one that all n members probe has n
+# probes to answer. An answer extends its time to refute; a refused connection ends it.
+
+_FULL_S = 0.1  # before trying again if too many requests are pending
+_SLACK_S = 0.2  # how much longer than its timeout an answer may take
+
+
+class Inquiries(Sender):
+    """Schedules probes of convicted members."""
+
+    def __init__(self, shared: Shared, coordinates: Coordinates) -> None:
+        super().__init__(shared)
+        self._coordinates = coordinates
+        self._due: list[tuple[float, str]] = []  # a heap
+        self._asked: dict[str, None] = {}  # convicted members that had a chance to answer
+        self._under_way: dict[str, None] = {}
+
+    def deadline(self) -> float | None:
+        """When `ask` must be called next."""
+        return self._due[0][0] if self._due else None
+
+    def plan(self, now: float) -> None:
+        """Schedules new convicted members, each after about half of its time to refute."""
+        for until, peer_id in self._table.convicted:
+            self._asked.pop(peer_id, None)
+            wait_s = (until - now) * self._rng.uniform(0.4, 0.6)
+            heapq.heappush(self._due, (now + wait_s, peer_id))
+        self._table.convicted.clear()
+
+    def probe(self, now: float) -> list[ev.Send]:
+        """Probes those that are due and still convicted."""
+        sends: list[ev.Send] = []
+        while self._due and self._due[0][0] <= now:
+            peer_id = heapq.heappop(self._due)[1]
+            entry = self._table.roster.get(peer_id)
+            if peer_id in self._under_way:
+                continue  # one question at a time
+            if entry is None or entry.refutes_until is None:
+                self._asked.pop(peer_id, None)
+            elif self._pending.full:
+                self.again(peer_id, now + _FULL_S)
+                break
+            else:
+                if peer_id not in self._asked:
+                    self._asked[peer_id] = None
+                    self._table.being_probed(peer_id, now + self._config.probe_timeout_s + _SLACK_S)
+                self._under_way[peer_id] = None
+                data = self._packer.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
+                sends.append(self._pending.send(Purpose.INQUIRY, peer_id, data, now))
+        return sends
+
+    def again(self, peer_id: str, at: float) -> None:
+        """Schedules another probe."""
+        self._under_way.pop(peer_id, None)
+        heapq.heappush(self._due, (at, peer_id))
+
+    def answered(self, peer_id: str, now: float) -> None:
+        """A convicted member answered: it gets new time to refute, and another probe."""
+        self._asked.pop(peer_id, None)
+        self._table.answered(peer_id, now)
+        self.again(peer_id, now + self._table.window_s / 2)
+
+    def unanswered(self, asked: Asked, now: float, *, cut_off: bool) -> list[ev.MemberChanged]:
+        """A probe failed: a refusing member has failed, a silent one is probed again.
+
+        `cut_off`: we reach nobody, so a refusal may come from our own machine.
+        """
+        if now - asked.sent_at < self._config.fast_failure_s and not cut_off:
+            self._asked.pop(asked.peer_id, None)
+            self._under_way.pop(asked.peer_id, None)
+            return self._table.refused(asked.peer_id, now)
+        self.again(asked.peer_id, now + (_FULL_S if cut_off else 0.0))
+        return []

@@ -1,0 +1,113 @@
+"""What a host says of its part of a step, so that others can check it (DESIGN D14).
+
+It names tensors as all copies of the network do, whoever computes them:
+
+    3/fc1           the output of fc1 for micro-batch 3, a network input, or the target
+    3/fc2/0         the gradient that fc2 returns for its first input
+    fc1+0+2-4       part 0 of fc1's gradients, summed over lanes 2 and 3
+    fc1|            the squared norms of fc1's gradients
+    2%              loss, correct answers and samples of lane 2
+
+The last two are the numbers themselves, the others digests.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from p2pnet.errors import MalformedError
+from p2pnet.graph.shards import Span
+
+DIGEST_BYTES = 16  # of SHA-256
+STEPS_CHARS = 8  # of a fingerprint (`p2pnet.vnode.fingerprint`)
+_ID = r"([A-Za-z0-9_.-]{1,64})"
+_NUMBER = r"(\d{1,4})"
+_NAME = re.compile(
+    rf"{_NUMBER}/{_ID}(?:/{_NUMBER})?|{_ID}\+\d+\+{_NUMBER}-{_NUMBER}|{_ID}\||{_NUMBER}%", re.ASCII
+)
+_RESULT = struct.Struct("<dQQ")
+
+
+def output_name(micro_batch: int, ref: str) -> str:
+    """The name of a node's output, or of what the network gets."""
+    return f"{micro_batch}/{ref}"
+
+
+def gradient_name(micro_batch: int, node: str, slot: int) -> str:
+    """The name of the gradient that a node returns for an input."""
+    return f"{micro_batch}/{node}/{slot}"
+
+
+def sum_name(vnode: str, part: int, span: Span) -> str:
+    """The name of a sum over lanes of a part of a VNode's gradients."""
+    return f"{vnode}+{part}+{span[0]}-{span[1]}"
+
+
+def norms_name(vnode: str) -> str:
+    """The name of the squared norms of a VNode's gradients."""
+    return f"{vnode}|"
+
+
+def result_name(lane: int) -> str:
+    """The name of a lane's loss."""
+    return f"{lane}%"
+
+
+def may_compare(fingerprints: Iterable[str]) -> bool:
+    """Whether machines keep copies of a VNode equal to the bit, though sums may differ."""
+    return len({it[:STEPS_CHARS] for it in fingerprints}) == 1
+
+
+def is_coarse(fingerprint: str) -> bool:
+    """Whether a machine multiplies float32 with fewer digits."""
+    return fingerprint[STEPS_CHARS - 1 : STEPS_CHARS] == "1"
+
+
+@dataclass(frozen=True, slots=True)
+class Named:
+    """What a name stands for. `node` is "" for the loss of a lane."""
+
+    node: str
+    micro_batch: int | None = None
+    slot: int | None = None
+    lanes: Span | None = None
+
+
+def parse_name(name: str) -> Named:
+    """Raises MalformedError."""
+    if (found := _NAME.fullmatch(name)) is None:
+        raise MalformedError(f"{name[:80]!r} names no tensor of a step")
+    batch, ref, slot, vnode, first, end, rest, lane = found.groups()
+    if ref:
+        return Named(ref, int(batch), None if slot is None else int(slot))
+    if vnode:
+        return Named(vnode, lanes=(int(first), int(end)))
+    return Named(rest) if rest else Named("", lanes=(int(lane), int(lane) + 1))
+
+
+def pack_result(loss: float, correct: int, samples: int) -> bytes:
+    """The loss of a lane as a statement has it."""
+    return _RESULT.pack(loss, correct, samples)
+
+
+def unpack_result(data: bytes) -> tuple[float, int, int]:
+    """Raises MalformedError."""
+    if len(data) != _RESULT.size:
+        raise MalformedError("a host stated no valid loss")
+    loss, correct, samples = _RESULT.unpack(data)
+    return loss, correct, samples
+
+
+def pack_norms(squares: Sequence[float]) -> bytes:
+    """Squared norms as a statement has them."""
+    return struct.pack(f"<{len(squares)}d", *squares)
+
+
+def unpack_norms(data: bytes) -> tuple[float, ...]:
+    """Raises MalformedError."""
+    if len(data) % 8:
+        raise MalformedError("a host stated no valid norms")
+    return struct.unpack(f"<{len(data) // 8}d", data)

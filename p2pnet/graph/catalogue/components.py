@@ -1,0 +1,537 @@
+"""The closed catalogue of components, by the names of torch.nn (DESIGN D9). Without torch.
+
+Shapes are for one sample, without torch's dimension 0, the batch. FLOPs count additions and
+multiplications as one each; those of elementwise components are rough, as they only guide
+placement.
+"""
+
+from __future__ import annotations
+
+from p2pnet.errors import SpecError
+from p2pnet.graph.catalogue import (
+    convolutions,
+    functions,
+    kinds,
+    mixture_of_experts,
+    sequences,
+    shapes,
+    shared_kv,
+)
+from p2pnet.graph.catalogue.config import (
+    DIMS_MAX,
+    LENGTH_MAX,
+    choice,
+    factor,
+    flag,
+    lengths,
+    number,
+    numbers,
+    pair,
+    text,
+    uid,
+    whole,
+    whole_numbers,
+)
+from p2pnet.graph.catalogue.kinds import Component as Component
+from p2pnet.graph.catalogue.losses_and_optimizers import CLASS_DIM, SMOOTHING, nearest
+from p2pnet.graph.catalogue.losses_and_optimizers import GIVEN_GRADIENT as GIVEN_GRADIENT
+from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES as LOSSES
+from p2pnet.graph.catalogue.losses_and_optimizers import OPTIMIZERS as OPTIMIZERS
+from p2pnet.graph.catalogue.losses_and_optimizers import find_loss as find_loss
+from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer as find_optimizer
+from p2pnet.graph.catalogue.shapes import DoesNotFit as DoesNotFit
+from p2pnet.graph.catalogue.shapes import Shape as Shape
+from p2pnet.graph.catalogue.shapes import show as show
+
+INPUTS_MAX = 64
+TIED_HOME = "Embedding"  # whose weight a tied node shares
+LOCAL_HEAD = "LocalHead"  # a block's own loss, which takes "y" like the network's loss
+ADAPTER = "Adapter"  # gives low-rank changes of another node's weights
+HIVEMIND = "hivemind"  # another system, whose experts are called through a gateway
+SOFT_CAP = "SoftCap"  # cap * tanh(x / cap), for logits
+_POSITIONS = (
+    whole("window", 0, default=0),  # tokens; 0: all
+    choice("rope", *sequences.ROPES),
+    number("theta", 10_000.0, above_zero=True),
+    numbers("rope_scaling", sequences.ROPE_SCALING_MAX),
+)
+_KV = (
+    whole("embed_dim"),
+    whole("num_kv_heads"),
+    whole("head_dim"),
+    flag("bias", False),
+    number("eps", 1e-6, above_zero=True),
+)
+
+COMPONENTS: dict[str, Component] = {
+    "Linear": Component(
+        keys=(whole("in_features"), whole("out_features"), flag("bias", True)),
+        shape=shapes.adapted(shapes.linear_shape, shapes.linear_params),
+        params=shapes.linear_params,
+        adapted=True,
+        packed=True,
+        flops=shapes.linear_flops,
+        backward=2,  # a product for the input's gradient, one for the weight's
+    ),
+    "LayerNorm": Component(
+        keys=(
+            lengths("normalized_shape"),
+            kinds.EPS,
+            flag("elementwise_affine", True),
+            flag("bias", True),
+        ),
+        shape=shapes.ends_in_shape,
+        params=shapes.layer_norm_params,
+        flops=shapes.per_element(8),
+        backward=2,
+    ),
+    "RMSNorm": Component(
+        # torch's eps=None is float32's epsilon
+        keys=(
+            lengths("normalized_shape"),
+            number("eps", 2.0**-23, above_zero=True),
+            flag("elementwise_affine", True),
+        ),
+        shape=shapes.ends_in_shape,
+        params=shapes.rms_norm_params,
+        within=shapes.as_its_input,
+        flops=shapes.per_element(6),
+        backward=2,
+    ),
+    "BatchNorm1d": kinds.batch_norm(1, 2),
+    "BatchNorm2d": kinds.batch_norm(3),
+    "Flatten": Component(
+        keys=(kinds.dim("start_dim", 1), kinds.dim("end_dim", -1)),
+        shape=shapes.flatten_shape,
+        flops=shapes.per_element(0),
+    ),
+    "ReLU": Component(),
+    "GELU": Component(keys=(choice("approximate", "none", "tanh"),), flops=shapes.per_element(10)),
+    "SiLU": Component(flops=shapes.per_element(5)),
+    "Tanh": Component(flops=shapes.per_element(6)),
+    SOFT_CAP: Component(keys=(number("cap", 30.0, above_zero=True),), flops=shapes.per_element(8)),
+    "Sigmoid": Component(flops=shapes.per_element(4)),
+    # torch's own default for dim is a deprecated guess
+    "Softmax": Component(
+        keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
+    ),
+    "LogSoftmax": Component(
+        keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
+    ),
+    "LeakyReLU": kinds.activation(number("negative_slope", 0.01)),
+    "ELU": kinds.activation(number("alpha", 1.0), flops=5),
+    "SELU": kinds.activation(flops=5),
+    "ReLU6": kinds.activation(),
+    "Hardswish": kinds.activation(flops=4),
+    "Hardsigmoid": kinds.activation(),
+    "Hardtanh": kinds.activation(factor("min_val", -1.0), factor("max_val", 1.0)),
+    "Softplus": kinds.activation(number("beta", 1.0), number("threshold", 20.0), flops=6),
+    "Mish": kinds.activation(flops=10),
+    "LogSigmoid": kinds.activation(flops=5),
+    "PReLU": Component(
+        keys=(whole("num_parameters", default=1), number("init", 0.25)),
+        shape=shapes.prelu_shape,
+        params=shapes.prelu_params,
+        backward=2,
+    ),
+    "GroupNorm": Component(
+        keys=(whole("num_groups"), whole("num_channels"), kinds.EPS, flag("affine", True)),
+        shape=shapes.group_norm_shape,
+        params=shapes.group_norm_params,
+        flops=shapes.per_element(8),
+        backward=2,
+    ),
+    "Dropout": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
+    "StochasticDepth": Component(keys=(kinds.probability("p", 0.5),), within=shapes.as_its_input),
+    "Identity": Component(flops=shapes.per_element(0)),
+    "Add": Component(
+        inputs_min=2,
+        inputs_max=INPUTS_MAX,
+        shape=shapes.all_alike,
+        flops=shapes.one_by_one,
+        backward=0,
+    ),
+    "Mul": Component(
+        inputs_min=2,
+        inputs_max=INPUTS_MAX,
+        shape=shapes.all_alike,
+        flops=shapes.one_by_one,
+        backward=2,
+    ),
+    "Concat": Component(
+        keys=(kinds.dim("dim", 1),),
+        inputs_min=2,
+        inputs_max=INPUTS_MAX,
+        shape=shapes.concat_shape,
+        flops=shapes.per_element(0),
+    ),
+    "Scale": Component(keys=(factor("factor"),)),
+    # see `p2pnet.graph.catalogue.functions`
+    "Function": Component(
+        keys=(
+            choice("function", *functions.FUNCTIONS),
+            numbers("values", 3, any_sign=True),
+            whole("dim", -DIMS_MAX, DIMS_MAX, default=0),  # 0: it takes none
+        ),
+        inputs_max=3,
+        shape=functions.function_shape,
+        within=shapes.as_its_input,
+        mixed=True,
+        flops=functions.function_flops,
+        backward=2,
+    ),
+    "Compare": Component(
+        keys=(choice("function", *functions.COMPARISONS), factor("value", 0.0)),
+        mixed=True,
+        blind=True,
+    ),
+    # weights that a forward uses itself: alone, the same for each sample, or with its input
+    "Parameter": Component(
+        keys=kinds.OWN_WEIGHT,
+        shape=functions.parameter_shape,
+        params=functions.parameter_params,
+        mixed=True,
+        blind=True,
+    ),
+    "Weighted": Component(
+        keys=(choice("function", *functions.USES), *kinds.OWN_WEIGHT),
+        shape=functions.weighted_shape,
+        params=functions.parameter_params,
+        backward=2,
+    ),
+    "Constant": Component(
+        keys=(lengths("shape", default=()), text("data", functions.DATA_CHARS_MAX)),
+        shape=functions.constant_shape,
+        mixed=True,
+        blind=True,
+    ),
+    "Lookup": Component(
+        keys=kinds.EMBEDDING,
+        shape=functions.lookup_shape,
+        params=sequences.embedding_params,
+        mixed=True,
+        blind=True,
+        flops=shapes.per_element(1),
+        backward=2,
+    ),
+    "Mean": Component(
+        keys=(whole_numbers("dim", -DIMS_MAX, DIMS_MAX), flag("keepdim", False)),
+        shape=shapes.mean_shape,
+        flops=shapes.every_input,
+    ),
+    "Transpose": Component(
+        keys=(kinds.dim("dim0"), kinds.dim("dim1")),
+        shape=shapes.transpose_shape,
+        flops=shapes.per_element(0),
+    ),
+    "Permute": Component(
+        keys=(whole_numbers("dims", 0, DIMS_MAX),),
+        shape=shapes.permute_shape,
+        flops=shapes.per_element(0),
+    ),
+    "Reshape": Component(
+        keys=(whole_numbers("shape", -1, LENGTH_MAX),),
+        shape=shapes.reshape_shape,
+        flops=shapes.per_element(0),
+    ),
+    "Narrow": Component(
+        keys=(kinds.dim("dim"), whole("start", 0), whole("length")),
+        shape=shapes.narrow_shape,
+        flops=shapes.per_element(0),
+    ),
+    "Conv1d": kinds.conv(1),
+    "Conv2d": kinds.conv(2),
+    "ConvTranspose2d": Component(
+        keys=(*kinds.conv_keys(2), pair("output_padding", 0, default=0)),
+        shape=convolutions.transposed_shape,
+        params=convolutions.transposed_params,
+        flops=convolutions.transposed_flops,
+        backward=2,
+    ),
+    "MaxPool1d": kinds.max_pool(1),
+    "MaxPool2d": kinds.max_pool(2),
+    "AvgPool1d": kinds.avg_pool(1),
+    "AvgPool2d": kinds.avg_pool(2),
+    "AdaptiveAvgPool1d": kinds.adaptive(1),
+    "AdaptiveAvgPool2d": kinds.adaptive(2),
+    "AdaptiveMaxPool2d": kinds.adaptive(2),
+    "Upsample": Component(
+        # `size` or `scale_factor`: one for all sides, or one for each
+        keys=(
+            lengths("size", default=()),
+            numbers("scale_factor", 2),
+            choice("mode", "nearest", "nearest-exact", "linear", "bilinear", "bicubic"),
+            flag("align_corners", False),
+        ),
+        shape=convolutions.upsampled_shape,
+        flops=shapes.per_element(4),
+    ),
+    "LSTM": kinds.recurrent(4),
+    "GRU": kinds.recurrent(3),
+    TIED_HOME: Component(
+        keys=kinds.EMBEDDING,
+        whole=True,
+        shape=sequences.embedding_shape,
+        params=sequences.embedding_params,
+        packed=True,
+        flops=shapes.per_element(1),
+        backward=2,
+    ),
+    "TiedLinear": Component(
+        # `kept_as`: whether it is a module of the torch model
+        keys=(choice("kept_as", "module", "function"),),
+        tied=True,
+        shape=sequences.tied_shape,
+        flops=sequences.tied_flops,
+        backward=2,
+    ),
+    "PositionalEmbedding": Component(
+        # `kept_as`: its form in the torch model, needed only for export
+        keys=(
+            whole("num_embeddings"),
+            whole("embedding_dim"),
+            choice("kept_as", "embedding", "parameter", "batched parameter"),
+        ),
+        shape=sequences.positional_shape,
+        params=sequences.embedding_params,
+        backward=1,
+    ),
+    "TokenEmbedding": Component(
+        # adds `factor` times the embeddings of its second input, the tokens, to its first
+        keys=(whole("num_embeddings"), whole("embedding_dim"), factor("factor", 1.0)),
+        inputs_min=2,
+        inputs_max=2,
+        shape=sequences.token_embedding_shape,
+        params=sequences.token_embedding_params,
+        mixed=True,
+        packed=True,
+        flops=shapes.per_element(2),
+    ),
+    "MultiheadAttention": Component(
+        keys=(
+            whole("embed_dim"),
+            whole("num_heads"),
+            kinds.probability("dropout", 0.0),
+            flag("bias", True),
+            flag("causal", False),
+            flag("need_weights", False),  # changes the arithmetic, as in torch
+        ),
+        shape=shapes.adapted(sequences.attention_shape, sequences.attention_params),
+        params=sequences.attention_params,
+        adapted=True,
+        within=sequences.attention_within,
+        cached=sequences.attention_cached,
+        flops=sequences.attention_flops,
+        backward=2,
+    ),
+    "MaskedAttention": Component(
+        # the same, of which a second input says which tokens are seen
+        keys=(
+            whole("embed_dim"),
+            whole("num_heads"),
+            kinds.probability("dropout", 0.0),
+            flag("bias", True),
+            flag("causal", False),
+            flag("need_weights", False),
+        ),
+        inputs_min=2,
+        inputs_max=2,
+        shape=sequences.masked_shape,
+        params=sequences.attention_params,
+        within=sequences.attention_within,
+        flops=sequences.attention_flops,
+        backward=2,
+    ),
+    "ScaledDotProductAttention": Component(
+        # `scale`: 0: torch's own; `mask`: what the fourth input does, where there is one
+        keys=(
+            flag("causal", False),
+            kinds.probability("dropout", 0.0),
+            number("scale", 0.0),
+            choice("mask", "where", "add"),
+        ),
+        inputs_min=3,
+        inputs_max=4,
+        shape=sequences.product_shape,
+        within=sequences.product_within,
+        flops=sequences.product_flops,
+        backward=2,
+    ),
+    "RotaryAttention": Component(
+        # causal unless `ahead`; `rope` and `rope_scaling`: see
+        # `p2pnet.vnode.layers.attention.frequencies`
+        keys=(
+            whole("embed_dim"),
+            whole("num_heads"),
+            whole("num_kv_heads", as_key="num_heads"),
+            whole("head_dim"),
+            flag("bias", False),
+            flag("out_bias", False),
+            flag("qk_norm", False),
+            number("eps", 1e-6, above_zero=True),
+            *_POSITIONS,
+            whole("turned", 0, default=0),  # values of each head; 0: all
+            flag("gated", False),
+            flag("sinks", False),
+            flag("ahead", False),  # tokens see those after them, too
+            whole("distances", 0, default=0),  # that have a weight for each head, with `ahead`
+        ),
+        shape=shapes.adapted(sequences.rotary_shape, sequences.rotary_params),
+        params=sequences.rotary_params,
+        adapted=True,
+        packed=True,
+        within=sequences.rotary_within,
+        cached=sequences.rotary_cached,
+        flops=sequences.rotary_flops,
+        backward=2,
+    ),
+    "KVProjection": Component(
+        keys=(*_KV, flag("k_eq_v", False)),  # one linear layer for both
+        shape=shapes.adapted(shared_kv.projection_shape, shared_kv.projection_params),
+        params=shared_kv.projection_params,
+        adapted=True,
+        packed=True,
+        within=shared_kv.projection_within,
+        flops=shared_kv.projection_flops,
+        backward=2,
+    ),
+    "SharedKVAttention": Component(
+        # causal; the second input is the output of a KVProjection
+        keys=(*_KV, whole("num_heads"), *_POSITIONS),
+        inputs_min=2,
+        inputs_max=2,
+        shape=shared_kv.attention_shape,
+        params=shared_kv.attention_params,
+        adapted=True,
+        packed=True,
+        within=sequences.rotary_within,
+        cached=shared_kv.kv_width,
+        flops=shared_kv.attention_flops,
+        backward=2,
+    ),
+    "GatedDeltaNet": Component(
+        keys=(
+            whole("embed_dim"),
+            whole("num_heads"),
+            whole("num_key_heads", as_key="num_heads"),
+            whole("key_dim"),
+            whole("value_dim"),
+            whole("kernel_size", default=4),
+            number("eps", 1e-6, above_zero=True),
+        ),
+        shape=shapes.adapted(sequences.delta_shape, sequences.delta_params),
+        params=sequences.delta_params,
+        adapted=True,
+        packed=True,
+        within=sequences.delta_within,
+        state=sequences.delta_state,
+        flops=sequences.delta_flops,
+        backward=2,
+    ),
+    "GatedMLP": Component(
+        keys=(
+            whole("in_features"),
+            whole("hidden"),
+            choice("activation", "silu", "gelu", "gelu_tanh"),
+            flag("bias", False),
+        ),
+        shape=shapes.adapted(sequences.gated_shape, sequences.gated_params),
+        params=sequences.gated_params,
+        adapted=True,
+        packed=True,
+        within=sequences.gated_within,
+        flops=sequences.gated_flops,
+        backward=2,
+    ),
+    "Router": Component(
+        keys=(
+            whole("in_features"),
+            whole("experts"),
+            whole("top"),
+            flag("normalised", True),
+            flag("bias", False),
+        ),
+        shape=mixture_of_experts.router_shape,
+        params=mixture_of_experts.router_params,
+        flops=mixture_of_experts.router_flops,
+        backward=2,
+    ),
+    # `count` of them, from number `first` on; the second input is the Router's output
+    "Experts": Component(
+        keys=(
+            whole("in_features"),
+            whole("hidden"),
+            choice("activation", "silu", "gelu", "gelu_tanh", "clamped"),
+            whole("first", 0),
+            whole("count"),
+            whole("top"),
+            flag("bias", False),
+        ),
+        inputs_min=2,
+        inputs_max=2,
+        shape=mixture_of_experts.experts_shape,
+        params=mixture_of_experts.experts_params,
+        packed=True,
+        within=mixture_of_experts.experts_within,
+        flops=mixture_of_experts.experts_flops,
+        backward=2,
+    ),
+    ADAPTER: Component(
+        # `layers`: the inputs and outputs of each linear layer that it adapts
+        keys=(
+            whole("rank"),
+            number("alpha", 8.0, above_zero=True),
+            whole_numbers("layers", 1, LENGTH_MAX, most=16),
+        ),
+        shape=shapes.adapter_shape,
+        params=shapes.adapter_params,
+        blind=True,
+    ),
+    "HivemindExpert": Component(
+        # `output`: the shape of an output sample, if it is not the input's
+        keys=(uid("uid"), lengths("output", default=())),
+        shape=shapes.expert_shape,
+        neighbour=HIVEMIND,
+        flops=shapes.per_element(1),
+    ),
+    LOCAL_HEAD: Component(
+        keys=(
+            choice("loss", "CrossEntropyLoss", "MSELoss"),
+            choice("over", "all", "last", "picture"),
+            whole("in_features"),
+            whole("out_features"),
+            whole("hidden", 0, default=0),
+            SMOOTHING,
+            CLASS_DIM,
+        ),
+        inputs_min=2,
+        inputs_max=2,
+        shape=shapes.head_shape,
+        params=shapes.head_params,
+        flops=shapes.head_flops,
+        backward=2,
+    ),
+}
+
+# The second entry of an Embedding.
+TIED = COMPONENTS["TiedLinear"]
+
+
+def find_component(where: str, name: str) -> Component:
+    """The component `name`; `where` names the node in errors. Raises SpecError if unknown."""
+    if name not in COMPONENTS:
+        raise SpecError(f"{where} has the unknown type {name!r}: {nearest(name, COMPONENTS)}")
+    return COMPONENTS[name]
+
+
+def neighbour_of(type: str) -> str:
+    """The other system that computes a type, or "" if its host does."""
+    return COMPONENTS[type].neighbour if type in COMPONENTS else ""
+
+
+def needs_gateway(neighbour: str) -> str:
+    """The requirement for hosts of nodes that another system computes, for messages."""
+    return (
+        f"needs a peer with a gateway to {neighbour} beside it "
+        f"(run `p2pnet gateway {neighbour}` there)"
+    )

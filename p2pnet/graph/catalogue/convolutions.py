@@ -1,0 +1,146 @@
+"""The catalogue's formulas for convolutions and pooling, of pictures and of sequences.
+
+As in torch, a sample has its channels first, then a height and a width, or a length alone.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, as_shape
+
+_SIDES = {1: "channels with a length", 2: "channels with a height and a width"}
+
+
+def _sides(config: Config, key: str, given: Shape) -> Shape:
+    """A sample's sides, of which `key` says how many there are."""
+    sides = len(as_shape(config[key]))
+    if len(given) != 1 + sides:
+        raise DoesNotFit(_SIDES[sides])
+    return given[1:]
+
+
+def _check_channels(config: Config, given: Shape) -> None:
+    wanted, groups = as_int(config["in_channels"]), as_int(config["groups"])
+    sides = len(as_shape(config["kernel_size"]))
+    if len(given) != 1 + sides or given[0] != wanted:
+        raise DoesNotFit(f"in_channels={wanted} {_SIDES[sides]}")
+    if as_int(config["out_channels"]) % groups or wanted % groups:
+        raise DoesNotFit(f"groups={groups} to divide in_channels and out_channels")
+
+
+def conv_shape(config: Config, inputs: Shapes) -> Shape:
+    _check_channels(config, inputs[0])
+    sides = zip(
+        inputs[0][1:],
+        *(as_shape(config[key]) for key in ("kernel_size", "stride", "padding", "dilation")),
+        strict=True,
+    )
+    return (as_int(config["out_channels"]), *(_slid(*side) for side in sides))
+
+
+def _slid(length: int, kernel: int, stride: int, padding: int, dilation: int) -> int:
+    """How often a window fits (torch.nn.Conv2d's formula)."""
+    room = length + 2 * padding - dilation * (kernel - 1) - 1
+    if room < 0:
+        raise DoesNotFit(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
+    return room // stride + 1
+
+
+def conv_params(config: Config) -> dict[str, Shape]:
+    n_out = as_int(config["out_channels"])
+    n_in = max(1, as_int(config["in_channels"]) // as_int(config["groups"]))
+    weight = {"weight": (n_out, n_in, *as_shape(config["kernel_size"]))}
+    return weight | ({"bias": (n_out,)} if config["bias"] else {})
+
+
+def conv_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    taps = math.prod(conv_params(config)["weight"][1:])
+    return math.prod(output) * (2 * taps + bool(config["bias"]))
+
+
+def conv_within(config: Config, inputs: Shapes) -> int:
+    """The columns that a convolution may be unrolled into (im2col)."""
+    return math.prod(conv_params(config)["weight"][1:]) * math.prod(conv_shape(config, inputs)[1:])
+
+
+def transposed_shape(config: Config, inputs: Shapes) -> Shape:
+    """The formula of torch.nn.ConvTranspose2d."""
+    _check_channels(config, inputs[0])
+    keys = ("kernel_size", "stride", "padding", "dilation", "output_padding")
+    sides = zip(inputs[0][1:], *(as_shape(config[key]) for key in keys), strict=True)
+    found = []
+    for length, kernel, stride, padding, dilation, more in sides:
+        if more >= max(stride, dilation):
+            raise DoesNotFit("an output_padding below stride or dilation")
+        found.append((length - 1) * stride - 2 * padding + dilation * (kernel - 1) + more + 1)
+    if min(found) < 1:
+        raise DoesNotFit("a smaller padding")
+    return (as_int(config["out_channels"]), *found)
+
+
+def transposed_params(config: Config) -> dict[str, Shape]:
+    n_in, n_out = as_int(config["in_channels"]), as_int(config["out_channels"])
+    kernel = as_shape(config["kernel_size"])
+    weight = {"weight": (n_in, max(1, n_out // as_int(config["groups"])), *kernel)}
+    return weight | ({"bias": (n_out,)} if config["bias"] else {})
+
+
+def transposed_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return 2 * math.prod(inputs[0]) * math.prod(transposed_params(config)["weight"][1:])
+
+
+def pool_shape(config: Config, inputs: Shapes) -> Shape:
+    given = inputs[0]
+    lengths = _sides(config, "kernel_size", given)
+    kernels, paddings = as_shape(config["kernel_size"]), as_shape(config["padding"])
+    if any(2 * padding > kernel for kernel, padding in zip(kernels, paddings, strict=True)):
+        raise DoesNotFit("a padding of at most half the kernel_size")
+    sides = zip(
+        lengths,
+        kernels,
+        as_shape(config["stride"]),
+        paddings,
+        as_shape(config.get("dilation", (1,) * len(kernels))),
+        strict=True,
+    )
+    return (given[0], *(_pooled(*side, up=bool(config["ceil_mode"])) for side in sides))
+
+
+def _pooled(length: int, kernel: int, stride: int, padding: int, dilation: int, up: bool) -> int:
+    if not up:
+        return _slid(length, kernel, stride, padding, dilation)
+    count = -(-(length + 2 * padding - dilation * (kernel - 1) - 1) // stride) + 1
+    # The last window must begin inside the input or its left padding (torch.nn.MaxPool2d).
+    count -= (count - 1) * stride >= length + padding
+    if count < 1:
+        raise DoesNotFit(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
+    return count
+
+
+def adaptive_shape(config: Config, inputs: Shapes) -> Shape:
+    _sides(config, "output_size", inputs[0])
+    return (inputs[0][0], *as_shape(config["output_size"]))
+
+
+def window_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return math.prod(output) * math.prod(as_shape(config["kernel_size"]))
+
+
+def upsampled_shape(config: Config, inputs: Shapes) -> Shape:
+    """Of torch.nn.Upsample: `size` says the sides, or `scale_factor` how much longer they get."""
+    given, size = inputs[0], as_shape(config["size"])
+    scales, mode = as_shape(config["scale_factor"]), str(config["mode"])
+    wanted = {"linear": 1, "bilinear": 2, "bicubic": 2}.get(mode, len(given) - 1)
+    if not 1 <= len(given) - 1 <= 2 or len(given) - 1 != wanted:
+        raise DoesNotFit(_SIDES[wanted if wanted in _SIDES else 2])
+    if config["align_corners"] and mode.startswith("nearest"):
+        raise DoesNotFit("a mode like bilinear with align_corners")
+    if bool(size) == bool(scales) or len(size or scales) not in (1, len(given) - 1):
+        raise DoesNotFit("either a size or a scale_factor for its sides")
+    if size:
+        return (given[0], *(size * wanted if len(size) < wanted else size))
+    factors = scales * wanted if len(scales) < wanted else scales
+    sides = tuple(math.floor(side * by) for side, by in zip(given[1:], factors, strict=True))
+    return (given[0], *sides)

@@ -1,0 +1,69 @@
+"""The rules of layers that are a mixture of experts: a Router, and Experts on one or more hosts."""
+
+from __future__ import annotations
+
+import math
+
+from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.sequences import gated_params
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int
+
+
+def router_shape(config: Config, inputs: Shapes) -> Shape:
+    """A share for each expert."""
+    width, experts, top = (as_int(config[it]) for it in ("in_features", "experts", "top"))
+    if not inputs[0] or inputs[0][-1] != width:
+        raise DoesNotFit(f"in_features={width} values in the last dimension")
+    if top > experts:
+        raise DoesNotFit(f"top={top} to be at most experts={experts}")
+    return (*inputs[0][:-1], experts)
+
+
+def router_params(config: Config) -> dict[str, Shape]:
+    """A row for each expert."""
+    experts = as_int(config["experts"])
+    bias: dict[str, Shape] = {"bias": (experts,)} if config["bias"] else {}
+    return {"weight": (experts, as_int(config["in_features"])), **bias}
+
+
+def router_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    """Those of a linear layer."""
+    return 2 * math.prod(inputs[0]) * as_int(config["experts"])
+
+
+def experts_shape(config: Config, inputs: Shapes) -> Shape:
+    """That of the first input; the second has the shares of all experts."""
+    x, shares = inputs
+    width, end = as_int(config["in_features"]), as_int(config["first"]) + as_int(config["count"])
+    if not x or x[-1] != width:
+        raise DoesNotFit(f"in_features={width} values in the last dimension")
+    if shares[:-1] != x[:-1] or shares[-1] < end:
+        raise DoesNotFit(f"a Router's shares of at least {end} experts as its second input")
+    return x
+
+
+def experts_params(config: Config) -> dict[str, Shape]:
+    """Those of a GatedMLP for each expert, by its number."""
+    each = gated_params(config)
+    first = as_int(config["first"])
+    return {
+        f"{number}.{name}": shape
+        for number in range(first, first + as_int(config["count"]))
+        for name, shape in each.items()
+    }
+
+
+def _used(config: Config, inputs: Shapes) -> int:
+    """How often one of them computes a token, on average."""
+    tokens = math.prod(inputs[0][:-1])
+    return max(1, tokens * as_int(config["count"]) * as_int(config["top"]) // inputs[1][-1])
+
+
+def experts_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    """Only some of them compute each token."""
+    return 6 * _used(config, inputs) * as_int(config["in_features"]) * as_int(config["hidden"])
+
+
+def experts_within(config: Config, inputs: Shapes) -> int:
+    """What is kept of each token that one of them computes."""
+    return 4 * _used(config, inputs) * as_int(config["hidden"])

@@ -1,0 +1,313 @@
+"""The catalogue's formulas for tokens, attention and recurrent layers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, as_shape, show
+
+# --- tokens and attention -----------------------------------------------------
+
+
+def embedding_shape(config: Config, inputs: Shapes) -> Shape:
+    return (*inputs[0], as_int(config["embedding_dim"]))
+
+
+def embedding_params(config: Config) -> dict[str, Shape]:
+    return {"weight": (as_int(config["num_embeddings"]), as_int(config["embedding_dim"]))}
+
+
+def tied_shape(config: Config, inputs: Shapes) -> Shape:
+    """From embeddings to a score for each entry; the config is that of the tied Embedding."""
+    given, wanted = inputs[0], as_int(config["embedding_dim"])
+    if not given or given[-1] != wanted:
+        raise DoesNotFit(f"the embedding's embedding_dim={wanted} values in the last dimension")
+    return (*given[:-1], as_int(config["num_embeddings"]))
+
+
+def tied_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return math.prod(output) * 2 * as_int(config["embedding_dim"])
+
+
+def positional_shape(config: Config, inputs: Shapes) -> Shape:
+    given, (most, width) = inputs[0], embedding_params(config)["weight"]
+    if len(given) != 2 or given[0] > most or given[1] != width:
+        raise DoesNotFit(f"a sequence of at most {most} tokens of {width} values")
+    return given
+
+
+def token_embedding_shape(config: Config, inputs: Shapes) -> Shape:
+    if inputs[0] != embedding_shape(config, inputs[1:]):
+        raise DoesNotFit(f"embedding_dim={config['embedding_dim']} values a token, and the tokens")
+    return inputs[0]
+
+
+def token_embedding_params(config: Config) -> dict[str, Shape]:
+    return {"table.weight": embedding_params(config)["weight"]}
+
+
+def attention_shape(config: Config, inputs: Shapes) -> Shape:
+    wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    if wanted % heads:
+        raise DoesNotFit(f"embed_dim={wanted} to be a multiple of num_heads={heads}")
+    if len(inputs[0]) != 2 or inputs[0][1] != wanted:
+        raise DoesNotFit(f"a sequence of tokens of embed_dim={wanted} values")
+    return inputs[0]
+
+
+def attention_params(config: Config) -> dict[str, Shape]:
+    width = as_int(config["embed_dim"])
+    bias: dict[str, Shape] = {"in_proj_bias": (3 * width,)} if config["bias"] else {}
+    out: dict[str, Shape] = {"out_proj.weight": (width, width)}
+    last: dict[str, Shape] = {"out_proj.bias": (width,)} if config["bias"] else {}
+    return {"in_proj_weight": (3 * width, width), **bias, **out, **last}
+
+
+def attention_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    tokens, width = inputs[0]
+    return 8 * tokens * width * width + 4 * tokens * tokens * width
+
+
+def attention_within(config: Config, inputs: Shapes) -> int:
+    tokens, width = inputs[0]
+    return 4 * tokens * width + as_int(config["num_heads"]) * tokens * tokens
+
+
+def attention_cached(config: Config) -> int:
+    return 2 * as_int(config["embed_dim"]) if config["causal"] else 0
+
+
+def masked_shape(config: Config, inputs: Shapes) -> Shape:
+    if inputs[1] != inputs[0][:1]:
+        raise DoesNotFit("a sequence, and for each token whether it is seen")
+    return attention_shape(config, inputs[:1])
+
+
+def product_shape(config: Config, inputs: Shapes) -> Shape:
+    query, key, value = inputs[:3]
+    wanted = (*query[:-1], key[-2]) if len(query) == len(key) >= 2 else ()
+    for mask in inputs[3:]:
+        alike = len(mask) == len(wanted) and zip(mask, wanted, strict=True)
+        if not alike or any(length not in (1, full) for length, full in alike):
+            raise DoesNotFit(f"a mask of {show(wanted)}, or with lengths of 1")
+    if not all(len(shape) == len(query) >= 2 for shape in inputs) or not (
+        key[:-2] == value[:-2] and query[-1] == key[-1] and key[-2] == value[-2]
+    ):
+        raise DoesNotFit("a query, a key and a value of matching shapes [..., tokens, values]")
+    heads = query[-3] % key[-3] if len(query) > 2 else 0  # several may share a key
+    if heads or query[:-3] != key[:-3]:
+        raise DoesNotFit("as many heads in keys and values as in queries, or a part of them")
+    return (*query[:-1], value[-1])
+
+
+def product_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return 4 * math.prod(inputs[0]) * inputs[1][-2]
+
+
+def product_within(config: Config, inputs: Shapes) -> int:
+    return math.prod(inputs[0][:-1]) * inputs[1][-2]
+
+
+BLOCK = 64  # keys that kernels read and write as one, so a cache has room for a multiple
+GATE_LIMIT, GATE_STEEP = 7.0, 1.702  # of the activation "clamped", which is gpt-oss's
+DELTA_TOKENS = 64  # that a GatedDeltaNet computes at once
+DELTA_LEAST = 1e-6  # that it adds to the square of a key's length
+
+# How a RotaryAttention's positions are scaled, with how many numbers each.
+ROPES = {
+    "default": 0, "linear": 1, "llama3": 4, "yarn": 5, "none": 0, "yarn_exact": 5,
+    "proportional": 2, "longrope": 1,  # and one for each pair of values that turns
+}  # fmt: skip
+ROPE_SCALING_MAX = 1 + 256
+
+
+def check_rope(config: Config, turned: int) -> None:
+    """Raises DoesNotFit unless `rope_scaling` fits its kind and so many values that turn."""
+    kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
+    count = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
+    if len(scaling) != count or (kind == "llama3" and scaling[1] >= scaling[2]):
+        raise DoesNotFit(f"rope_scaling with the {count} numbers of rope={kind}")
+
+
+def rotary_shape(config: Config, inputs: Shapes) -> Shape:
+    width, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    if heads % as_int(config["num_kv_heads"]):
+        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads")
+    if as_int(config["head_dim"]) % 2 or as_int(config["turned"]) % 2:
+        raise DoesNotFit("an even head_dim, and of these an even number turned")
+    if as_int(config["turned"]) > as_int(config["head_dim"]):
+        raise DoesNotFit("turned to be at most head_dim")
+    check_rope(config, as_int(config["turned"] or config["head_dim"]))
+    if config["ahead"] and (config["window"] or config["sinks"]):
+        raise DoesNotFit("neither a window nor sinks where tokens see those after them")
+    if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
+        raise DoesNotFit("distances in fours, and where tokens see those after them")
+    if len(inputs[0]) != 2 or inputs[0][1] != width:
+        raise DoesNotFit(f"a sequence of tokens of embed_dim={width} values")
+    return inputs[0]
+
+
+def rotary_params(config: Config) -> dict[str, Shape]:
+    width, size = as_int(config["embed_dim"]), as_int(config["head_dim"])
+    asked, kept = (as_int(config[key]) * size for key in ("num_heads", "num_kv_heads"))
+    shapes: dict[str, Shape] = {"sinks": (as_int(config["num_heads"]),)} if config["sinks"] else {}
+    gates = asked if config["gated"] else 0
+    for name, rows in (("q_proj", asked + gates), ("k_proj", kept), ("v_proj", kept)):
+        shapes |= linear_params(name, rows, width, bias=bool(config["bias"]))
+    shapes |= linear_params("o_proj", width, asked, bias=bool(config["out_bias"]))
+    norms = ("q_norm.weight", "k_norm.weight") if config["qk_norm"] else ()
+    if distances := as_int(config["distances"]):
+        shapes["distance.weight"] = (distances, as_int(config["num_heads"]))
+    return shapes | dict.fromkeys(norms, (size,))
+
+
+def linear_params(name: str, rows: int, columns: int, *, bias: bool) -> dict[str, Shape]:
+    return {f"{name}.weight": (rows, columns)} | ({f"{name}.bias": (rows,)} if bias else {})
+
+
+def rotary_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    tokens, _ = inputs[0]
+    products = sum(map(math.prod, rotary_params(config).values()))
+    heads = as_int(config["num_heads"]) * as_int(config["head_dim"])
+    return 2 * tokens * products + 4 * tokens * tokens * heads
+
+
+def rotary_within(config: Config, inputs: Shapes) -> int:
+    heads = 2 * as_int(config["num_heads"]) + 2 * as_int(config["num_kv_heads"])
+    return inputs[0][0] * heads * as_int(config["head_dim"])
+
+
+def rotary_cached(config: Config) -> int:
+    if config["ahead"]:
+        return 0
+    return 2 * as_int(config["num_kv_heads"]) * as_int(config["head_dim"])
+
+
+def delta_shape(config: Config, inputs: Shapes) -> Shape:
+    wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    if heads % as_int(config["num_key_heads"]):
+        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_key_heads")
+    if len(inputs[0]) != 2 or inputs[0][1] != wanted:
+        raise DoesNotFit(f"a sequence of tokens of embed_dim={wanted} values")
+    return inputs[0]
+
+
+def _delta_widths(config: Config) -> tuple[int, int, int]:
+    """The values of all keys, of all heads, and those that its convolution takes."""
+    keys = as_int(config["num_key_heads"]) * as_int(config["key_dim"])
+    values = as_int(config["num_heads"]) * as_int(config["value_dim"])
+    return keys, values, 2 * keys + values
+
+
+def delta_params(config: Config) -> dict[str, Shape]:
+    width, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    _, values, mixed = _delta_widths(config)
+    return {
+        "dt_bias": (heads,),
+        "A_log": (heads,),
+        "conv1d.weight": (mixed, 1, as_int(config["kernel_size"])),
+        "norm.weight": (as_int(config["value_dim"]),),
+        "in_proj_qkv.weight": (mixed, width),
+        "in_proj_z.weight": (values, width),
+        "in_proj_b.weight": (heads, width),
+        "in_proj_a.weight": (heads, width),
+        "out_proj.weight": (width, values),
+    }
+
+
+def _delta_matrices(config: Config) -> int:
+    heads, size = as_int(config["num_heads"]), as_int(config["key_dim"])
+    return heads * size * as_int(config["value_dim"])
+
+
+def delta_state(config: Config) -> int:
+    """A matrix for each head, and the last inputs of the convolution."""
+    return _delta_matrices(config) + (as_int(config["kernel_size"]) - 1) * _delta_widths(config)[2]
+
+
+def delta_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    products = sum(map(math.prod, delta_params(config).values()))
+    return inputs[0][0] * (2 * products + 6 * _delta_matrices(config))
+
+
+def delta_within(config: Config, inputs: Shapes) -> int:
+    tokens, (_, values, mixed) = inputs[0][0], _delta_widths(config)
+    among = 4 * as_int(config["num_heads"]) * min(tokens, DELTA_TOKENS)
+    return tokens * (3 * mixed + 4 * values + among) + _delta_matrices(config)
+
+
+def gated_shape(config: Config, inputs: Shapes) -> Shape:
+    wanted = as_int(config["in_features"])
+    if not inputs[0] or inputs[0][-1] != wanted:
+        raise DoesNotFit(f"in_features={wanted} values in the last dimension")
+    return inputs[0]
+
+
+def gated_params(config: Config) -> dict[str, Shape]:
+    width, hidden, bias = as_int(config["in_features"]), as_int(config["hidden"]), config["bias"]
+    gate, up = (
+        linear_params(name, hidden, width, bias=bool(bias)) for name in ("gate_proj", "up_proj")
+    )
+    return gate | up | linear_params("down_proj", width, hidden, bias=bool(bias))
+
+
+def gated_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return 6 * math.prod(inputs[0]) * as_int(config["hidden"])
+
+
+def gated_within(config: Config, inputs: Shapes) -> int:
+    return 4 * math.prod(inputs[0][:-1]) * as_int(config["hidden"])
+
+
+# --- recurrent layers ---------------------------------------------------------
+
+
+def recurrent_shape(config: Config, inputs: Shapes) -> Shape:
+    wanted = as_int(config["input_size"])
+    if len(inputs[0]) != 2 or inputs[0][1] != wanted:
+        raise DoesNotFit(f"a sequence of input_size={wanted} values each")
+    return (inputs[0][0], as_int(config["hidden_size"]) * (1 + bool(config["bidirectional"])))
+
+
+def recurrent_params(gates: int) -> Callable[[Config], dict[str, Shape]]:
+    """Those of torch.nn.LSTM, which has four gates, and GRU, which has three."""
+
+    def params(config: Config) -> dict[str, Shape]:
+        width, ways = as_int(config["hidden_size"]), 1 + bool(config["bidirectional"])
+        found: dict[str, Shape] = {}
+        for layer in range(as_int(config["num_layers"])):
+            taken = width * ways if layer else as_int(config["input_size"])
+            for way in ("", "_reverse")[:ways]:
+                end, rows = f"l{layer}{way}", gates * width
+                found |= {f"weight_ih_{end}": (rows, taken), f"weight_hh_{end}": (rows, width)}
+                if config["bias"]:
+                    found |= {f"bias_ih_{end}": (rows,), f"bias_hh_{end}": (rows,)}
+        return found
+
+    return params
+
+
+def recurrent_cached(config: Config) -> int:
+    """Hidden and cell state."""
+    states = 2 * as_int(config["num_layers"]) * as_int(config["hidden_size"])
+    return 0 if config["bidirectional"] else states
+
+
+def recurrent_flops(gates: int) -> Callable[[Config, Shapes, Shape], int]:
+    params = recurrent_params(gates)
+    return lambda config, inputs, output: (
+        2 * inputs[0][0] * sum(map(math.prod, params(config).values()))
+    )
+
+
+def recurrent_within(gates: int) -> Callable[[Config, Shapes], int]:
+    """The gates and states of every token and layer."""
+
+    def within(config: Config, inputs: Shapes) -> int:
+        ways = 1 + bool(config["bidirectional"])
+        layers = as_int(config["num_layers"]) * ways
+        return inputs[0][0] * layers * (gates + 2) * as_int(config["hidden_size"])
+
+    return within

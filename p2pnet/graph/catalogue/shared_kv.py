@@ -1,0 +1,74 @@
+"""The rules of attention whose keys and values are a node of their own, which layers can share.
+
+Cross-layer attention (Brandon et al., "Reducing Transformer Key-Value Cache Size with Cross-Layer
+Attention", 2024), as Gemma 4 has it. Each layer has a KV cache all the same, since layers may be
+on different hosts.
+"""
+
+from __future__ import annotations
+
+import math
+
+from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.sequences import check_rope, linear_params
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, adapted, as_int
+
+
+def kv_width(config: Config) -> int:
+    """The values of a token's keys and values together."""
+    return 2 * as_int(config["num_kv_heads"]) * as_int(config["head_dim"])
+
+
+def _tokens(config: Config, inputs: Shapes) -> Shape:
+    width = as_int(config["embed_dim"])
+    if len(inputs[0]) != 2 or inputs[0][1] != width:
+        raise DoesNotFit(f"a sequence of tokens of embed_dim={width} values")
+    return inputs[0]
+
+
+def projection_shape(config: Config, inputs: Shapes) -> Shape:
+    return (_tokens(config, inputs)[0], kv_width(config))
+
+
+def projection_params(config: Config) -> dict[str, Shape]:
+    width, rows, bias = as_int(config["embed_dim"]), kv_width(config) // 2, bool(config["bias"])
+    found = linear_params("k_proj", rows, width, bias=bias)
+    if not config["k_eq_v"]:
+        found |= linear_params("v_proj", rows, width, bias=bias)
+    return found | {"k_norm.weight": (as_int(config["head_dim"]),)}
+
+
+def projection_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    return 2 * output[0] * sum(map(math.prod, projection_params(config).values()))
+
+
+def projection_within(config: Config, inputs: Shapes) -> int:
+    return 2 * inputs[0][0] * kv_width(config)
+
+
+def attention_shape(config: Config, inputs: Shapes) -> Shape:
+    """The second input has the keys and values; a third one is an adapter."""
+    heads, size = as_int(config["num_heads"]), as_int(config["head_dim"])
+    if heads % as_int(config["num_kv_heads"]) or size % 2:
+        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads, and head_dim even")
+    check_rope(config, size)
+    found = adapted(_tokens, attention_params)(config, (inputs[0], *inputs[2:]))
+    if inputs[1] != (found[0], kv_width(config)):
+        raise DoesNotFit(f"as its second input {kv_width(config)} keys and values a token")
+    return found
+
+
+def attention_params(config: Config) -> dict[str, Shape]:
+    width, size, bias = as_int(config["embed_dim"]), as_int(config["head_dim"]), config["bias"]
+    rows = as_int(config["num_heads"]) * size
+    return {
+        **linear_params("q_proj", rows, width, bias=bool(bias)),
+        **linear_params("o_proj", width, rows, bias=bool(bias)),
+        "q_norm.weight": (size,),
+    }
+
+
+def attention_flops(config: Config, inputs: Shapes, output: Shape) -> int:
+    tokens, products = output[0], sum(map(math.prod, attention_params(config).values()))
+    heads = as_int(config["num_heads"]) * as_int(config["head_dim"])
+    return 2 * tokens * products + 4 * tokens * tokens * heads

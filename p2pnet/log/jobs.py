@@ -1,0 +1,298 @@
+"""Training jobs and runs: statements in a network's log, by which hosts train it. Pure.
+
+A job goes on without whoever began it. A run is fed by somebody's program, and ends with that.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from p2pnet.base import keys
+from p2pnet.base.keys import KeyPair, parse_canonical
+from p2pnet.errors import ForgedError, MalformedError, NewerError, SpecError
+from p2pnet.graph.lr_schedule import Schedule
+from p2pnet.records.manifest import check_network_id
+from p2pnet.v1 import common_pb2, log_pb2
+
+JOB_ENDS = DONE, STOPPED, FAILED = ("done", "stopped", "failed")
+BY_PROGRAM = "fed by a program"  # stands for the end of a run without one: no node feeds it
+STEPS_MAX = 2**53
+KEPT_MAX = 16  # commits
+SCORES_KEPT = 1000
+_BYTES_MAX = 4 << 10
+_FIRST_FIELDS = {"JobTerms": 5, "JobBegin": 11}  # the last ones that the first nodes know
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A training job, or a run.
+
+    Attributes:
+        signer: the peer id of who has begun it, with the statement `signed`.
+        end: None while nodes go on with it.
+        scores: on the validation data, the last ones.
+        kept: commits whose states are kept: that with the best score, and the last ones.
+    """
+
+    signer: str
+    signed: common_pb2.Signed
+    begin: log_pb2.JobBegin
+    end: log_pb2.JobEnd | None = None
+    scores: tuple[log_pb2.JobScore, ...] = ()
+    best: tuple[float, log_pb2.Commit] | None = None
+    last: tuple[log_pb2.Commit, ...] = ()
+
+    def scored(self, score: log_pb2.JobScore, commit: log_pb2.Commit | None) -> Job:
+        """A copy with a new score of that commit."""
+        best = self.best
+        is_of_it = commit is not None and commit.step == score.step
+        if self.begin.keep_best and is_of_it and (best is None or score.loss < best[0]):
+            assert commit is not None
+            best = score.loss, commit
+        return replace(self, scores=(*self.scores, score)[-SCORES_KEPT:], best=best)
+
+    def committed(self, commit: log_pb2.Commit) -> Job:
+        """A copy with a new commit."""
+        is_over = not (self.end is None or self.is_run) or commit.step > self.last_step
+        if not self.begin.keep_last or is_over:
+            return self
+        return replace(self, last=(*self.last, commit)[-int(self.begin.keep_last) :])
+
+    def back_to(self, step: int) -> Job:
+        """Without the commits after that of `step`, which are undone."""
+        best = self.best if self.best is None or self.best[1].step <= step else None
+        return replace(self, best=best, last=tuple(it for it in self.last if it.step <= step))
+
+    def follows_from(self, signed: common_pb2.Signed) -> bool:
+        """Whether a statement has begun or ended it, or is a score that is remembered."""
+        terms = log_pb2.JobTerms.FromString(signed.payload)
+        if terms.HasField("end"):
+            return terms.end == self.end
+        if terms.HasField("score") and self.scores:
+            best = 0 if self.best is None else self.best[1].step
+            return terms.score.step >= self.scores[0].step or terms.score.step == best
+        return signed == self.signed
+
+    @property
+    def is_run(self) -> bool:
+        """Whether a program feeds it, or was interrupted, and may go on."""
+        return self.end is not None and self.end.state == BY_PROGRAM
+
+    @property
+    def kept(self) -> tuple[log_pb2.Commit, ...]:
+        """Commits whose states are kept longer than usual, the earliest first."""
+        found = {it.step: it for it in (*self.last, *([self.best[1]] if self.best else []))}
+        return tuple(found[step] for step in sorted(found))
+
+    @property
+    def last_step(self) -> int:
+        """The step with which it is done."""
+        return int(self.begin.after_step + self.begin.steps)
+
+
+def begun(terms: log_pb2.JobTerms) -> log_pb2.JobBegin:
+    """What begins with a statement, a job or a run."""
+    return terms.begin if terms.HasField("begin") else terms.run
+
+
+def schedule_of(begin: log_pb2.JobBegin) -> Schedule:
+    """How a job changes the learning rate; not checked."""
+    if not begin.HasField("schedule"):
+        return Schedule()
+    given = begin.schedule
+    return Schedule(given.kind, int(given.warmup), int(given.every), given.factor)
+
+
+class _Settings(NamedTuple):
+    """What statements say on how to train."""
+
+    scheduled: log_pb2.JobBegin | None = None  # a job whose learning rate changes
+    lr: float | None = None  # instead of the spec's
+
+
+def _settings(signed: Sequence[common_pb2.Signed]) -> _Settings:
+    found = _Settings()
+    for each in signed:
+        terms = log_pb2.JobTerms.FromString(each.payload)
+        if terms.HasField("begin") or terms.HasField("run"):
+            begin = begun(terms)
+            lr = begin.lr if begin.HasField("lr") else found.lr
+            found = _Settings(begin if schedule_of(begin).changes else None, lr)
+        elif terms.HasField("end") and terms.end.state != DONE:
+            found = found._replace(scheduled=None)
+    return found
+
+
+@dataclass(frozen=True)
+class TrainingTerms:
+    """How hosts train: those signed statements of a log that matter for it now.
+
+    They go to hosts, and to whoever repeats steps, as they are. What computes a step reads its
+    settings here, so a new one concerns only `_settings` and the method that gives it.
+
+    `share`: of the learning rate, for who trains alone in a round.
+    """
+
+    signed: tuple[common_pb2.Signed, ...] = ()
+    share: float = 1.0
+
+    def after(self, statement: common_pb2.Signed) -> TrainingTerms:
+        """A copy with the log's next statement, and without those that no longer matter."""
+        told = (*self.signed, statement)
+        settings = _settings(told)
+        if settings == self._found:
+            return self
+        for each in told:
+            rest = tuple(it for it in told if it is not each)
+            if _settings(rest) == settings:
+                told = rest
+        return TrainingTerms(told)
+
+    @cached_property
+    def _found(self) -> _Settings:
+        return _settings(self.signed)
+
+    def optimizer(self, config: Mapping[str, Any], step: int) -> dict[str, Any]:
+        """The optimizer's config in a step, from that of the network's spec."""
+        job, lr = self._found
+        lr = config["lr"] if lr is None else lr
+        if job is not None and 1 <= (number := step - int(job.after_step)) <= job.steps:
+            lr *= schedule_of(job).rate(number, job.steps)
+        return {**config, "lr": lr * self.share}
+
+
+NO_TERMS = TrainingTerms()  # as the network's spec says
+
+
+def open_terms(signed: Sequence[common_pb2.Signed], network_id: str) -> TrainingTerms:
+    """What an orchestrator names as a network's terms; raises as `open_job`."""
+    for each in signed:
+        open_job(each, network_id)
+    return TrainingTerms(tuple(signed))
+
+
+@dataclass(frozen=True, slots=True)
+class OpenJob:
+    """A job that this node has to feed, and the network that it trains.
+
+    `waits`: tells the network's status why the job cannot be fed; "": it can again. Thread-safe.
+    """
+
+    network_id: str
+    name: str
+    vnodes: tuple[str, ...]
+    manifest: common_pb2.Signed
+    epoch: int
+    job: Job
+    waits: Callable[[str], object]
+
+
+def open_job(signed: common_pb2.Signed, network_id: str) -> tuple[str, log_pb2.JobTerms]:
+    """Opens a statement that a job begins or ends; returns who has signed it.
+
+    Raises:
+        MalformedError: no such statement.
+        ForgedError: the signature is invalid, or it is for another network.
+    """
+    terms = parse_canonical(log_pb2.JobTerms, signed.payload, _BYTES_MAX)
+    signer = keys.verify(keys.JOB, signed)
+    if terms.network_id != network_id:
+        raise ForgedError(f"a job is for network {terms.network_id[:64]!r}")
+    if terms.HasField("begin") or terms.HasField("run"):
+        _check_begin(begun(terms), is_run=terms.HasField("run"))
+    elif terms.HasField("end") and terms.end.state in JOB_ENDS:
+        pass
+    elif not terms.HasField("score") or terms.score.step > STEPS_MAX:
+        raise MalformedError("a job neither begins nor ends, nor is it judged")
+    return signer, terms
+
+
+def _check_begin(begin: log_pb2.JobBegin, *, is_run: bool) -> None:
+    """Raises MalformedError for invalid terms. The data of a run is its program's own affair."""
+    if not 0 <= begin.lr < math.inf:
+        raise MalformedError("a learning rate is a number of at least 0")
+    if is_run and begin == log_pb2.JobBegin(lr=begin.lr):
+        return
+    if is_run == bool(begin.dataset) or (is_run and begin.validation):
+        raise MalformedError("a job names its data, and a run does not")
+    for dataset in filter(None, (begin.dataset, begin.validation)):
+        check_network_id(dataset)
+    try:
+        schedule_of(begin).check()
+    except SpecError as error:
+        raise MalformedError(str(error)) from None
+    if not (begin.epochs and begin.batch_size and 1 <= begin.steps <= STEPS_MAX):
+        raise MalformedError("a job has no epochs, batches or steps")
+    is_judged = is_run or bool(begin.validation) == bool(begin.validate_every)
+    if not is_judged or begin.keep_last > KEPT_MAX:
+        raise MalformedError("a job has invalid terms for validation, or keeps too much")
+
+
+def sign_job(
+    key: KeyPair,
+    network_id: str,
+    issued_at_ms: int,
+    *,
+    begin: log_pb2.JobBegin | None = None,
+    end: log_pb2.JobEnd | None = None,
+    score: log_pb2.JobScore | None = None,
+    run: log_pb2.JobBegin | None = None,
+) -> common_pb2.Signed:
+    """The statement that a job begins or ends, of its score, or of a run from elsewhere."""
+    terms = log_pb2.JobTerms(
+        network_id=network_id, issued_at_ms=issued_at_ms, begin=begin, end=end, score=score, run=run
+    )
+    return key.sign(keys.JOB, terms.SerializeToString(deterministic=True))
+
+
+def job_entry(signed: common_pb2.Signed) -> log_pb2.Job:
+    """The statement as it stands in a log."""
+    terms = log_pb2.JobTerms.FromString(signed.payload)
+    newer = any(
+        field.number > _FIRST_FIELDS[message.DESCRIPTOR.name]
+        for message in (terms, terms.begin)
+        for field, _ in message.ListFields()
+    )
+    return log_pb2.Job(terms=signed, newer=newer)
+
+
+def void_job(
+    signed: common_pb2.Signed, last: Job | None, here: int, network_id: str, others: Sequence[str]
+) -> str:
+    """Why a statement about a job does not count, or "".
+
+    `last`: the job before; `here`: the last commit's step; `others`: the peer ids of the network's
+    owner and orchestrator, who may end a job.
+
+    Raises:
+        NewerError: this version cannot know, and must not train without these terms.
+    """
+    try:
+        author, terms = open_job(signed, network_id)
+    except NewerError:
+        raise
+    except (MalformedError, ForgedError) as error:
+        return str(error)
+    if terms.HasField("begin") or terms.HasField("run"):
+        if last is not None and last.end is None:
+            return "another job trains the network: wait until it is done, or stop it"
+        begin = begun(terms)
+        if begin.steps and begin.after_step != here:
+            return f"the network is at step {here} now, not {begin.after_step}: try again"
+        return ""
+    if last is None or not (last.end is None or last.is_run):
+        return "no job trains the network"
+    if terms.HasField("score"):
+        judges = (last.signer,) if last.is_run else others
+        return "" if author in judges else "only its orchestrator judges a job, or who feeds it"
+    if terms.issued_at_ms < log_pb2.JobTerms.FromString(last.signed.payload).issued_at_ms:
+        return "an earlier job was to end"
+    if author not in (last.signer, *others):
+        return "only who began a job, the network's owner or its orchestrator can end it"
+    if terms.end.state == DONE and here < last.last_step < STEPS_MAX:
+        return f"a job is done with step {last.last_step}, but the network is at {here}"
+    return ""

@@ -1,0 +1,1 @@
+"""Replication of a network's log among peers, by single-decree Paxos for each slot."""

@@ -1,0 +1,277 @@
+"""Reads a log on peers: collects all decided entries that its keepers know. A pure core.
+
+One keeper's answer proves that an entry is decided, as it includes the keepers' votes
+(`keepers`). So a liar cannot lengthen the log, but could shorten it by withholding entries.
+Therefore a read ends only when a majority of the newest slot's keepers have sent all they know:
+at least one of them has voted for each earlier entry.
+
+A read may miss an entry that was just decided, if no keeper that answers has heard of it: its
+proposer is still telling them, or has died. This is harmless. The next proposer finds the votes;
+and a caller that needs a certain slot passes `at_least`, and waits a little.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pnet.base.core import Tick
+from p2pnet.base.keys import short
+from p2pnet.errors import ForgedError, NewerError, RemoteError
+from p2pnet.log.entries import parse_entry
+from p2pnet.log.history import History
+from p2pnet.log.replication.quorum import add_decided, majority
+from p2pnet.log.replication.replica_store import BYTES_MAX
+from p2pnet.records.manifest import check_keepers
+from p2pnet.v1 import common_pb2, log_pb2
+
+GRACE_S = 0.3  # wait this long for further answers after a majority's
+ROUNDS_MAX = 4
+PAUSE_S = 0.1  # before the second round; doubles each round
+ROUND_TIMEOUT_S = 2.0
+NAMED_MAX = 32  # how many peers are asked because others named them as keepers
+
+
+@dataclass(frozen=True, slots=True)
+class Begin:
+    """Starts reading."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """A keeper's answer to an `Ask`."""
+
+    keeper: str
+    reply: log_pb2.ReadLogReply
+
+
+@dataclass(frozen=True, slots=True)
+class Missed:
+    """A keeper did not answer an `Ask`, or refused."""
+
+    keeper: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """A request to one keeper; answered by `Answered` or `Missed`."""
+
+    keeper: str
+    request: log_pb2.ReadLogRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The next decided entry, proved; it is in the history already."""
+
+    slot: int
+    entry: common_pb2.Signed
+    proof: log_pb2.Proof
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """A majority of the newest keepers has sent all it knows."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """No majority answers, or as far as they know the requested slot is not decided."""
+
+    reason: str
+
+
+Event = Begin | Answered | Missed | Tick
+Effect = Ask | Found | Done | Failed
+
+
+class LogReader:
+    """Extends `history` with the entries that the log's keepers prove.
+
+    Args:
+        history: the known entries; extended in place, and valid even after `Failed`.
+        first: the keepers of slot 1, from the manifest.
+        hints: other peers that may know more, such as newer keepers from records.
+        at_least: the slot that must be read; 0: as far as there are entries.
+    """
+
+    def __init__(
+        self,
+        history: History,
+        *,
+        first: Sequence[str],
+        hints: Sequence[str] = (),
+        at_least: int = 0,
+        rounds_max: int = ROUNDS_MAX,
+    ) -> None:
+        if not first:
+            raise ValueError("this network's log is in a store, not on peers")
+        self._history = history
+        self._first = tuple(first)
+        self._hints = tuple(hints)
+        self._at_least = at_least
+        self._rounds_left = rounds_max
+        self._pause_s = PAUSE_S
+        self._asked: dict[str, int] = {}  # awaited keepers -> first requested slot
+        self._told: dict[str, None] = {}  # keepers that have sent all they know, in this round
+        self._no: dict[str, str] = {}
+        self._teller = ""  # the last keeper that sent something new
+        self._later: dict[str, None] = {}  # keepers that sent only known entries, and may know more
+        self._grace: float | None = None  # with a majority's answers: when to stop waiting for more
+        self._round_ends = 0.0
+        self._resumes: float | None = None  # between two rounds
+        self._named = 0
+        self._newer = ""  # what is said of an entry that this version does not know
+        self._done = False
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Handles an answer or a tick; does nothing after `Done` or `Failed`."""
+        if self._done:
+            return []
+        if isinstance(event, Begin):
+            return self._start_round(now)
+        if isinstance(event, Tick):
+            if self._resumes is not None:
+                return self._start_round(now) if now >= self._resumes else []
+            if now < self._round_ends:
+                return self._judge(now)
+            self._no |= dict.fromkeys(self._asked, "no answer")
+            self._asked = {}
+            return [*self._ask_later(now), *self._judge(now)]
+        if event.keeper not in self._asked:
+            return []  # late, or unasked
+        from_slot = self._asked.pop(event.keeper)
+        if isinstance(event, Missed):
+            self._no[event.keeper] = event.reason
+            return [*self._ask_later(now), *self._judge(now)]
+        effects = self._entries_received(event.keeper, from_slot, event.reply, now)
+        return [*effects, *self._ask_later(now), *self._judge(now)]
+
+    def deadline(self) -> float | None:
+        """When the grace period, the round, or the wait before the next ends."""
+        if self._done:
+            return None
+        if self._resumes is not None:
+            return self._resumes
+        return self._round_ends if self._grace is None else min(self._grace, self._round_ends)
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert self._rounds_left >= 0
+        assert not any(keeper in self._told for keeper in self._asked)
+
+    def _keepers(self) -> tuple[str, ...]:
+        """The keepers of the next slot."""
+        return self._history.keepers or self._first
+
+    def _start_round(self, now: float) -> list[Effect]:
+        self._rounds_left -= 1
+        self._asked, self._told, self._no, self._later = {}, {}, {}, {}
+        self._grace = self._resumes = None
+        self._round_ends = now + ROUND_TIMEOUT_S
+        return self._ask(dict.fromkeys((*self._keepers(), *self._hints)))
+
+    def _ask(self, keepers: dict[str, None]) -> list[Effect]:
+        asks: list[Effect] = []
+        for keeper in keepers:
+            self._asked[keeper] = self._history.next_slot
+            request = log_pb2.ReadLogRequest(
+                network_id=self._history.network_id, from_slot=self._history.next_slot
+            )
+            asks.append(Ask(keeper, request))
+        return asks
+
+    def _entries_received(
+        self, keeper: str, from_slot: int, reply: log_pb2.ReadLogReply, now: float
+    ) -> list[Effect]:
+        if reply.keepers:
+            return self._hint_received(keeper, reply.keepers)
+        if not reply.entries:
+            self._told[keeper] = None
+            return []
+        history = self._history
+        found: list[Effect] = []
+        try:
+            if len(reply.proofs) != len(reply.entries):
+                raise ForgedError("it gives no proofs")
+            for signed, proof in zip(reply.entries, reply.proofs, strict=True):
+                slot = parse_entry(signed).slot
+                if slot < from_slot:
+                    raise ForgedError("it sends what it was not asked for")
+                if slot < history.next_slot:
+                    continue  # another keeper has sent it meanwhile
+                if history.size_bytes + len(signed.payload) > BYTES_MAX:
+                    raise ForgedError("it is longer than any log may be")
+                add_decided(signed, proof, history)
+                found.append(Found(slot, signed, proof))
+        except RemoteError as error:
+            self._no[keeper] = str(error)
+            if isinstance(error, NewerError):
+                self._newer = str(error)
+            return found
+        if not found:
+            self._later[keeper] = None
+            return []
+        # It may know more; and an entry may have named new keepers.
+        self._teller = keeper
+        self._round_ends = now + ROUND_TIMEOUT_S
+        unheard = [who for who in self._keepers() if not self._is_heard(who)]
+        return [*found, *self._ask(dict.fromkeys((keeper, *unheard)))]
+
+    def _hint_received(self, keeper: str, named: Sequence[str]) -> list[Effect]:
+        """A former keeper names the present ones: only a hint whom to ask."""
+        self._no[keeper] = "keeps it no longer"
+        try:
+            check_keepers(named)
+        except RemoteError as error:
+            self._no[keeper] = str(error)
+            return []
+        unheard = [who for who in named if not self._is_heard(who)][: NAMED_MAX - self._named]
+        self._named += len(unheard)
+        return self._ask(dict.fromkeys(unheard))
+
+    def _ask_later(self, now: float) -> list[Effect]:
+        """Asks slower keepers again once the fastest has sent all: a long log is sent only once."""
+        if not self._later or self._teller in self._asked:
+            return []
+        later, self._later = self._later, {}
+        self._round_ends = now + ROUND_TIMEOUT_S
+        return self._ask(later)
+
+    def _is_heard(self, keeper: str) -> bool:
+        return any(keeper in them for them in (self._asked, self._told, self._no, self._later))
+
+    def _judge(self, now: float) -> list[Effect]:
+        keepers = self._keepers()
+        told = sum(1 for keeper in keepers if keeper in self._told)
+        there = self._history.next_slot > self._at_least
+        if told >= majority(keepers) and there:
+            if self._grace is None:
+                self._grace = now + GRACE_S
+            if now < self._grace and self._asked and not self._at_least:
+                return []
+            self._done = True
+            return [Done()]
+        self._grace = None  # an entry has named other keepers since
+        if there and self._at_least:  # proved: no more has to be known
+            self._done = True
+            return [Done()]
+        if self._asked:
+            return []
+        if self._rounds_left:
+            self._resumes = now + self._pause_s
+            self._pause_s *= 2
+            return []
+        self._done = True
+        if told >= majority(keepers):
+            return [Failed(f"slot {self._at_least} of the log is not decided")]
+        if self._newer:
+            return [Failed(f"the log cannot be read: {self._newer}")]
+        reasons = "; ".join(f"{short(keeper)}: {why}" for keeper, why in sorted(self._no.items()))
+        return [
+            Failed(
+                f"the log cannot be read: {told} of {len(keepers)} keepers answer, "
+                f"and it takes {majority(keepers)} ({reasons})"
+            )
+        ]

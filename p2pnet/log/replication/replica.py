@@ -1,0 +1,474 @@
+"""A keeper of logs: the Paxos acceptor for each slot. A pure core (DESIGN D6).
+
+Each slot is decided by single-decree Paxos (Lamport 2001, "Paxos made simple"). Its acceptors
+are the keepers that the previous entry names (for the first slot, the manifest), as in CASPaxos
+(Rystsov 2018). Only the next slot of a log is open; decided entries stay and are told to any
+peer that asks. Beyond Paxos, a keeper knows the log's rules and refuses entries that would not
+count, signs what it accepts, and believes a decision only with a majority's votes (`keepers`).
+
+Nobody can use up the ballots: rounds are limited by this keeper's clock (`ROUND_AHEAD`), so a
+proposer that jumps to the limit can be outbid a millisecond later. Limiting how far one Prepare
+may jump would not work: two keepers driven to different heights would leave no round that both
+accept and the third keeper can reach.
+
+A `Persist` or `Forget` precedes the `Reply` that depends on it, and must be on disk before the
+reply is sent. An event that is refused raises a RemoteError and changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Self
+
+from google.protobuf.message import DecodeError
+
+from p2pnet.base.core import Tick
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.versioned_files import unusable
+from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError
+from p2pnet.log.entries import first_claim, parse_entry
+from p2pnet.log.history import (
+    Grants,
+    History,
+    check_entry,
+    keepers_of_next,
+    manifest_grants,
+    open_charter,
+)
+from p2pnet.log.replication.quorum import BallotKey, vote
+from p2pnet.log.replication.replica_store import (
+    GONE_MAX,
+    NETWORKS_MAX,
+    Gone,
+    KeptLog,
+    Places,
+    decided_record,
+    refused,
+    refused_gone,
+)
+from p2pnet.log.replication.replica_store import to_ballot as to_ballot
+from p2pnet.log.replication.replica_store import to_key as to_key
+from p2pnet.log.restrictions import check_new_entry
+from p2pnet.records.manifest import check_network_id
+from p2pnet.v1 import common_pb2, log_pb2
+
+ROUND_AHEAD = 24 * 3600 * 1000  # ms: a round is at most the wall clock (ms since 1970) plus this
+ROUND_STEP = 2**16  # whatever the clock says, a round may exceed the promised one by this
+ROUND_MAX = 2**62
+READ_BYTES_MAX = 2 << 20  # per reply to ReadLog, unless its first entry is larger
+BATCH_ENTRIES = 32  # per Learn or ReadLog: checking each takes about 1 ms
+
+
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """`caller` is the authenticated peer id. `wall_ms`: time since 1970; 0: unknown."""
+
+    caller: str
+    request: log_pb2.PrepareRequest
+    wall_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Accept:
+    """See `Prepare`."""
+
+    caller: str
+    request: log_pb2.AcceptRequest
+    wall_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Learn:
+    """See `Prepare`."""
+
+    caller: str
+    request: log_pb2.LearnRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """Any peer may read."""
+
+    request: log_pb2.ReadLogRequest
+
+
+@dataclass(frozen=True, slots=True)
+class List:
+    """Any peer may ask which logs are kept here."""
+
+    request: log_pb2.ListLogsRequest
+
+
+@dataclass(frozen=True, slots=True)
+class Persist:
+    """Store `data` under (network_id, slot), replacing what was there, and sync it."""
+
+    network_id: str
+    slot: int
+    data: bytes
+    begins: bool = False  # with a checkpoint, which stands for the slots before it
+
+
+@dataclass(frozen=True, slots=True)
+class Forget:
+    """Delete the stored slots of a network from 1 on, highest first.
+
+    Do this after syncing earlier `Persist`s. A crash in between leaves a shorter log.
+
+    `before`: only slots before this one, for which a checkpoint stands, lowest first.
+    """
+
+    network_id: str
+    before: int = 0
+
+    def covers(self, network_id: str, slot: int) -> bool:
+        """Whether that stored slot is to be deleted."""
+        return network_id == self.network_id and 0 < slot < (self.before or slot + 1)
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """The answer to the event."""
+
+    message: (
+        log_pb2.PrepareReply
+        | log_pb2.AcceptReply
+        | log_pb2.LearnReply
+        | log_pb2.ReadLogReply
+        | log_pb2.ListLogsReply
+    )
+
+
+Event = Prepare | Accept | Learn | Read | List | Tick
+Effect = Persist | Forget | Reply
+
+_FLOOR = ("floor", 0)  # the key of the stored `Keeper._floor`
+_GONE = 0  # the slot under which a network's `Gone` is stored
+
+
+class Keeper:
+    """Keeps the logs of any number of networks, within limits. `key`: signs its votes."""
+
+    def __init__(self, key: KeyPair, grants: Grants = manifest_grants) -> None:
+        self._key = key
+        self._me = key.peer_id
+        self._grants = grants
+        self._logs: dict[str, KeptLog] = {}
+        self._gone: dict[str, Gone] = {}
+        self._floor: BallotKey | None = None  # the highest ballot promised in deleted logs
+        self._began: float | None = None
+        self.leftovers: list[Forget] = []  # what a crash has kept from being deleted
+
+    # --- the core ---
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Answers one request.
+
+        Raises:
+            MalformedError, ForgedError: the request is invalid.
+            RefusedError: not granted, not kept here, or full.
+        """
+        if self._began is None:
+            self._began = now
+        if isinstance(event, Prepare):
+            return self._prepare(event, now)
+        if isinstance(event, Accept):
+            return self._accept(event, now)
+        if isinstance(event, Learn):
+            return self._learn(event.caller, event.request, now)
+        if isinstance(event, Read):
+            return [Reply(self._read(event.request))]
+        if isinstance(event, List):
+            return [Reply(self._list(event.request.name))]
+        return []
+
+    def deadline(self) -> float | None:
+        """None: a keeper only answers."""
+        return None
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        for log in self._logs.values():
+            assert (log.accepted is None) == (log.entry is None)
+            if log.accepted is not None:
+                assert log.promised is not None
+                assert log.promised >= log.accepted
+        assert len(self._logs) <= NETWORKS_MAX
+        assert len(self._gone) <= GONE_MAX
+
+    def history(self, network_id: str) -> History | None:
+        """The decided entries known of a log, or None; read-only."""
+        log = self._logs.get(network_id)
+        return None if log is None else log.history
+
+    def histories(self) -> list[History]:
+        """The decided entries known of every log, sorted by network id; read-only."""
+        return [log.history for _, log in sorted(self._logs.items())]
+
+    # --- durable state ---
+
+    def dump(self) -> dict[tuple[str, int], bytes]:
+        """The durable state after all effects so far, by (network id, slot)."""
+        records = {(network_id, _GONE): gone.record() for network_id, gone in self._gone.items()}
+        if self._floor is not None:
+            records[_FLOOR] = _floor_record(self._floor)
+        for network_id, log in sorted(self._logs.items()):
+            for signed, proof in log.since(1):
+                records[network_id, parse_entry(signed).slot] = decided_record(signed, proof)
+            if log.promised is not None:
+                records[network_id, log.history.next_slot] = log.open_record()
+        return records
+
+    @classmethod
+    def load(
+        cls,
+        key: KeyPair,
+        records: Mapping[tuple[str, int], bytes],
+        grants: Grants = manifest_grants,
+    ) -> Self:
+        """A keeper with the state from `dump` or from the effects.
+
+        Raises:
+            LocalError: names the record that is damaged or missing.
+        """
+        keeper = cls(key, grants)
+        orphans: dict[str, int] = {}  # the first slot of logs without a beginning so far
+        for network_id, slot in sorted(records):
+            try:
+                data = records[network_id, slot]
+                if (network_id, slot) == _FLOOR:
+                    keeper._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
+                    continue
+                if slot == _GONE:
+                    keeper._gone[network_id] = Gone.parse(data)
+                    continue
+                record = log_pb2.PrepareReply.FromString(data)
+                log = keeper._logs.get(network_id)
+                if record.decided and parse_entry(record.entry).HasField("checkpoint"):
+                    if orphans.pop(network_id, 0) or log is not None:
+                        keeper.leftovers.append(Forget(network_id, before=slot))
+                elif log is None and slot > 1:
+                    orphans.setdefault(network_id, slot)
+                    continue
+                elif log is not None and (slot != log.history.next_slot or log.promised):
+                    raise MalformedError("the record before it is missing")
+                log = log or keeper._logs.setdefault(
+                    network_id, KeptLog(History(network_id, grants))
+                )
+                if record.decided:
+                    log.decide(record.entry, record.proof)
+                else:
+                    log.promised = to_key(record.ballot)
+                    if record.HasField("accepted"):
+                        log.accepted = to_key(record.accepted)
+                        log.entry = record.entry
+            except (DecodeError, RemoteError) as error:
+                what = f"the stored slot {slot} of network {network_id}"
+                raise unusable(what, error, f"{what} is damaged: {error}") from None
+        for network_id, slot in orphans.items():
+            raise LocalError(
+                f"the stored slot {slot} of network {network_id} is damaged: "
+                "the record before it is missing"
+            )
+        return keeper
+
+    # --- Paxos ---
+
+    def _prepare(self, event: Prepare, now: float) -> list[Effect]:
+        caller, request = event.caller, event.request
+        log = self._find(caller, request.network_id)
+        for decided, proof in log.since(request.slot):  # the first says enough
+            return [Reply(log_pb2.PrepareReply(decided=True, entry=decided, proof=proof))]
+        if request.slot != log.history.next_slot:
+            behind = log_pb2.PrepareReply(next_slot=log.history.next_slot)
+            return [Reply(behind)]  # without a ballot, this asks for the earlier entries
+        if not log.history.entries:
+            # Otherwise any peer could create logs here for networks that do not exist.
+            self._check_granted(request.network_id, request.manifest, caller)
+            charter = open_charter(request.network_id, request.manifest)
+            self._check_named(list(charter.keepers))
+        ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
+        # Never promise the same ballot twice: a restarted proposer may reuse it for another
+        # entry.
+        promised = log.promised is None or ballot > log.promised
+        effects: list[Effect] = []
+        if promised:
+            effects += self._evict(self._in_the_way(log, caller, now))
+            self._logs[request.network_id] = log
+            log.promised, log.used_at = ballot, now
+            effects.append(_persist(log))
+        assert log.promised is not None
+        reply = log_pb2.PrepareReply(promised=promised, ballot=to_ballot(log.promised))
+        if log.accepted is not None and log.entry is not None:
+            reply.accepted.CopyFrom(to_ballot(log.accepted))
+            reply.entry.CopyFrom(log.entry)
+        return [*effects, Reply(reply)]
+
+    def _accept(self, event: Accept, now: float) -> list[Effect]:
+        caller, request = event.caller, event.request
+        log = self._find(caller, request.network_id)
+        if request.slot != log.history.next_slot:
+            return [Reply(log_pb2.AcceptReply())]  # decided already, or still unknown here
+        ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
+        if log.promised is not None and ballot < log.promised:
+            return [Reply(log_pb2.AcceptReply(ballot=to_ballot(log.promised)))]
+        # What it accepted under an earlier version may be decided already.
+        check = check_entry if request.entry == log.entry else check_new_entry
+        entry = check(request.entry, log.history)
+        if not log.history.entries:
+            self._check_granted(request.network_id, entry.claim.manifest, caller)
+        self._check_named(keepers_of_next(log.history, request.entry))
+        signature = vote(self._key, request.ballot, request.entry)
+        reply = Reply(log_pb2.AcceptReply(accepted=True, ballot=to_ballot(ballot), vote=signature))
+        if log.accepted == ballot and log.entry is not None:
+            # A ballot has only one entry, unless its proposer lies.
+            if log.entry.payload != request.entry.payload:
+                raise ForgedError("two entries were proposed under one ballot")
+            return [reply]
+        effects = self._evict(self._in_the_way(log, caller, now, request.entry))
+        self._logs[request.network_id] = log
+        log.promised = log.accepted = ballot
+        log.entry, log.used_at = request.entry, now
+        return [*effects, _persist(log), reply]
+
+    def _learn(self, caller: str, request: log_pb2.LearnRequest, now: float) -> list[Effect]:
+        log = self._find(caller, request.network_id)
+        if log.history.manifest is None and request.entries:
+            manifest = first_claim(parse_entry(request.entries[0])).manifest
+            self._check_granted(request.network_id, manifest, caller)
+        effects: list[Effect] = []
+        if len(request.proofs) != len(request.entries):
+            raise MalformedError("decided entries must have one proof each")
+        if len(request.entries) > BATCH_ENTRIES:
+            raise MalformedError(f"a Learn request has at most {BATCH_ENTRIES} entries")
+        for signed, proof in zip(request.entries, request.proofs, strict=True):
+            try:
+                entry = parse_entry(signed)
+                slot, known = entry.slot, log.history.entry(entry.slot)
+                if known is not None and known.payload != signed.payload:
+                    raise ForgedError(f"two entries are said to be decided for slot {slot}")
+                if slot < log.history.next_slot:
+                    continue
+                if slot > log.history.next_slot and not entry.HasField("checkpoint"):
+                    break  # a gap: a proposer sends the missing entries when asked
+                in_the_way = self._in_the_way(log, caller, now, signed)
+                log.decide(signed, proof)
+            except RemoteError:
+                if effects:
+                    break  # earlier entries are learned and must be stored
+                raise
+            effects += self._evict(in_the_way)
+            self._logs[request.network_id] = log
+            log.used_at = now
+            begins = entry.HasField("checkpoint")
+            record = decided_record(signed, proof)
+            effects.append(Persist(request.network_id, slot, record, begins))
+            if begins:
+                effects.append(Forget(request.network_id, before=slot))
+        return [*effects, Reply(log_pb2.LearnReply())]
+
+    def _read(self, request: log_pb2.ReadLogRequest) -> log_pb2.ReadLogReply:
+        check_network_id(request.network_id)
+        reply = log_pb2.ReadLogReply()
+        log = self._logs.get(request.network_id)
+        next_slot = 1 if log is None else log.history.next_slot
+        size_bytes = 0
+        for signed, proof in () if log is None else log.since(request.from_slot):
+            size_bytes += len(signed.payload)
+            full = size_bytes > READ_BYTES_MAX or len(reply.entries) == BATCH_ENTRIES
+            if full and reply.entries:
+                break
+            reply.entries.append(signed)
+            reply.proofs.append(proof)
+        gone = self._gone.get(request.network_id)
+        if gone is not None and next_slot < gone.next_slot and not reply.entries:
+            # Empty replies would mean that no more exists; from a majority, that the log is empty.
+            if not gone.keepers or gone.closed:
+                raise refused_gone(gone)
+            reply.keepers.extend(gone.keepers)
+        return reply
+
+    def _list(self, name: str) -> log_pb2.ListLogsReply:
+        summaries = [
+            log_pb2.LogSummary(
+                network_id=history.network_id,
+                name=history.charter.name,
+                keepers=history.keepers or history.charter.keepers,
+                next_slot=history.next_slot,
+                closed=history.closing is not None,
+            )
+            for history in self.histories()
+            if history.charter is not None
+        ]
+        wanted = [it for it in summaries if name in ("", it.name, it.network_id)]
+        return log_pb2.ListLogsReply(logs=wanted)
+
+    # --- checks ---
+
+    def _find(self, caller: str, network_id: str) -> KeptLog:
+        """The log, or a new one, not stored yet; refuses callers without the owner's grant."""
+        check_network_id(network_id)
+        log = self._logs.get(network_id)
+        if log is None:
+            gone = self._gone.get(network_id)
+            if gone is not None and gone.closed:
+                raise refused_gone(gone)
+            log = KeptLog(History(network_id, self._grants), promised=self._floor)
+        if log.history.manifest is not None:
+            self._check_granted(network_id, log.history.manifest, caller)
+        return log
+
+    def _check_granted(self, network_id: str, manifest: common_pb2.Signed, caller: str) -> None:
+        if not self._grants(network_id, manifest, caller):
+            raise refused("NOT_GRANTED", f"the owner does not let {caller} write this log")
+
+    def _check_named(self, keepers: Sequence[str]) -> None:
+        if self._me not in keepers:
+            raise refused("NOT_HOSTED", "the network's manifest names other keepers")
+
+    def _ballot(self, caller: str, ballot: log_pb2.Ballot, log: KeptLog, wall_ms: int) -> BallotKey:
+        if ballot.proposer != caller or not 1 <= ballot.round <= ROUND_MAX:
+            raise MalformedError("a ballot is not its sender's own, or has an invalid round")
+        step_max = (log.promised[0] if log.promised else 0) + ROUND_STEP
+        if ballot.round > max(wall_ms + ROUND_AHEAD, step_max):
+            raise MalformedError("a ballot's round is too far in the future")
+        if log.history.keepers and self._me not in log.history.keepers:
+            raise refused("NOT_HOSTED", "this peer is not a keeper of that slot")
+        gone = self._gone.get(log.history.network_id)
+        if gone is not None and log.history.next_slot < gone.next_slot:
+            raise refused_gone(gone)  # this keeper may have voted in that slot
+        return to_key(ballot)
+
+    # --- eviction ---
+
+    def _in_the_way(
+        self, log: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
+    ) -> list[str]:
+        assert self._began is not None
+        places = Places(self._me, self._logs, self._gone, self._began)
+        return places.in_the_way(log, caller, now, entry)
+
+    def _evict(self, networks: Sequence[str]) -> list[Effect]:
+        effects: list[Effect] = []
+        for network_id in networks:
+            log = self._logs.pop(network_id)
+            if log.use(self._me) == 0:
+                assert log.promised is not None
+                self._floor = max(self._floor or log.promised, log.promised)
+                effects.append(Persist(*_FLOOR, _floor_record(self._floor)))
+            else:
+                gone = Gone.of(log, self._gone.get(network_id))
+                self._gone[network_id] = gone
+                effects.append(Persist(network_id, _GONE, gone.record()))
+            effects.append(Forget(network_id))
+        return effects
+
+
+def _persist(log: KeptLog) -> Persist:
+    return Persist(log.history.network_id, log.history.next_slot, log.open_record())
+
+
+def _floor_record(floor: BallotKey) -> bytes:
+    record = log_pb2.PrepareReply(promised=True, ballot=to_ballot(floor))
+    return record.SerializeToString(deterministic=True)

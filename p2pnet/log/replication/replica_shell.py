@@ -1,0 +1,163 @@
+"""The shell of `Keeper`: a gRPC service that stores its state on disk before each answer."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from p2pnet.base import clock
+from p2pnet.base.datadir import finished_files, sync_folder
+from p2pnet.base.keys import KeyPair
+from p2pnet.errors import LocalError, ResourceError
+from p2pnet.log.history import History
+from p2pnet.log.replication.replica import (
+    Accept,
+    Event,
+    Forget,
+    Keeper,
+    Learn,
+    List,
+    Persist,
+    Prepare,
+    Read,
+    Reply,
+)
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.v1 import ReplyT, log_pb2
+
+_FILE_BYTES_MAX = 8 << 20
+
+
+class KeeperService:
+    """The service `Keeper`. Lives on the gRPC thread and handles one request at a time.
+
+    Files: `<dir>/<network id>/<slot>`, each written whole and synced.
+    """
+
+    def __init__(
+        self, key: KeyPair, directory: Path, emit: Callable[..., None] | None = None
+    ) -> None:
+        """Reads the stored state. `emit` gets an event for each entry that is learned.
+
+        Raises:
+            LocalError: names a damaged file; nothing is deleted.
+        """
+        self._directory = directory
+        self._emit = emit
+        self._core = Keeper.load(key, _read_all(directory))
+        self._write(self._core.leftovers)
+        self._one_at_a_time = asyncio.Lock()
+        self._unwritten: list[Persist | Forget] = []  # the disk was full, for example
+
+    def services(self) -> dict[str, Mapping[str, Method]]:
+        """The gRPC methods."""
+        calls = self._prepare, self._accept, self._learn, self._read_log, self._list_logs
+        return {"Keeper": served(*calls)}
+
+    def histories(self) -> list[History]:
+        """Every log that is kept here, sorted by network id; read-only."""
+        return self._core.histories()
+
+    async def _prepare(
+        self, request: log_pb2.PrepareRequest, caller: Caller
+    ) -> log_pb2.PrepareReply:
+        return await self._answer(
+            Prepare(caller.peer_id, request, clock.wall_ms()), log_pb2.PrepareReply
+        )
+
+    async def _accept(self, request: log_pb2.AcceptRequest, caller: Caller) -> log_pb2.AcceptReply:
+        return await self._answer(
+            Accept(caller.peer_id, request, clock.wall_ms()), log_pb2.AcceptReply
+        )
+
+    async def _learn(self, request: log_pb2.LearnRequest, caller: Caller) -> log_pb2.LearnReply:
+        return await self._answer(Learn(caller.peer_id, request), log_pb2.LearnReply)
+
+    async def _read_log(
+        self, request: log_pb2.ReadLogRequest, caller: Caller
+    ) -> log_pb2.ReadLogReply:
+        return await self._answer(Read(request), log_pb2.ReadLogReply)
+
+    async def _list_logs(
+        self, request: log_pb2.ListLogsRequest, caller: Caller
+    ) -> log_pb2.ListLogsReply:
+        return await self._answer(List(request), log_pb2.ListLogsReply)
+
+    async def _answer(self, event: Event, kind: type[ReplyT]) -> ReplyT:
+        # A cancelled caller must not release the lock while a thread is still writing.
+        reply = await asyncio.shield(asyncio.ensure_future(self._one_answer(event)))
+        assert isinstance(reply, kind)
+        return reply
+
+    async def _one_answer(self, event: Event) -> object:
+        async with self._one_at_a_time:
+            await self._persist()  # while the core is ahead of the disk, it answers nothing
+            effects = self._core.handle(event, clock.now())
+            kept = [effect for effect in effects if isinstance(effect, Persist | Forget)]
+            self._unwritten = kept
+            await self._persist()
+            if isinstance(event, Learn) and self._emit is not None:
+                for effect in kept:
+                    if isinstance(effect, Persist):
+                        self._emit("log_learned", network_id=effect.network_id, slot=effect.slot)
+            return next(effect.message for effect in effects if isinstance(effect, Reply))
+
+    async def _persist(self) -> None:
+        if self._unwritten:
+            try:
+                await asyncio.to_thread(self._write, self._unwritten)
+            except OSError as error:
+                raise ResourceError(f"this keeper cannot write: {error.strerror}") from error
+            self._unwritten = []
+
+    def _write(self, kept: Sequence[Persist | Forget]) -> None:
+        """Writes in order, so after a crash the first effects are there; again after an error.
+
+        This relies on journaling file systems creating names in order. Otherwise `_read_all`
+        and `Keeper.load` would report a missing record.
+        """
+        for number, effect in enumerate(kept):
+            folder = self._directory / effect.network_id
+            if isinstance(effect, Forget):
+                self._forget(folder, effect)
+                continue
+            new = not folder.is_dir()
+            if (
+                new and effect.slot > 1 and not effect.begins
+            ):  # somebody has deleted the slots before it
+                raise FileNotFoundError(errno.ENOENT, f"{folder} is gone")
+            folder.mkdir(parents=True, exist_ok=True)
+            temporary = folder / f".{effect.slot}"
+            with temporary.open("wb") as file:
+                file.write(effect.data)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(temporary, folder / str(effect.slot))
+            following = kept[number + 1] if number + 1 < len(kept) else None
+            if not isinstance(following, Persist) or following.network_id != effect.network_id:
+                sync_folder(folder)  # the new names, too
+            if new:
+                sync_folder(self._directory)
+
+    def _forget(self, folder: Path, effect: Forget) -> None:
+        if not folder.is_dir():
+            return
+        slots = [int(file.name) for file in folder.iterdir() if file.name.isdigit()]
+        going = [slot for slot in slots if effect.covers(folder.name, slot)]
+        for slot in sorted(going, reverse=not effect.before):
+            (folder / str(slot)).unlink()
+        if len(going) == len(slots):  # else slot 0 has the `Gone` record, which stays
+            folder.rmdir()
+
+
+def _read_all(directory: Path) -> dict[tuple[str, int], bytes]:
+    records: dict[tuple[str, int], bytes] = {}
+    for folder in finished_files(directory):
+        for file in finished_files(folder):
+            if not file.name.isdigit() or file.stat().st_size > _FILE_BYTES_MAX:
+                raise LocalError(f"{file} does not belong there: move it out of that folder")
+            records[folder.name, int(file.name)] = file.read_bytes()
+    return records

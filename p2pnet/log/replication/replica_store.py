@@ -1,0 +1,223 @@
+"""Logs as a keeper stores them, and which are evicted when space runs out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from p2pnet.errors import RefusedError
+from p2pnet.log.history import History
+from p2pnet.log.replication.quorum import BallotKey, add_decided, remember
+from p2pnet.v1 import common_pb2, kept_pb2, log_pb2
+
+NEEDED = 4
+
+
+@dataclass(slots=True)
+class KeptLog:
+    """A log, and the acceptor state of its next slot."""
+
+    history: History
+    proofs: dict[int, log_pb2.Proof] = field(default_factory=dict)  # of its entries, by slot
+    promised: BallotKey | None = None
+    accepted: BallotKey | None = None
+    entry: common_pb2.Signed | None = None  # the accepted entry
+    used_at: float | None = None  # when it last changed; None: before this process
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all entries, decided or not."""
+        return self.history.size_bytes + (len(self.entry.payload) if self.entry else 0)
+
+    def decide(self, signed: common_pb2.Signed, proof: log_pb2.Proof) -> None:
+        """Adds the next decided entry; raises as `add_decided`, and then changes nothing."""
+        add_decided(signed, proof, self.history)
+        remember(self.proofs, signed, proof)
+        self.promised = self.accepted = self.entry = None
+
+    def since(self, slot: int) -> Iterator[tuple[common_pb2.Signed, log_pb2.Proof]]:
+        """The decided entries from a slot on, as `History.since`, with their proofs."""
+        entries = self.history.since(slot)
+        first = self.history.next_slot - len(entries)
+        return ((signed, self.proofs[at]) for at, signed in enumerate(entries, start=first))
+
+    def open_record(self) -> bytes:
+        """The durable state of the undecided slot."""
+        record = log_pb2.PrepareReply(promised=self.promised is not None)
+        if self.promised is not None:
+            record.ballot.CopyFrom(to_ballot(self.promised))
+        if self.accepted is not None and self.entry is not None:
+            record.accepted.CopyFrom(to_ballot(self.accepted))
+            record.entry.CopyFrom(self.entry)
+        return record.SerializeToString(deterministic=True)
+
+    def use(self, me: str) -> int:
+        """How much this copy is needed; logs below `NEEDED` may be evicted.
+
+        0: only promises. 1: closed. 2: others keep it, and have proved it: a majority of them
+        has decided a slot, and so has all slots before it. 3: an accepted, undecided entry.
+        """
+        history = self.history
+        if not history.entries:
+            return 0 if self.entry is None else 3
+        if history.closing is not None:
+            return 1
+        if me in history.keepers or me in history.deciders:
+            return NEEDED
+        return 2
+
+
+@dataclass(frozen=True, slots=True)
+class Gone:
+    """What a keeper remembers of an evicted log.
+
+    Attributes:
+        next_slot: this keeper never again votes in a slot before this one.
+        keepers: the log's keepers at that time.
+    """
+
+    next_slot: int
+    keepers: tuple[str, ...] = ()
+    closed: bool = False
+
+    @classmethod
+    def of(cls, log: KeptLog, before: Gone | None) -> Gone:
+        """The record for `log`; `before`: the record of an earlier eviction."""
+        history = log.history
+        # For a log without entries this includes the open slot: it may have been decided with
+        # this keeper's vote.
+        next_slot = max(2, history.next_slot)
+        if before is not None and before.next_slot > next_slot:
+            return before
+        return cls(next_slot, history.keepers, history.closing is not None)
+
+    @classmethod
+    def parse(cls, data: bytes) -> Gone:
+        """Parses the durable form; raises DecodeError."""
+        kept = kept_pb2.KeptGone.FromString(data)
+        return cls(kept.next_slot, tuple(kept.keepers), kept.closed)
+
+    def record(self) -> bytes:
+        """The durable form."""
+        kept = kept_pb2.KeptGone(next_slot=self.next_slot, keepers=self.keepers, closed=self.closed)
+        return kept.SerializeToString(deterministic=True)
+
+
+def decided_record(signed: common_pb2.Signed, proof: log_pb2.Proof) -> bytes:
+    """The durable state of a decided slot."""
+    record = log_pb2.PrepareReply(decided=True, entry=signed, proof=proof)
+    return record.SerializeToString(deterministic=True)
+
+
+def to_ballot(key: BallotKey) -> log_pb2.Ballot:
+    """A ballot as a message."""
+    return log_pb2.Ballot(round=key[0], proposer=key[1])
+
+
+def to_key(ballot: log_pb2.Ballot) -> BallotKey:
+    """A ballot as a tuple, for comparisons."""
+    return ballot.round, ballot.proposer
+
+
+def refused_gone(gone: Gone) -> RefusedError:
+    """The refusal for an evicted log."""
+    if gone.closed:
+        return refused("CLOSED", "the network's owner has ended it, and its log is gone here")
+    return refused("NOT_HOSTED", "this peer does not keep that slot any more")
+
+
+def refused(code: str, detail: str) -> RefusedError:
+    """A keeper's refusal; `code` without its prefix."""
+    return RefusedError(detail, code=common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{code}"))
+
+
+# Eviction: how many logs are kept, and which make way for another
+#
+# An acceptor that forgets would break Paxos, so none does:
+# - Of logs with only promises, the highest ballot is kept, one for all of them
+#   (`Keeper._floor`): promising more than was asked for is always safe.
+# - In all slots of other logs in which this keeper may have voted, it never votes again (`Gone`):
+#   Paxos tolerates dead keepers. It may learn them again from proofs, like any peer, and be named
+#   as a keeper of later slots.
+# - A log that others keep is evicted only after they have decided a slot: then a majority of them
+#   has all earlier slots, so there are as many copies as of any entry.
+#
+# The least needed logs go first (`KeptLog.use`). A log that somebody may want to read is evicted
+# only after an hour without changes. Later readers are told that the network has ended, or who
+# keeps its log now, but never that there is none.
+
+NETWORKS_MAX = 1_024
+UNCLAIMED_MAX = 16  # logs without an entry, per caller
+BYTES_MAX = 256 << 20  # of all logs; a single one may use half
+GONE_MAX = 16_384  # evicted logs that must be remembered
+KEPT_S = 3600.0  # how long an unneeded log stays readable
+
+
+@dataclass(frozen=True, slots=True)
+class Places:
+    """The logs that keeper `me` has, and those evicted; `began`: when its process started."""
+
+    me: str
+    logs: Mapping[str, KeptLog]
+    gone: Mapping[str, Gone]
+    began: float
+
+    def in_the_way(
+        self, wanted: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
+    ) -> list[str]:
+        """The logs to evict for `wanted`, or for an entry in it.
+
+        Raises:
+            RefusedError: evicting all that may go does not free enough.
+        """
+        going: list[str] = []
+        if wanted.history.network_id not in self.logs:
+            if self._unclaimed(caller) >= UNCLAIMED_MAX:
+                raise refused("BUSY", "this peer keeps no more unclaimed logs for you")
+            if len(self.logs) >= NETWORKS_MAX:
+                going = self._spare(wanted, now)[:1]
+                if not going:
+                    raise refused("BUSY", "this peer keeps the maximum number of logs")
+        if entry is None:
+            return going
+        held = sum(
+            log.size_bytes for network_id, log in self.logs.items() if network_id not in going
+        )
+        # A log may grow until it uses as much as is free (Choudhury and Hahne 1998, "Dynamic
+        # queue length thresholds"): a single one gets half, and others always have space.
+        room = BYTES_MAX - max(len(entry.payload), wanted.size_bytes)
+        for network_id in self._spare(wanted, now) if held > room else ():
+            size_bytes = self.logs[network_id].size_bytes
+            if held > room and size_bytes and network_id not in going:
+                going.append(network_id)
+                held -= size_bytes
+        if held > room:
+            raise refused("NO_MEMORY", "this peer has no space left for logs")
+        return going
+
+    def _unclaimed(self, caller: str) -> int:
+        """The number of logs that exist only because `caller` has asked for a promise."""
+        return sum(
+            1
+            for log in self.logs.values()
+            if not log.history.entries and log.promised and log.promised[1] == caller
+        )
+
+    def _spare(self, wanted: KeptLog, now: float) -> list[str]:
+        """The logs that may be evicted: least needed first, then longest unused."""
+        found: list[tuple[int, float, str]] = []
+        for network_id, log in self.logs.items():
+            used_at = self.began if log.used_at is None else log.used_at
+            use = log.use(self.me)
+            idle = use == 0 or (use < NEEDED and now - used_at >= KEPT_S)
+            if idle and log is not wanted:
+                found.append((use, used_at, network_id))
+        places = GONE_MAX - len(self.gone)
+        spare: list[str] = []
+        for use, _, network_id in sorted(found):
+            if use and network_id not in self.gone:
+                if not places:
+                    continue
+                places -= 1
+            spare.append(network_id)
+        return spare

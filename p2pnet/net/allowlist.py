@@ -1,0 +1,81 @@
+"""The peers that a closed swarm lets in, from a file that may change while a node runs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from p2pnet.base.keys import public_key_of
+from p2pnet.base.text import decode_text
+from p2pnet.errors import MalformedError, UsageError
+
+logger = logging.getLogger(__name__)
+
+Admits = Callable[[str], bool]  # whether a peer id may connect
+# Why a peer that shows these credentials may not connect; "": it may.
+Refuses = Callable[[str, Sequence[bytes]], str]
+
+_AROUND = " \t\r\n\u00a0\"',[]"  # blanks, and what lists in JSON or YAML have around an entry
+FILE_BYTES_MAX = 8 << 20  # 100,000 members with comments
+
+
+def anybody(peer_id: str) -> bool:
+    """Admits every peer: an open swarm."""
+    return True
+
+
+class MemberList:
+    """A file with a peer id, or a peer's multiaddr, in each line; `#` begins a comment.
+
+    It is read again whenever it has changed. Any thread may use it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Raises UsageError if the file cannot be used."""
+        self._path = path
+        self._seen = self._state()
+        self._peers = self._read()
+
+    def admits(self, peer_id: str) -> bool:
+        """Whether the list has that peer."""
+        try:
+            if (now := self._state()) != self._seen:
+                self._seen = now  # first, so that a faulty file is reported once
+                self._peers = self._read()
+        except UsageError as error:
+            logger.warning("%s; the list that was read before still counts", error)
+        return peer_id in self._peers
+
+    def _state(self) -> tuple[int, int, int]:
+        try:
+            found = self._path.stat()
+        except OSError:
+            return (0, 0, 0)
+        return found.st_ino, found.st_size, found.st_mtime_ns
+
+    def _read(self) -> frozenset[str]:
+        try:
+            with self._path.open("rb") as file:
+                text = decode_text(file.read(FILE_BYTES_MAX + 1))
+        except OSError as error:
+            raise UsageError(f"cannot read the members in {self._path}: {error.strerror}") from None
+        except MalformedError as error:
+            raise UsageError(f"{self._path}: {error}") from None
+        if len(text) > FILE_BYTES_MAX:
+            raise UsageError(f"{self._path} is larger than {FILE_BYTES_MAX >> 20} MiB")
+        peers = set()
+        for number, line in enumerate(text.splitlines(), start=1):
+            entry = line.partition("#")[0].strip(_AROUND)
+            if peer_id := entry.rpartition("/p2p/")[2]:
+                try:
+                    public_key_of(peer_id)
+                except MalformedError:
+                    raise UsageError(
+                        f"{self._path}, line {number}: {peer_id[:80]!r} is not a peer id, as "
+                        "`p2pnet join` prints it"
+                    ) from None
+                peers.add(peer_id)
+        if not peers:  # as a failed export leaves it
+            raise UsageError(f"{self._path} lists no peer, so nobody could connect")
+        return frozenset(peers)

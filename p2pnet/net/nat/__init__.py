@@ -1,0 +1,1 @@
+"""NAT traversal: port mapping, hole punching and relays."""

@@ -1,0 +1,109 @@
+"""Asks this machine's router to forward ports, by PCP or NAT-PMP.
+
+Nobody else is asked, and only in a private network. Runs on trio.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeVar
+
+import trio
+
+from p2pnet.base.keys import sha256
+from p2pnet.base.system import read_kernel
+from p2pnet.errors import MalformedError, UnreachableError
+from p2pnet.net.nat import port_requests as requests
+from p2pnet.net.nat.port_requests import Port
+
+T = TypeVar("T")
+
+_ROUTES = Path("/proc/net/route")
+_WAITS_S = (0.25, 0.5, 1.0)  # RFC 6886, section 3.1, but for less long
+
+
+def find_router() -> str:
+    """The address of this machine's router; "" if there is none, or this is not Linux."""
+    return requests.default_router(read_kernel(_ROUTES))
+
+
+class PcpClient:
+    """Asks the router, wherever it is now.
+
+    Args:
+        find: tells its address, which changes with the network.
+        secret: with the same one, a router keeps what it has mapped before, also
+            after a restart of this node (RFC 6887, section 11.2).
+    """
+
+    def __init__(self, find: Callable[[], str] = find_router, secret: bytes = b"") -> None:
+        self._find = find
+        secret = secret or secrets.token_bytes(requests.NONCE_BYTES)
+        self._nonce = sha256(b"p2pnet PCP" + secret)[: requests.NONCE_BYTES]
+        self._host = ""
+        self._pmp = False  # it speaks nothing newer
+        self._ours: dict[int, int] = {}  # our ports, and the router's that lead to them
+
+    async def map(self, ports: Sequence[int], lease_s: int) -> list[Port]:
+        """Maps ports, or renews that.
+
+        Raises:
+            UnreachableError: there is no such router, or it refuses.
+        """
+        host = self._find()
+        if not host:
+            raise UnreachableError("this machine has no router of a home network")
+        if host != self._host:
+            self._host, self._pmp = host, False
+            self._ours.clear()
+        found = [await self._ask(port, self._ours.get(port, port), lease_s) for port in ports]
+        self._ours = {port: it.number for port, it in zip(ports, found, strict=True)}
+        return found
+
+    async def close(self) -> None:
+        """Gives the ports back; raises UnreachableError."""
+        ours, self._ours = self._ours, {}
+        for port in ours:
+            await self._ask(port, 0, 0)
+
+    async def _ask(self, port: int, outside: int, lease_s: int) -> Port:
+        if not self._pmp:
+            found = await self._exchange(
+                lambda here: requests.ask_pcp(here, port, outside, lease_s, self._nonce),
+                lambda answer: self._read(answer, port, lease_s),
+            )
+            if found is not None:
+                return found
+            self._pmp = True
+        request = requests.ask_pmp(port, outside, lease_s)
+        if not lease_s:  # the answer names no port
+            return await self._exchange(lambda here: request, lambda answer: Port(0))
+        mapped = await self._exchange(lambda _: request, lambda it: requests.read_pmp(it, port))
+        host = await self._exchange(lambda _: requests.PMP_ADDRESS, requests.read_pmp_address)
+        return replace(mapped, host=host)
+
+    def _read(self, answer: bytes, port: int, lease_s: int) -> Port | None:
+        if requests.speaks_pmp_only(answer):
+            return None
+        return requests.read_pcp(answer, port, self._nonce) if lease_s else Port(0)
+
+    async def _exchange(self, request: Callable[[str], bytes], read: Callable[[bytes], T]) -> T:
+        """Asks until there is an answer that can be read."""
+        with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
+            try:
+                await udp.connect((self._host, requests.PORT))  # so no others' answers come
+                for wait_s in _WAITS_S:
+                    await udp.send(request(udp.getsockname()[0]))
+                    with trio.move_on_after(wait_s):
+                        while True:
+                            try:
+                                return read(await udp.recv(requests.ANSWER_BYTES_MAX))
+                            except MalformedError:
+                                continue
+            except OSError as error:
+                raise UnreachableError(f"the router {self._host} maps no ports: {error}") from error
+        raise UnreachableError(f"the router {self._host} speaks neither PCP nor NAT-PMP")

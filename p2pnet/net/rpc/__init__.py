@@ -1,0 +1,1 @@
+"""gRPC between peers: TLS channels, caller authentication and rate limits."""

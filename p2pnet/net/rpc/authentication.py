@@ -1,0 +1,231 @@
+"""Caller sessions: how a caller proves its peer id on a channel (DESIGN D8). Pure.
+
+The pinned certificate already authenticates the server. The caller asks for a
+challenge, signs it together with the digest of that certificate (so that the proof
+is useless at other servers), and sends the token that it gets with each call. `now`
+is in seconds; nonces and tokens are random bytes from the shell.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from p2pnet.base.keys import SESSION, KeyPair, parse_message, verify
+from p2pnet.errors import ForgedError, MalformedError, RefusedError, VersionError
+from p2pnet.net.allowlist import Admits, Refuses, anybody
+from p2pnet.v1 import common_pb2, session_pb2
+
+PROTOCOL_VERSIONS = (1, 1)  # the lowest and the highest that this build speaks
+
+SESSION_METADATA = "p2pnet-session-bin"  # the metadata key of a call's token
+SECRET_BYTES = 32  # a nonce, a token
+NONCE_LIFE_S = 10.0
+NONCES_MAX = 4096
+SESSION_LIFE_S = 3600.0
+SESSIONS_MAX = 4096
+SESSIONS_PER_PEER_MAX = 16
+KEYS_MAX = 4  # that a caller may prove
+TICKETS_MAX = 16  # that it may show
+TICKET_BYTES_MAX = 512
+CREDENTIALS_MAX = 4
+
+
+def version_range(versions: tuple[int, int] = PROTOCOL_VERSIONS) -> common_pb2.VersionRange:
+    """The protocol's message for a range of versions, both ends included."""
+    return common_pb2.VersionRange(min=versions[0], max=versions[1])
+
+
+def choose_version(ours: tuple[int, int], theirs: common_pb2.VersionRange) -> int:
+    """The highest version that both sides speak.
+
+    Raises:
+        MalformedError: `theirs` is not a range.
+        VersionError: there is none; the message has both ranges.
+    """
+    if not 0 < theirs.min <= theirs.max:
+        raise MalformedError(f"protocol versions {theirs.min} to {theirs.max} are not a range")
+    version = min(ours[1], theirs.max)
+    if version < max(ours[0], theirs.min):
+        # Either side may read this, so it names neither "us" nor "them".
+        spoken = sorted((ours, (theirs.min, theirs.max)))
+        raise VersionError(
+            f"no protocol version in common: one side speaks {_range(*spoken[0])}, the other "
+            f"{_range(*spoken[1])}: update the one with the lower numbers"
+        )
+    return version
+
+
+def make_proof(
+    keypair: KeyPair,
+    challenge: session_pb2.ChallengeReply,
+    certificate_digest: bytes,
+    versions: tuple[int, int] = PROTOCOL_VERSIONS,
+    also: Sequence[KeyPair] = (),
+    tickets: Sequence[bytes] = (),
+    credentials: Sequence[bytes] = (),
+) -> session_pb2.OpenRequest:
+    """The caller's answer to a challenge of the server with this certificate.
+
+    Args:
+        also: further keys that the caller proves to hold.
+        tickets: see `p2pnet.log.tickets`.
+        credentials: by which authorities vouch for the first key's peer.
+
+    Raises:
+        MalformedError: invalid nonce length or version range.
+        VersionError: the server speaks none of our versions.
+    """
+    choose_version(versions, challenge.versions)
+    if len(challenge.nonce) != SECRET_BYTES:
+        raise MalformedError(f"a challenge needs {SECRET_BYTES} bytes, not {len(challenge.nonce)}")
+    proof = session_pb2.SessionProof(
+        nonce=challenge.nonce,
+        certificate_digest=certificate_digest,
+        versions=version_range(versions),
+    )
+    payload = proof.SerializeToString()
+    return session_pb2.OpenRequest(
+        proof=keypair.sign(SESSION, payload),
+        also=[key.sign(SESSION, payload) for key in also],
+        tickets=tickets[:TICKETS_MAX],
+        credentials=credentials,
+    )
+
+
+class SessionTable:
+    """The server's side: open challenges and sessions.
+
+    Both are bounded: the oldest challenge and the least recently used session are
+    evicted. A caller that lost its session opens another.
+    """
+
+    def __init__(
+        self,
+        certificate_digest: bytes,
+        versions: tuple[int, int] = PROTOCOL_VERSIONS,
+        *,
+        nonces_max: int = NONCES_MAX,
+        sessions_max: int = SESSIONS_MAX,
+        sessions_per_peer_max: int = SESSIONS_PER_PEER_MAX,
+        admits: Admits = anybody,
+        refuses: Refuses | None = None,
+    ) -> None:
+        """`admits`: decides by each call whether one of the caller's peer ids may make it.
+
+        `refuses`: says why a caller that is not admitted yet may not call, by what it shows.
+        """
+        self._admits = admits
+        self._refuses = refuses
+        self._certificate_digest = certificate_digest
+        self._versions = versions
+        self._nonces_max = nonces_max
+        self._sessions_max = sessions_max
+        self._sessions_per_peer_max = sessions_per_peer_max
+        self._nonces: OrderedDict[bytes, float] = OrderedDict()  # nonce -> expiry
+        # The caller's peer ids and the session's expiry, by last use.
+        self._sessions: OrderedDict[bytes, tuple[tuple[str, ...], float]] = OrderedDict()
+        self._tokens: dict[str, list[bytes]] = {}  # a peer's tokens, oldest first
+        self._tickets: dict[bytes, tuple[bytes, ...]] = {}  # as callers show them, by token
+
+    def challenge(
+        self, request: session_pb2.ChallengeRequest, now: float, nonce: bytes
+    ) -> session_pb2.ChallengeReply:
+        """Issues `nonce`, valid for one `open` within NONCE_LIFE_S.
+
+        Raises:
+            MalformedError: the caller's versions are not a range.
+            VersionError: no common version; checked before the caller signs anything.
+        """
+        choose_version(self._versions, request.versions)
+        while len(self._nonces) >= self._nonces_max:
+            self._nonces.popitem(last=False)
+        self._nonces[nonce] = now + NONCE_LIFE_S
+        return session_pb2.ChallengeReply(nonce=nonce, versions=version_range(self._versions))
+
+    def open(
+        self, request: session_pb2.OpenRequest, now: float, token: bytes
+    ) -> session_pb2.OpenReply:
+        """Checks a proof; from now on `token` identifies its author.
+
+        Raises:
+            MalformedError: the proof cannot be parsed.
+            RefusedError: the challenge is unknown, used or expired.
+            ForgedError: the signature is invalid, or for another server.
+            VersionError: no common version.
+        """
+        proof = parse_message(session_pb2.SessionProof, request.proof.payload)
+        if self._nonces.pop(proof.nonce, now) <= now:
+            raise RefusedError(
+                f"the challenge is unknown, used, or older than {NONCE_LIFE_S:.0f} s"
+            )
+        signed = (request.proof, *request.also[: KEYS_MAX - 1])
+        if any(other.payload != request.proof.payload for other in signed):
+            raise ForgedError("a caller proved a key with another proof than its own")
+        peer_ids = tuple(verify(SESSION, one) for one in signed)
+        if proof.certificate_digest != self._certificate_digest:
+            raise ForgedError(f"{peer_ids[0]} sent a proof made for another server")
+        version = choose_version(self._versions, proof.versions)
+        shown = request.credentials[:CREDENTIALS_MAX]
+        if not self.admits(peer_ids):
+            if self._refuses is None:
+                names = ", ".join(peer_ids)
+                raise RefusedError(f"none of {names} is a member of this closed swarm")
+            if why := self._refuses(peer_ids[0], shown):
+                raise RefusedError(why)
+        self._remember(token, peer_ids, now)
+        tickets = tuple(it for it in request.tickets[:TICKETS_MAX] if len(it) <= TICKET_BYTES_MAX)
+        if tickets:
+            self._tickets[token] = tickets
+        return session_pb2.OpenReply(token=token, version=version, lifetime_s=int(SESSION_LIFE_S))
+
+    def caller(self, token: bytes, now: float) -> tuple[str, ...]:
+        """The peer ids that a session's owner has proven, its own first; none: no such session."""
+        peer_ids, until = self._sessions.get(token, ((), now))
+        if until > now and any(map(self._admits, peer_ids)):
+            self._sessions.move_to_end(token)
+            return peer_ids
+        if peer_ids:
+            self._drop(token)
+        return ()
+
+    def admits(self, peer_ids: Sequence[str]) -> bool:
+        """Whether one of a caller's peer ids may still call."""
+        return any(map(self._admits, peer_ids))
+
+    def tickets(self, token: bytes) -> tuple[bytes, ...]:
+        """The tickets that a session's owner has shown; nobody has checked them."""
+        return self._tickets.get(token, ())
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert len(self._nonces) <= self._nonces_max
+        assert len(self._sessions) <= self._sessions_max
+        assert all(token in self._sessions for token in self._tickets)
+        held = [(token, peer_id) for peer_id, tokens in self._tokens.items() for token in tokens]
+        assert sorted(held) == sorted((t, p[0]) for t, (p, _) in self._sessions.items())
+        for tokens in self._tokens.values():
+            assert 0 < len(tokens) <= self._sessions_per_peer_max
+
+    def _remember(self, token: bytes, peer_ids: tuple[str, ...], now: float) -> None:
+        # A peer that opens many sessions only loses its own.
+        peer_id = peer_ids[0]
+        mine = self._tokens.get(peer_id, [])
+        if len(mine) >= self._sessions_per_peer_max:
+            self._drop(mine[0])
+        elif len(self._sessions) >= self._sessions_max:
+            self._drop(next(iter(self._sessions)))
+        self._sessions[token] = (peer_ids, now + SESSION_LIFE_S)
+        self._tokens.setdefault(peer_id, []).append(token)
+
+    def _drop(self, token: bytes) -> None:
+        (peer_id, *_), _ = self._sessions.pop(token)
+        self._tickets.pop(token, None)
+        tokens = self._tokens[peer_id]
+        tokens.remove(token)
+        if not tokens:
+            del self._tokens[peer_id]
+
+
+def _range(low: int, high: int) -> str:
+    return str(low) if low == high else f"{low} to {high}"

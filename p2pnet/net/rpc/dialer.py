@@ -1,0 +1,509 @@
+"""gRPC calls to peers: dials, authenticates this node, and keeps the channels.
+
+`Dialer` is the interface. `TcpDialer` begins at the targets that a peer announces; if these are a
+relay's, it looks for a better way meanwhile, and moves there. Runs on the asyncio loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from p2pnet.base import clock
+from p2pnet.base.backoff import Backoff
+from p2pnet.base.clock import Causality
+from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.errors import CancelledByUs, MalformedError, P2PNetError, UnreachableError
+from p2pnet.net.identity import SERVER_NAME, pem_of
+from p2pnet.net.nat import tunnel
+from p2pnet.net.network import NEXT_DIAL_S
+from p2pnet.net.rpc.authentication import (
+    PROTOCOL_VERSIONS,
+    SESSION_METADATA,
+    make_proof,
+    version_range,
+)
+from p2pnet.net.rpc.channel import (
+    CHANNEL_OPTIONS,
+    Channel,
+    Metadata,
+    NoSessionError,
+    Stream,
+    target_uri,
+)
+from p2pnet.v1 import session_pb2
+
+if TYPE_CHECKING:
+    from p2pnet.net.rpc.bandwidth_limit import Bandwidth
+
+logger = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=Message)
+T = TypeVar("T")
+
+TARGETS_MAX = 8  # tried per peer
+TARGET_S = 3.0  # for each target, from the connection to the open session
+LINKS_MAX = 256  # channels kept
+RISE_FIRST_S = 5.0  # between searches for a way without a relay, doubled each time ...
+RISE_LONGEST_S = 600.0  # ... up to this
+
+
+@dataclass(frozen=True, slots=True)
+class PeerContact:
+    """How to reach a peer over gRPC: "host:port" targets and its certificate, from its advert."""
+
+    peer_id: str
+    targets: tuple[str, ...]
+    certificate_der: bytes
+    relays: int = 0  # how many of the targets, the first ones, are its relays
+
+    def has_moved(self, now: PeerContact) -> bool:
+        """Whether the peer has none of these addresses any more, so that connections are dead."""
+        return bool(now.targets) and not any(target in now.targets for target in self.targets)
+
+
+class Ways(Protocol):
+    """Finds ways to peers that need no relay."""
+
+    def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
+        """gRPC's URIs, the best first, and what kind of way each is; raises RemoteError."""
+
+    def way_changed(self, peer_id: str, how: str) -> None:
+        """Calls to the peer go this way from now on; "": through its relays again."""
+
+
+class Dialer(Protocol):
+    """Authenticated calls to peers. Errors are those of `Channel.call`."""
+
+    async def call(
+        self,
+        contact: PeerContact,
+        method: str,
+        request: Message,
+        reply_type: type[M],
+        *,
+        timeout_s: float,
+    ) -> M:
+        """One request, one reply; `timeout_s` includes connecting."""
+
+    def stream(
+        self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
+    ) -> AbstractAsyncContextManager[Stream[M]]:
+        """An open stream, for `async with`; see `Channel.stream`."""
+
+    async def forget(self, peer_id: str) -> None:
+        """Drops the peer's channels; the next call opens a new one."""
+
+    async def close(self) -> None:
+        """Drops all channels; calls in progress and later ones raise CancelledByUs."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Session:
+    metadata: Metadata
+    renew_at: float
+
+
+class TcpDialer:
+    """Dials peers over TCP with TLS, pinned to each one's certificate."""
+
+    def __init__(
+        self,
+        keypair: KeyPair,
+        *,
+        versions: tuple[int, int] = PROTOCOL_VERSIONS,
+        links_max: int = LINKS_MAX,
+        target_s: float = TARGET_S,
+        causality: Causality | None = None,
+        also: Sequence[KeyPair] = (),
+        tickets: Sequence[bytes] = (),
+        credentials: Sequence[bytes] = (),
+        bandwidth: Bandwidth | None = None,
+    ) -> None:
+        """`also`: further keys that it proves to each peer that it calls.
+
+        `tickets`, `credentials`: what it shows them.
+
+        `bandwidth`: for its streams; single calls are small.
+        """
+        self._keypair = keypair
+        self._also = also
+        self._tickets = tickets
+        self._credentials = credentials
+        self._bandwidth = bandwidth
+        self._causality = causality
+        self._versions = versions
+        self._links_max = links_max
+        self._target_s = target_s
+        self._closed = False
+        self._ways: Ways | None = None
+        # By (peer, certificate), least recently used first. Includes links that are still
+        # being dialled, so that concurrent callers share them.
+        self._links: OrderedDict[tuple[str, bytes], _Link] = OrderedDict()
+        self._chores: dict[asyncio.Task[None], None] = {}  # closing channels, looking for ways
+
+    def show(self, tickets: Sequence[bytes]) -> None:
+        """Shows these tickets from now on, also to peers that it is connected to."""
+        self._tickets = tickets
+        for link in self._links.values():
+            link.is_outdated = True
+
+    def use_ways(self, ways: Ways) -> None:
+        """Moves connections away from relays, where it can."""
+        self._ways = ways
+
+    async def call(
+        self,
+        contact: PeerContact,
+        method: str,
+        request: Message,
+        reply_type: type[M],
+        *,
+        timeout_s: float,
+    ) -> M:
+        """See `Dialer`."""
+
+        async def ask(channel: Channel, metadata: Metadata, left_s: float) -> M:
+            return await channel.call(
+                method, request, reply_type, timeout_s=left_s, metadata=metadata
+            )
+
+        until = clock.now() + timeout_s
+        async with self._linked(contact) as link:
+            return await link.call(ask, until)
+
+    @asynccontextmanager
+    async def stream(
+        self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
+    ) -> AsyncIterator[Stream[M]]:
+        """See `Dialer`."""
+
+        async def ask(channel: Channel, metadata: Metadata, left_s: float) -> Stream[M]:
+            return await channel.open(method, reply_type, timeout_s=left_s, metadata=metadata)
+
+        until = clock.now() + timeout_s
+        async with self._linked(contact) as link:
+            stream = await link.call(ask, until)
+            if self._bandwidth is not None:
+                stream.sends, stream.received = self._bandwidth.send, self._bandwidth.received
+            try:
+                yield stream
+            finally:
+                stream.cancel()
+
+    @property
+    def links(self) -> int:
+        """The number of channels, including those being dialled."""
+        return len(self._links)
+
+    async def forget(self, peer_id: str) -> None:
+        """See `Dialer`. Calls in progress on the old channels may still finish."""
+        for link in [link for (peer, _), link in self._links.items() if peer == peer_id]:
+            self._retire(link)
+
+    async def close(self) -> None:
+        """See `Dialer`."""
+        self._closed = True
+        for link in list(self._links.values()):
+            self._retire(link)
+            self._dispose(link)
+        await asyncio.gather(*self._chores, return_exceptions=True)
+
+    @asynccontextmanager
+    async def _linked(self, contact: PeerContact) -> AsyncIterator[_Link]:
+        """The peer's link, kept open while in use, and dropped if the peer is lost."""
+        if self._closed:
+            raise CancelledByUs(f"did not call {_who(contact)}: this node is shutting down")
+        key = (contact.peer_id, contact.certificate_der)
+        link = self._links.get(key)
+        if link is not None and link.contact.has_moved(contact):
+            self._retire(link)
+            link = None
+        if link is None:
+            link = self._links[key] = _Link(contact, self._dial, self._open_session)
+            link.dialled.add_done_callback(lambda _: self._settle(link))
+        self._links.move_to_end(key)
+        while len(self._links) > self._links_max:
+            self._retire(next(iter(self._links.values())))
+        link.users += 1
+        try:
+            yield link
+        finally:
+            link.users -= 1
+            self._settle(link)
+
+    def _settle(self, link: _Link) -> None:
+        if link.is_lost():
+            self._retire(link)
+        elif link.retired:
+            if not link.users:
+                self._dispose(link)
+        elif self._ways and link.contact.relays and link.dialled.done() and not link.rising:
+            link.rising = self._start(self._find_better_way(link, self._ways))
+
+    def _retire(self, link: _Link) -> None:
+        """Makes the next call dial again; the channel closes after its last call."""
+        link.retired = True
+        if link.rising is not None:
+            link.rising.cancel()
+        if self._links.get(link.key) is link:
+            del self._links[link.key]
+        if not link.users:
+            self._dispose(link)
+
+    def _dispose(self, link: _Link) -> None:
+        if not link.disposed:
+            link.disposed = True
+            self._start(link.close())
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        chore = asyncio.create_task(work)
+        self._chores[chore] = None
+        chore.add_done_callback(self._chores.pop)
+        return chore
+
+    async def _find_better_way(self, low: _Link, ways: Ways) -> None:
+        """Looks for a way that needs no relay; later calls take it for as long as it lasts."""
+        backoff = Backoff(RISE_FIRST_S, RISE_LONGEST_S)
+        found = await self._better(low.contact, ways)
+        while found is None:
+            await asyncio.sleep(backoff.failed())
+            found = await self._better(low.contact, ways)
+        channel, session, how = found
+
+        async def ready(contact: PeerContact) -> tuple[Channel, _Session]:
+            return channel, session
+
+        high = _Link(low.contact, ready, self._open_session)
+        high.rising, low.rising = low.rising, None
+        low.dialled.result()[0].surpassed = True
+        self._retire(low)
+        self._links[high.key] = high
+        ways.way_changed(low.contact.peer_id, how)
+        await channel.until_broken()
+        ways.way_changed(low.contact.peer_id, "")
+        self._retire(high)  # the next call begins at the relay again
+
+    async def _better(
+        self, contact: PeerContact, ways: Ways
+    ) -> tuple[Channel, _Session, str] | None:
+        try:
+            async with aclosing(ways.find(contact)) as found:
+                async for uri, how in found:
+                    try:
+                        return *await self._reach(contact, uri, f"({how})"), how
+                    except UnreachableError as error:
+                        logger.info("%s", error)
+        except P2PNetError as error:
+            logger.info("%s is reached through a relay: %s", _who(contact), error)
+        return None
+
+    async def _dial(self, contact: PeerContact) -> tuple[Channel, _Session]:
+        """Dials a peer's targets until it answers at one.
+
+        The next one is dialled, too, if nothing at an address accepts connections soon (RFC 8305).
+        A handshake may take longer on busy machines, which several at once would only slow down.
+
+        Raises:
+            UnreachableError: it answers at none.
+            VersionError, RefusedError: it answers but refuses.
+            MalformedError: its certificate is invalid.
+        """
+        targets = contact.targets[:TARGETS_MAX]
+        tries: list[_Dialling] = []
+        found: _Dialling | None = None
+        try:
+            for number, target in enumerate(targets, start=1):
+                tries.append(asyncio.create_task(self._reach_target(contact, target)))
+                is_last = number == len(targets)
+                found = await _first(tries, None if is_last else NEXT_DIAL_S)
+                slow = found is None and not tries[-1].done()
+                if slow and (number <= contact.relays or await _accepts(target)):
+                    found = await _first(tries, self._target_s)
+                if found is not None:
+                    return found.result()
+        finally:
+            await asyncio.gather(*(_end(it) for it in tries if it is not found))
+        failures = "; ".join(str(it.exception()) for it in tries)
+        raise UnreachableError(failures or f"{_who(contact)} has no address for gRPC")
+
+    async def _reach_target(self, contact: PeerContact, target: str) -> tuple[Channel, _Session]:
+        try:
+            uri = target_uri(address := target.removeprefix(tunnel.TARGET_PREFIX))
+        except MalformedError as error:  # the others may be right
+            raise UnreachableError(str(error)) from None
+        if address == target:
+            return await self._reach(contact, uri, f"at {target}")
+        uri = f"dns:{tunnel.authority(contact.peer_id, tunnel.GRPC)}"  # only the proxy resolves it
+        return await self._reach(contact, uri, f"through the relay at {address}", proxy=address)
+
+    async def _reach(
+        self, contact: PeerContact, uri: str, where: str, proxy: str = ""
+    ) -> tuple[Channel, _Session]:
+        """Opens a channel and a session, through an HTTP `proxy` if any; raises as `_dial`."""
+        options = dict(CHANNEL_OPTIONS) | {"grpc.ssl_target_name_override": SERVER_NAME}
+        if proxy:
+            options |= {"grpc.enable_http_proxy": 1, "grpc.http_proxy": f"http://{proxy}"}
+        credentials = grpc.ssl_channel_credentials(pem_of(contact.certificate_der))
+        raw = grpc.aio.secure_channel(uri, credentials, options=tuple(options.items()))
+        channel = Channel(
+            raw, f"{_who(contact)} {where}", causality=self._causality, peer_id=contact.peer_id
+        )
+        try:
+            return channel, await self._open_session(contact, channel)
+        except BaseException:
+            await channel.close()
+            raise
+
+    async def _open_session(self, contact: PeerContact, channel: Channel) -> _Session:
+        until = clock.now() + self._target_s
+        challenge = await channel.call(
+            "Session/Challenge",
+            session_pb2.ChallengeRequest(versions=version_range(self._versions)),
+            session_pb2.ChallengeReply,
+            timeout_s=self._target_s,
+        )
+        reply = await channel.call(
+            "Session/Open",
+            make_proof(
+                self._keypair,
+                challenge,
+                sha256(contact.certificate_der),
+                self._versions,
+                self._also,
+                self._tickets,
+                self._credentials,
+            ),
+            session_pb2.OpenReply,
+            timeout_s=max(until - clock.now(), 0.0),
+        )
+        # Renewed at half its lifetime, so that it does not expire during a call.
+        return _Session(((SESSION_METADATA, reply.token),), clock.now() + reply.lifetime_s / 2)
+
+
+_Dialling = asyncio.Task[tuple[Channel, _Session]]
+
+
+async def _first(tries: Sequence[_Dialling], timeout_s: float | None) -> _Dialling | None:
+    """The first that gets an answer; None if the newest gets none, or not in time.
+
+    Without `timeout_s`, None only if none of them gets one.
+    """
+    while going := [it for it in tries if not it.done()]:
+        done, _ = await asyncio.wait(going, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        for each in done:
+            if not isinstance(each.exception(), UnreachableError):
+                return each
+        if timeout_s is not None and (not done or tries[-1].done()):
+            break
+    return None
+
+
+async def _accepts(target: str) -> bool:
+    """Whether anything accepts connections there soon."""
+    host, _, port = target.rpartition(":")
+    try:
+        async with asyncio.timeout(NEXT_DIAL_S):
+            _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+    except OSError:  # also TimeoutError
+        return False
+    writer.close()
+    return True
+
+
+async def _end(dialling: _Dialling) -> None:
+    """Cancels dialling, or closes the channel."""
+    dialling.cancel()  # no effect if it is done
+    await asyncio.wait([dialling])
+    if not dialling.cancelled() and dialling.exception() is None:
+        await dialling.result()[0].close()
+
+
+class _Link:
+    """A channel to a peer with our session, shared by any number of calls."""
+
+    def __init__(
+        self,
+        contact: PeerContact,
+        dial: Callable[[PeerContact], Coroutine[Any, Any, tuple[Channel, _Session]]],
+        open_session: Callable[[PeerContact, Channel], Awaitable[_Session]],
+    ) -> None:
+        self.key = (contact.peer_id, contact.certificate_der)
+        self.dialled = asyncio.create_task(dial(contact))
+        self.users = 0
+        self.retired = False  # takes no new calls
+        self.disposed = False  # closed, or about to be
+        self.rising: asyncio.Task[None] | None = None  # to a better way, or watching that one
+        self.contact = contact
+        self._open_session = open_session
+        self.is_outdated = False  # the next call opens a new session
+        self._session: _Session | None = None
+        self._lock = asyncio.Lock()
+
+    async def call(
+        self, ask: Callable[[Channel, Metadata, float], Awaitable[T]], until: float
+    ) -> T:
+        """Makes a call; retries once with a new session if the server has forgotten ours.
+
+        The retry is safe: a server that rejects the session has not read the request.
+        """
+        channel, session = await self._in_time(self._ready(), until)
+        try:
+            return await ask(channel, session.metadata, max(until - clock.now(), 0.0))
+        except NoSessionError:
+            session = await self._in_time(self._renewed(channel, session), until)
+            return await ask(channel, session.metadata, max(until - clock.now(), 0.0))
+
+    def is_lost(self) -> bool:
+        """Whether dialling failed, or a later call could not reach the peer."""
+        if not self.dialled.done():
+            return False
+        if self.dialled.cancelled() or self.dialled.exception() is not None:
+            return True
+        return self.dialled.result()[0].lost
+
+    async def close(self) -> None:
+        """Cancels dialling, or closes the channel."""
+        await _end(self.dialled)
+
+    async def _in_time(self, awaitable: Awaitable[T], until: float) -> T:
+        try:
+            async with asyncio.timeout(until - clock.now()):
+                return await awaitable
+        except TimeoutError:
+            raise UnreachableError(f"{_who(self.contact)} did not answer in time") from None
+
+    async def _ready(self) -> tuple[Channel, _Session]:
+        try:
+            if not self.dialled.done():
+                # A cancelled caller must not stop dialling for the others.
+                await asyncio.shield(self.dialled)
+            channel, session = self.dialled.result()
+        except asyncio.CancelledError:
+            if not self.dialled.cancelled():
+                raise
+            raise CancelledByUs("this node is shutting down") from None
+        session = self._session or session
+        if clock.now() >= session.renew_at or self.is_outdated:
+            self.is_outdated = False
+            session = await self._renewed(channel, session)
+        return channel, session
+
+    async def _renewed(self, channel: Channel, old: _Session) -> _Session:
+        async with self._lock:
+            if self._session is None or self._session is old:
+                self._session = await self._open_session(self.contact, channel)
+            return self._session
+
+
+def _who(contact: PeerContact) -> str:
+    return f"peer {short(contact.peer_id)}"

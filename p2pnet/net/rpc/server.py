@@ -1,0 +1,490 @@
+"""The gRPC server: authenticates callers, limits calls, and converts errors to statuses.
+
+A handler is an `async def`, or an async generator for many replies. It takes messages
+and the caller, and is independent of gRPC.
+
+With a certificate the server uses TLS and requires a session (DESIGN D8); without one it
+serves a Unix socket that only this user can open. It may be created anywhere; `start`,
+`stop` and all handlers run on the asyncio loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeVar, get_args, get_type_hints
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from p2pnet.base import clock
+from p2pnet.base.clock import Causality
+from p2pnet.base.keys import parse_message
+from p2pnet.errors import (
+    CancelledByUs,
+    ForgedError,
+    LocalError,
+    MalformedError,
+    NotFoundError,
+    RefusedError,
+    RemoteError,
+    ResourceError,
+    UsageError,
+    VersionError,
+)
+from p2pnet.net.allowlist import Admits, Refuses, anybody
+from p2pnet.net.identity import ServerCertificate
+from p2pnet.net.rpc.authentication import (
+    PROTOCOL_VERSIONS,
+    SECRET_BYTES,
+    SESSION_METADATA,
+    SessionTable,
+)
+from p2pnet.net.rpc.channel import (
+    COMMON_OPTIONS,
+    DETAIL_CHARS_MAX,
+    HLC_METADATA,
+    KEEPALIVE_S,
+    OPEN_METADATA,
+    socket_uri,
+)
+from p2pnet.net.rpc.connection_gate import Doorkeeper
+from p2pnet.net.rpc.throttle import Turns
+from p2pnet.v1 import common_pb2, session_pb2
+
+RequestT = TypeVar("RequestT", bound=Message)
+
+RawRequests = AsyncIterator[bytes]
+Write = Callable[[bytes], Awaitable[None]]  # a reply
+Context = grpc.aio.ServicerContext[bytes, bytes]
+
+UNARY_S_MAX = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The caller, and how long the call may still take.
+
+    `peer_id` is authenticated; it is "" on the control socket and before a session is open.
+    `causality` is the clock for messages that carry their own timestamps. `also`: further peer ids
+    whose keys it has proven to hold. `tickets`: that it has shown (`p2pnet.log.tickets`).
+    """
+
+    peer_id: str
+    timeout_s: float
+    causality: Causality | None = None
+    also: tuple[str, ...] = ()
+    tickets: tuple[bytes, ...] = ()
+
+    @property
+    def peer_ids(self) -> tuple[str, ...]:
+        """All peer ids that it has proven."""
+        return (self.peer_id, *self.also)
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """One served method. `run` takes raw requests, the caller, and a function for replies."""
+
+    run: Callable[[RawRequests, Caller, Write], Awaitable[bytes | None]]
+    is_unary: bool
+    timeout_s: float
+
+
+Handler = Callable[[Any, Caller], Any]
+
+
+def method_for(handler: Handler, *, timeout_s: float = UNARY_S_MAX) -> Method:
+    """A method that takes and returns what its handler says.
+
+    That is `async def handler(request: A, caller: Caller) -> B`. With AsyncIterator[A] the caller
+    may send any number of requests, and a handler that yields sends any number of replies. The last
+    one is made of a RefusedError with a code, if B has a `refusal`.
+    """
+    asked, _, answered = _types_of(getattr(handler, "__func__", handler)).values()
+    takes_many, gives_many = bool(get_args(asked)), bool(get_args(answered))
+    asked, answered = ((get_args(it) or (it,))[0] for it in (asked, answered))
+
+    async def answer(given: object, caller: Caller, write: Write) -> bytes | None:
+        if not gives_many:
+            return _dump(await handler(given, caller), answered)
+        async with aclosing(handler(given, caller)) as replies:
+            async for reply in replies:
+                await write(_dump(reply, answered))
+        return None
+
+    async def run(requests: RawRequests, caller: Caller, write: Write) -> bytes | None:
+        try:
+            if takes_many:
+                async with aclosing(_each(asked, requests)) as given:
+                    last = await answer(given, caller, write)
+            else:
+                last = await answer(await _only(asked, requests), caller, write)
+        except RefusedError as error:
+            if not error.code or "refusal" not in answered.DESCRIPTOR.fields_by_name:
+                raise
+            last = answered(refusal=refusal_for(error)).SerializeToString()
+        if last is None or not (takes_many or gives_many):
+            return last
+        await write(last)
+        return None
+
+    return Method(run, not (takes_many or gives_many), timeout_s)
+
+
+def served(*handlers: Handler, timeout_s: float = UNARY_S_MAX) -> dict[str, Method]:
+    """Methods with the names of their handlers: that of `_where_is` is WhereIs."""
+    return {
+        "".join(map(str.capitalize, handler.__name__.split("_"))): method_for(
+            handler, timeout_s=timeout_s
+        )
+        for handler in handlers
+    }
+
+
+_types_of = lru_cache(maxsize=256)(get_type_hints)  # simulations make servers by the thousand
+
+
+def refusal_of(error: Exception) -> tuple[grpc.StatusCode, str]:
+    """The gRPC status for a handler's error.
+
+    Unexpected exceptions become INTERNAL, with only their type. A refusal that the caller's
+    program should act on belongs in the reply's `Refusal`; a status only has a text.
+    """
+    for kind, code in _STATUS_OF:
+        if isinstance(error, kind):
+            return code, (str(error) or "timed out")[:DETAIL_CHARS_MAX]
+    advice = "see the log of the node that was called"
+    if isinstance(error, ImportError):
+        advice = "the node that was called cannot load a library, and its owner must restart it"
+    return grpc.StatusCode.INTERNAL, f"internal error ({type(error).__name__}): {advice}"
+
+
+def refusal_for(error: Exception) -> common_pb2.Refusal:
+    """The refusal that reports a handler's exception to the caller, in a reply."""
+    code: common_pb2.RefusalCode | int = common_pb2.REFUSAL_CODE_FAILED
+    epoch, host = 0, ""
+    if isinstance(error, TimeoutError):
+        code = common_pb2.REFUSAL_CODE_BUSY
+    elif isinstance(error, MalformedError):
+        code = common_pb2.REFUSAL_CODE_BAD_REQUEST
+    elif isinstance(error, RefusedError):
+        code, epoch, host = error.code or code, error.epoch, error.host
+    return common_pb2.Refusal(
+        code=common_pb2.RefusalCode.Name(code),
+        detail=refusal_of(error)[1],
+        epoch=epoch,
+        host=host,
+    )
+
+
+# The first match counts. UNAVAILABLE and DEADLINE_EXCEEDED would tell the caller that
+# this node cannot be reached, so they are not used for errors of handlers.
+_STATUS_OF: tuple[tuple[type[Exception], grpc.StatusCode], ...] = (
+    (VersionError, grpc.StatusCode.FAILED_PRECONDITION),
+    (RefusedError, grpc.StatusCode.PERMISSION_DENIED),
+    (MalformedError, grpc.StatusCode.INVALID_ARGUMENT),
+    (ForgedError, grpc.StatusCode.PERMISSION_DENIED),
+    (RemoteError, grpc.StatusCode.ABORTED),
+    (NotFoundError, grpc.StatusCode.NOT_FOUND),
+    (UsageError, grpc.StatusCode.INVALID_ARGUMENT),
+    (ResourceError, grpc.StatusCode.RESOURCE_EXHAUSTED),
+    (CancelledByUs, grpc.StatusCode.UNAVAILABLE),  # true: this node is shutting down
+    (LocalError, grpc.StatusCode.INTERNAL),
+    (TimeoutError, grpc.StatusCode.ABORTED),
+)
+
+
+async def _each(
+    message_type: type[RequestT], requests: RawRequests
+) -> AsyncGenerator[RequestT, None]:
+    async for request in requests:
+        yield parse_message(message_type, request)
+
+
+async def _only(message_type: type[RequestT], requests: RawRequests) -> RequestT:
+    async for request in requests:
+        return parse_message(message_type, request)
+    raise MalformedError("a call without a request")
+
+
+def _dump(reply: Message, reply_type: type[Message]) -> bytes:
+    if not isinstance(reply, reply_type):
+        raise TypeError(f"a handler returned {type(reply).__name__}, not {reply_type.__name__}")
+    return reply.SerializeToString()
+
+
+logger = logging.getLogger(__name__)
+
+CALLS_MAX = 4096  # in progress, over all callers
+CALLS_PER_PEER_MAX = 1024
+CONNECTIONS_MAX = 4096
+UNIX_PATH_BYTES_MAX = 107  # sun_path in unix(7)
+_ANY_HOST = {"0.0.0.0", "[::]"}
+
+_OPTIONS = (
+    *COMMON_OPTIONS,
+    ("grpc.so_reuseport", 0),  # by default a second server silently shares the port
+    ("grpc.max_concurrent_streams", CALLS_PER_PEER_MAX),
+    ("grpc.max_allowed_incoming_connections", CONNECTIONS_MAX),
+    ("grpc.server_handshake_timeout_ms", 10_000),
+    ("grpc.max_connection_idle_ms", 600_000),
+    ("grpc.http2.min_ping_interval_without_data_ms", int(KEEPALIVE_S * 500)),
+)
+
+
+class RpcServer:
+    """Serves the methods that are added to it."""
+
+    def __init__(
+        self,
+        certificate: ServerCertificate | None = None,
+        *,
+        versions: tuple[int, int] = PROTOCOL_VERSIONS,
+        calls_max: int = CALLS_MAX,
+        calls_per_peer_max: int = CALLS_PER_PEER_MAX,
+        causality: Causality | None = None,
+        admits: Admits = anybody,
+        refuses: Refuses | None = None,
+    ) -> None:
+        """`admits`, `refuses`: see `SessionTable`. Streams end once a caller is not admitted."""
+        self._certificate = certificate
+        self._door = _Door(calls_per_peer_max, causality)
+        if certificate is not None:
+            self._door.sessions = SessionTable(
+                certificate.digest, versions, admits=admits, refuses=refuses
+            )
+            self.add("Session", _session_service(self._door.sessions))
+        self._calls_max = calls_max
+        self._server: grpc.aio.Server | None = None
+        self._watching: asyncio.Task[None] | None = None
+
+    def add(self, service: str, methods: Mapping[str, Method]) -> None:
+        """Serves `methods` (by name) of the service of that name in package p2pnet.v1."""
+        for name, method in methods.items():
+            self._door.methods[f"/p2pnet.v1.{service}/{name}"] = method
+
+    async def start(self, address: str, *other_hosts: str) -> str:
+        """Listens on "host:port" and returns it, with the real port for port 0.
+
+        Args:
+            other_hosts: where it also listens, on the same port.
+
+        Raises:
+            ResourceError: the port is taken, or this is not an address of this machine.
+        """
+        if self._certificate is None:
+            raise ValueError("a server on a network needs a certificate")
+        pair = (self._certificate.key_pem, self._certificate.cert_pem)
+        credentials = grpc.ssl_server_credentials([pair])
+        server = self._make()
+        try:
+            port = server.add_secure_port(address, credentials)
+            for host in other_hosts:
+                if {host, address.rpartition(":")[0]} <= _ANY_HOST:
+                    continue  # gRPC takes either for all addresses, of IPv4 and IPv6
+                address = f"{host}:{port}"
+                server.add_secure_port(address, credentials)
+        except RuntimeError:
+            raise ResourceError(
+                f"cannot listen on {address}: the port is taken, or this is not an address of "
+                "this machine; choose another, or port 0 for a free port"
+            ) from None
+        await server.start()
+        self._door.keeper = Doorkeeper(port)
+        self._watching = asyncio.create_task(self._door.keeper.run())
+        return f"{address.rpartition(':')[0]}:{port}"
+
+    async def start_unix(self, path: Path) -> None:
+        """Listens on a Unix socket, whose directory should be private to this user.
+
+        Replaces a dead process's socket.
+
+        Raises:
+            ResourceError: the socket cannot be created.
+        """
+        if self._certificate is not None:
+            raise ValueError("a server with a certificate serves networks, not a Unix socket")
+        if len(os.fsencode(path)) > UNIX_PATH_BYTES_MAX:
+            raise ResourceError(f"{path} is too long for a socket: choose a shorter data directory")
+        server = self._make()
+        try:
+            server.add_insecure_port(socket_uri(path))
+            os.chmod(path, 0o600)
+        except (RuntimeError, OSError) as error:
+            raise ResourceError(f"cannot create the socket {path}: {error}") from error
+        await server.start()
+
+    async def stop(self, grace_s: float = 1.0) -> None:
+        """Accepts no more calls, waits up to `grace_s` for those in progress, then cancels them."""
+        if self._watching is not None:
+            self._watching.cancel()
+        if self._server is not None:
+            await self._server.stop(grace_s)
+
+    def _make(self) -> grpc.aio.Server:
+        if self._server is not None:
+            raise RuntimeError("a server listens once")
+        self._server = grpc.aio.server(
+            handlers=(self._door,), options=_OPTIONS, maximum_concurrent_rpcs=self._calls_max
+        )
+        return self._server
+
+
+class _Door(grpc.GenericRpcHandler):
+    """Authenticates the caller, then finds the method.
+
+    Callers without a session are refused before their request is read.
+    """
+
+    def __init__(self, calls_per_peer_max: int, causality: Causality | None) -> None:
+        self._causality = causality
+        self.methods: dict[str, Method] = {}
+        self.sessions: SessionTable | None = None
+        self._calls_per_peer_max = calls_per_peer_max
+        self._calls: dict[str, int] = {}  # in progress, by peer
+        self._turns = Turns()
+        self.keeper: Doorkeeper | None = None
+
+    def service(
+        self, handler_call_details: grpc.HandlerCallDetails
+    ) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Called by gRPC for each call; None: no such method."""
+        path = str(handler_call_details.method)
+        peer_ids: tuple[str, ...] = ("",)
+        tickets: tuple[bytes, ...] = ()
+        if self.sessions is not None and path not in _OPEN_TO_ALL:
+            metadata = dict(handler_call_details.invocation_metadata or ())
+            token = metadata.get(SESSION_METADATA)
+            known = token if isinstance(token, bytes) else b""
+            peer_ids = self.sessions.caller(known, clock.now())
+            tickets = self.sessions.tickets(known)
+            if peer_ids and self._causality is not None:
+                self._causality.incoming(metadata.get(HLC_METADATA), peer_ids[0])
+        if not peer_ids:
+            # All kinds of call look alike on the wire; this handler reads nothing.
+            return grpc.stream_stream_rpc_method_handler(_refuse_stranger)
+        method = self.methods.get(path)
+        return None if method is None else self._handler(method, peer_ids, tickets)
+
+    def _handler(
+        self, method: Method, peer_ids: tuple[str, ...], tickets: tuple[bytes, ...]
+    ) -> grpc.RpcMethodHandler[Any, Any]:
+        who = peer_ids, tickets
+
+        async def answer_one(request: bytes, context: Context) -> bytes | None:
+            return await self._answer(method, who, _just(request), context)
+
+        async def answer_stream(requests: RawRequests, context: Context) -> None:
+            await context.send_initial_metadata(((OPEN_METADATA, "1"), *self._stamp()))
+            await self._answer(method, who, self._while_admitted(peer_ids, requests), context)
+
+        if method.is_unary:
+            return grpc.unary_unary_rpc_method_handler(answer_one)
+        return grpc.stream_stream_rpc_method_handler(answer_stream)
+
+    async def _while_admitted(
+        self, peer_ids: tuple[str, ...], requests: RawRequests
+    ) -> AsyncIterator[bytes]:
+        async for request in requests:
+            self._check_admitted(peer_ids)
+            yield request
+
+    def _check_admitted(self, peer_ids: tuple[str, ...]) -> None:
+        """Ends a stream with a caller that may no longer connect, by RefusedError."""
+        if self.sessions is not None and not self.sessions.admits(peer_ids):
+            raise RefusedError("the caller is no longer a member of this closed swarm")
+
+    async def _answer(
+        self,
+        method: Method,
+        who: tuple[tuple[str, ...], tuple[bytes, ...]],
+        requests: RawRequests,
+        context: Context,
+    ) -> bytes | None:
+        (peer_id, *also), tickets = who
+
+        async def write(reply: bytes) -> None:
+            self._check_admitted(who[0])
+            await context.write(reply)
+
+        left_s = context.time_remaining()
+        timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
+        wait_s = 0.0
+        if peer_id and self.keeper is not None:  # else this user, or who opens a session
+            self.keeper.proven(context.peer())
+            wait_s = self._turns.wait_s(peer_id, clock.now())
+        try:
+            with self._counted(peer_id):
+                async with asyncio.timeout(timeout_s):
+                    caller = Caller(peer_id, timeout_s, self._causality, tuple(also), tickets)
+                    if wait_s:
+                        await asyncio.sleep(wait_s)
+                    reply = await method.run(requests, caller, write)
+            context.set_trailing_metadata(self._stamp())
+            return reply
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise  # the caller is gone, or this node is shutting down
+            # Something that the handler awaited was cancelled. gRPC would not send a status,
+            # and the caller would wait until its deadline.
+            code, detail = grpc.StatusCode.ABORTED, "an operation that the call needs was cancelled"
+        except Exception as error:
+            code, detail = refusal_of(error)
+            if code is grpc.StatusCode.INTERNAL:
+                logger.exception("a handler failed, called by %s", peer_id or "this user")
+        await context.abort(code, detail, self._stamp())
+
+    def _stamp(self) -> tuple[tuple[str, str], ...]:
+        """An answer's timestamp, which must follow everything that the handler did."""
+        return () if self._causality is None else ((HLC_METADATA, self._causality.outgoing()),)
+
+    @contextmanager
+    def _counted(self, peer_id: str) -> Iterator[None]:
+        calls = self._calls.get(peer_id, 0)
+        if calls >= self._calls_per_peer_max:
+            raise ResourceError(f"{calls} of your calls are in progress: wait until some are done")
+        self._calls[peer_id] = calls + 1
+        try:
+            yield
+        finally:
+            self._calls[peer_id] -= 1
+            if not self._calls[peer_id]:
+                del self._calls[peer_id]
+
+
+_OPEN_TO_ALL = ("/p2pnet.v1.Session/Challenge", "/p2pnet.v1.Session/Open")
+
+
+def _session_service(sessions: SessionTable) -> dict[str, Method]:
+    async def challenge(
+        request: session_pb2.ChallengeRequest, caller: Caller
+    ) -> session_pb2.ChallengeReply:
+        return sessions.challenge(request, clock.now(), secrets.token_bytes(SECRET_BYTES))
+
+    async def open_session(
+        request: session_pb2.OpenRequest, caller: Caller
+    ) -> session_pb2.OpenReply:
+        return sessions.open(request, clock.now(), secrets.token_bytes(SECRET_BYTES))
+
+    return {"Challenge": method_for(challenge), "Open": method_for(open_session)}
+
+
+async def _refuse_stranger(requests: RawRequests, context: Context) -> None:
+    await context.abort(
+        grpc.StatusCode.UNAUTHENTICATED,
+        "no session: authenticate with Session.Challenge and Session.Open first",
+    )
+
+
+async def _just(request: bytes) -> AsyncIterator[bytes]:
+    yield request

@@ -1,0 +1,72 @@
+"""Finds better ways than relays for gRPC to peers that nobody can dial.
+
+The best first: the same local network; a connection that the peer opens to us, used backwards; one
+that both open at the same moment. Runs on the gRPC thread, and asks the trio side to meet peers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from pathlib import Path
+
+from p2pnet.errors import UnreachableError
+from p2pnet.net.bridge import Bridge
+from p2pnet.net.interfaces import in_our_networks
+from p2pnet.net.nat.hole_punching import MEET_S, Meetings
+from p2pnet.net.nat.tunnel import GRPC
+from p2pnet.net.rpc.channel import socket_uri, target_uri
+from p2pnet.net.rpc.dialer import PeerContact
+from p2pnet.node.event_bus import EventBus
+
+LOCAL, RELAYED = "local", "relayed"
+AT_ONCE = 4  # peers that we look for
+
+
+class NodeWays:
+    """Implements `net.dialer.Ways`.
+
+    Args:
+        directory: for sockets; private to this user.
+    """
+
+    def __init__(
+        self, meetings: Meetings, bridge: Bridge, events: EventBus, directory: Path
+    ) -> None:
+        self._meetings = meetings
+        self._bridge = bridge
+        self._events = events
+        self._directory = directory
+        self._found = 0
+        self._turns = asyncio.Semaphore(AT_ONCE)
+
+    async def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
+        """See `Ways`."""
+        async with self._turns:
+            for target in near_targets(contact.targets[contact.relays :]):
+                yield target_uri(target), LOCAL
+            self._found += 1
+            path = self._directory / f"way{self._found % 1000}.sock"
+            try:
+                how = await self._bridge.to_trio(
+                    self._meetings.meet_at_socket, contact.peer_id, GRPC, path, timeout_s=2 * MEET_S
+                )
+            except TimeoutError:
+                raise UnreachableError("it did not come to meet us in time") from None
+            yield socket_uri(path), how
+
+    def way_changed(self, peer_id: str, how: str) -> None:
+        """See `Ways`."""
+        self._events.emit("way", peer=peer_id, how=how or RELAYED)
+
+
+def near_targets(targets: Sequence[str]) -> list[str]:
+    """A peer's own addresses ("host:port") in a local network of this machine."""
+    return [it for it in targets if _is_near(it.rpartition(":")[0].strip("[]"))]
+
+
+def _is_near(host: str) -> bool:
+    try:
+        return in_our_networks(host)
+    except ValueError:  # a name
+        return False

@@ -1,0 +1,119 @@
+"""Ports of this machine through which its user's programs reach peers that nobody can dial.
+
+`p2pnet train` and others open connections of their own, but cannot meet peers as a node does. So
+they dial this node, which forwards what they send by the best way. TLS stays between them
+and the peer. Runs on trio.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import trio
+
+from p2pnet.base.core import keep_latest
+from p2pnet.errors import RemoteError, UnreachableError
+from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.net.nat.hole_punching import Meetings
+from p2pnet.net.nat.relay import join
+from p2pnet.net.nat.tunnel import GRPC, TARGET_PREFIX, open_stream
+from p2pnet.node.direct_routes import near_targets
+
+logger = logging.getLogger(__name__)
+
+DOORS_MAX = 64
+# Together less than a caller waits for a target.
+DIAL_S, MEET_S = 0.5, 1.5
+AGAIN_S = 60.0  # until it tries again to meet a peer that it did not
+LOOPBACK = "127.0.0.1"
+
+
+class Doors:
+    """Opens such ports when they are needed.
+
+    Args:
+        advert_of: a member's newest advert.
+    """
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        meetings: Meetings,
+        advert_of: Callable[[str], OpenAdvert | None],
+    ) -> None:
+        self._nursery = nursery
+        self._meetings = meetings
+        self._advert_of = advert_of
+        self._meet_at: dict[str, float] = {}
+        # By peer, least recently asked for first.
+        self._open: OrderedDict[str, tuple[str, trio.CancelScope]] = OrderedDict()
+
+    async def to(self, peer_id: str) -> str:
+        """The "host:port" that leads to gRPC of a peer; "" if others can dial it."""
+        advert = self._advert_of(peer_id)
+        if advert is None or not advert.capabilities.relays:
+            return ""
+        if peer_id not in self._open:
+            listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
+            target = f"{LOOPBACK}:{listeners[0].socket.getsockname()[1]}"
+            scope = trio.CancelScope()
+            self._open[peer_id] = target, scope
+            self._nursery.start_soon(self._serve, peer_id, listeners, scope)
+        self._open.move_to_end(peer_id)
+        while len(self._open) > DOORS_MAX:
+            _, (_, oldest) = self._open.popitem(last=False)
+            oldest.cancel()
+        return self._open[peer_id][0]
+
+    async def _serve(
+        self, peer_id: str, listeners: list[trio.SocketListener], scope: trio.CancelScope
+    ) -> None:
+        with scope:  # what has begun goes on
+            await trio.serve_listeners(
+                partial(self._forward, peer_id), listeners, handler_nursery=self._nursery
+            )
+
+    async def _forward(self, peer_id: str, caller: trio.SocketStream) -> None:
+        try:
+            async with await self._dial(peer_id) as peer:
+                await join(caller, peer)
+        except (UnreachableError, OSError):
+            pass  # the caller sees a closed connection
+
+    async def _dial(self, peer_id: str) -> trio.SocketStream:
+        """Connects by the best way that works now."""
+        advert = self._advert_of(peer_id)
+        if advert is None:
+            raise UnreachableError("it is no member any more")
+        relays = len(advert.capabilities.relays)
+        near = near_targets(advert.grpc_targets[relays:])
+        if (stream := await _first(peer_id, near)) is not None:
+            return stream
+        if trio.current_time() >= self._meet_at.get(peer_id, -math.inf):
+            with trio.move_on_after(MEET_S):
+                try:
+                    return (await self._meetings.meet(peer_id, GRPC))[0]
+                except RemoteError as error:
+                    logger.info("%s", error)
+            keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, DOORS_MAX)
+        if (stream := await _first(peer_id, advert.grpc_targets[:relays])) is None:
+            raise UnreachableError("its relays do not answer")
+        return stream
+
+
+async def _first(peer_id: str, targets: Sequence[str]) -> trio.SocketStream | None:
+    """A connection with the first of a peer's targets that answers."""
+    for target in targets:
+        behind = peer_id if target.startswith(TARGET_PREFIX) else ""
+        host, _, port = target.removeprefix(TARGET_PREFIX).rpartition(":")
+        round_trips = 2 if behind else 1
+        with trio.move_on_after(round_trips * DIAL_S / len(targets)):
+            try:
+                return await open_stream(host.strip("[]"), int(port), behind, GRPC)
+            except (OSError, UnreachableError):
+                continue
+    return None

@@ -1,0 +1,260 @@
+"""Finds out how others reach this node, and asks members to relay if nobody can dial it.
+
+Three members of different IP groups dial back; most of them decide. A node that cannot be dialled
+asks two members to relay, and announces their addresses as its own. Then it asks its router for
+ports, which do without relays.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.keys import short
+from p2pnet.errors import RemoteError, UnreachableError
+from p2pnet.gossip.gossip_shell import Gossip
+from p2pnet.net.multiaddr import in_url, of_socket
+from p2pnet.net.nat.port_mapping import LEASE_S, Mapped, Router
+from p2pnet.net.nat.relay import Relayed, Way
+from p2pnet.net.nat.relay_selection import ASK_EVERY_S, RELAYS, SOON_S, to_ask
+from p2pnet.net.nat.tunnel import GRPC, LIBP2P
+from p2pnet.net.network import ConnectionChange, Network
+from p2pnet.node.dial_back import DialBack
+
+logger = logging.getLogger(__name__)
+
+LATER_S = 120.0
+LACKING_S = 5.0  # without a relay, until the user is told
+MAP_EVERY_S = LEASE_S / 3
+MAP_AGAIN_S = 10.0  # at least, however short the lease
+CLOSED_S, CLOSED_MAX = 600.0, 1024
+
+DIRECT, THROUGH, UNKNOWN = "direct", "relayed", ""
+
+
+class Reach:
+    """How this node is reached. Runs on trio.
+
+    Args:
+        ports: of its listeners: libp2p, then gRPC.
+        changed: called when its addresses have changed.
+        tell: called with a sentence for this machine's user, when that changes.
+        can_meet: whether it can meet others that nobody can dial either.
+        leads_here: see `Meetings.leads_here`.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        gossip: Gossip,
+        relayed: Relayed,
+        router: Router | None = None,
+        *,
+        rng: random.Random,
+        changed: Callable[[], None],
+        tell: Callable[[str, Sequence[str]], None],
+        can_meet: Callable[[], Awaitable[bool]],
+        leads_here: Callable[[str, int, str], Awaitable[bool]],
+    ) -> None:
+        self.how = UNKNOWN
+        self.meets = False
+        self._can_meet = can_meet
+        self._leads_here = leads_here
+        self._closed: dict[str, float] = {}  # relays that nobody reaches: when to ask again
+        self._firewalled: dict[str, float] = {}  # those with only a tunnel: likewise
+        self._network = network
+        self._dial_back = DialBack(network, gossip, rng)
+        self._relayed = relayed
+        self._router = router
+        self._mapped: Mapped | None = None
+        self._map_at = -math.inf
+        self._rng = rng
+        self._changed = changed
+        self._tell = tell
+        self._told = UNKNOWN
+        self._lacking_since = math.inf
+        self._wake = trio.Event()
+        network.watch(self._connection_changed)
+
+    @property
+    def ways(self) -> tuple[Way, ...]:
+        """The relays in use."""
+        return self._relayed.ways
+
+    @property
+    def lends(self) -> bool:
+        """Whether others can dial ports that this node lends: a router opens only its own."""
+        return self.how == DIRECT and self._mapped is None
+
+    @property
+    def _doors(self) -> Sequence[Way | Mapped]:
+        """Others' ports that lead here: libp2p's, then gRPC's."""
+        return self.ways if self._mapped is None else (self._mapped,)
+
+    def addrs(self) -> tuple[str, ...]:
+        """Multiaddrs of relays, or a router, that lead to libp2p here."""
+        if self._mapped is not None:
+            return (of_socket(self._mapped.host, self._mapped.ports[LIBP2P]),)
+        return tuple(way.addr for way in self.ways)
+
+    def targets(self) -> tuple[str, ...]:
+        """gRPC's targets of relays, or a router, that lead here."""
+        if self._mapped is not None:
+            return (f"{in_url(self._mapped.host)}:{self._mapped.ports[GRPC]}",)
+        return tuple(way.target for way in self.ways)
+
+    def mirrors(self) -> list[str]:
+        """Multiaddrs of members that can be dialled: our relays."""
+        return [addr for way in self.ways if (addr := self._network.seen_at(way.relay))]
+
+    def addrs_changed(self) -> None:
+        """This machine's addresses have changed."""
+        self._map_at = -math.inf
+        self._wake.set()
+
+    def _connection_changed(self, change: ConnectionChange) -> None:
+        if not change.connected and change.peer_id in (way.relay for way in self.ways):
+            self._wake.set()  # it has gone, or forgets about us
+
+    async def run(self) -> None:
+        """Keeps this up to date, until cancelled."""
+        asked_at = -LATER_S
+        while True:
+            now = trio.current_time()
+            how, before, doors = self.how, self.ways, self._doors
+            if self._wake.is_set() or self.how == UNKNOWN or now >= asked_at + LATER_S:
+                self._wake = trio.Event()
+                asked_at = now
+                self.how = await self._judge(self.ports) or self.how
+            if self._router_due_in_s <= 0:
+                await self._ask_router()
+            if self.how == THROUGH:
+                self._mapped = None
+                await self._keep_relays()
+                if self.ways != before:
+                    self.meets = await self._can_meet()
+            else:
+                for way in before:
+                    self._relayed.leave(way.relay)
+            if (self.how, self._doors) != (how, doors):
+                self._changed()
+            self._report()
+            waits_s = SOON_S if self.how == UNKNOWN or self._lacks_relays else ASK_EVERY_S
+            with trio.move_on_after(max(0.0, min(waits_s, self._router_due_in_s))):
+                await self._wake.wait()
+
+    @property
+    def _lacks_relays(self) -> bool:
+        return self.how == THROUGH and not self.ways
+
+    @property
+    def _router_due_in_s(self) -> float:
+        """When to ask for ports, or to keep them; relays are found sooner, and so come first."""
+        needed = bool(self.ways) or self._mapped is not None
+        return self._map_at - trio.current_time() if self._router and needed else math.inf
+
+    async def close(self) -> None:
+        """Ends the forwarding of the router's ports."""
+        if self._router is not None:
+            await self._router.close()
+
+    @property
+    def ports(self) -> Sequence[int]:
+        """Those at which others would have to reach this node from outside."""
+        ports = [port for _, port in self._relayed.ports]
+        return ports if self._mapped is None else self._mapped.ports
+
+    async def _ask_router(self) -> None:
+        """Asks the router to forward ports here, and others to dial these."""
+        assert self._router is not None
+        self._map_at = trio.current_time() + MAP_EVERY_S
+        try:
+            mapped = await self._router.map([port for _, port in self._relayed.ports])
+            again_s = max(MAP_AGAIN_S, mapped.lease_s / 2)  # RFC 6887, section 11.2.1
+            self._map_at = trio.current_time() + min(MAP_EVERY_S, again_s)
+            if await self._judge(mapped.ports) == DIRECT:
+                self.how, self._mapped = DIRECT, mapped
+                return
+            logger.info("the router maps ports, but others do not get in")
+            await self._router.close()
+        except UnreachableError as error:
+            logger.info("%s", error)
+        self._mapped = None
+
+    async def _judge(self, ports: Sequence[int]) -> str:
+        """What most members say that try; UNKNOWN if there are none."""
+        answers = [set(ports) <= set(reached) for reached in await self._dial_back.reached(ports)]
+        if not answers:
+            return UNKNOWN
+        return DIRECT if 2 * sum(answers) >= len(answers) else THROUGH
+
+    async def _keep_relays(self) -> None:
+        """Asks the relays in use again, and others if there are too few.
+
+        Earlier versions cannot take tunnels. So each time, one more member is asked whether it has
+        open ports to replace a tunnel with.
+        """
+        using = [way.relay for way in self.ways]
+        now = trio.current_time()
+        others = [
+            peer for peer in self._dial_back.direct_members() if self._closed.get(peer, now) <= now
+        ]
+        for peer_id in to_ask(using, others, self._rng):
+            if peer_id in using or len(self.ways) < RELAYS:
+                await self._ask_relay(peer_id, is_new=peer_id not in using)
+        tunnelled = [way.relay for way in self.ways if way.tunnelled]
+        spare = [
+            peer for peer in others if peer not in using and self._firewalled.get(peer, now) <= now
+        ]
+        if tunnelled and spare and [way.relay for way in self.ways] == using:
+            await self._ask_relay(self._rng.choice(spare), is_new=True)
+            if len(self.ways) > RELAYS:
+                newest = self.ways[-1]
+                self._relayed.leave(newest.relay if newest.tunnelled else tunnelled[0])
+
+    async def _ask_relay(self, peer_id: str, *, is_new: bool) -> None:
+        """Asks a member to relay; a new one is used only if a test connection comes through."""
+        try:
+            way = await self._relayed.ask(peer_id)
+        except RemoteError as error:
+            logger.info("no relay: %s", error)
+            return
+        if not is_new or await self._leads_here(way.host, way.ports[LIBP2P], ""):
+            return
+        again_at = trio.current_time() + CLOSED_S
+        if way.tunnels and await self._leads_here(way.host, way.meet, self._network.peer_id):
+            self._relayed.use_tunnel(peer_id)
+            keep_latest(self._firewalled, peer_id, again_at, CLOSED_MAX)
+        else:
+            logger.info("no relay: a firewall closes the ports of peer %s", short(peer_id))
+            self._relayed.leave(peer_id)
+            keep_latest(self._closed, peer_id, again_at, CLOSED_MAX)
+
+    def _report(self) -> None:
+        relays = [way.relay for way in self.ways]
+        now = f"{self.how} {self.lends} {' '.join(sorted(relays))}"
+        at = trio.current_time()
+        self._lacking_since = min(self._lacking_since, at) if self._lacks_relays else math.inf
+        is_seeking = self._lacks_relays and at < self._lacking_since + LACKING_S
+        if now == self._told or self.how == UNKNOWN or is_seeking:
+            return
+        self._told = now
+        if self.how == DIRECT:
+            by = ", by ports that its router has opened" if self._mapped else ""
+            text = f"Others reach this machine directly{by}."
+        elif relays:
+            text = (
+                "Others cannot dial this machine: they reach it through "
+                f"{' and '.join(map(short, relays))}, which cannot read what passes."
+            )
+        else:
+            text = (
+                "Others cannot dial this machine, and no member relays for it yet: "
+                "`p2pnet doctor` says what to do."
+            )
+        self._tell(text, relays)

@@ -1,0 +1,464 @@
+"""The core that orchestrates one network, with a single procedure for start and recovery::
+
+    read the log ─► plan ─► claim ─► allocate ─► ready ◄─► steps, cuts, heartbeats
+                     ▲                              │
+                     └──── anything wrong ──────────┘
+
+Starting a network, taking it over, and recovering from any failure (a host gone, a step
+stuck, a refusal) are the same procedure: find the living members, plan, claim the next
+epoch, allocate everything under it, start from the last committed cut. Nothing done under
+an older epoch can count afterwards, so nothing needs to be undone. When the log has a newer
+claim by another orchestrator, this one stops.
+
+A host whose VNodes all have another copy needs none of that: the others go on without it in the
+same step. If the states of the last cut are lost, the network returns to the one before.
+
+`Recovery` has the procedure. While the network is ready, `Training` handles its steps, `Moves` the
+planned moves of VNodes, `Heartbeats` the leases of hosts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from p2pnet.base.core import Tick
+from p2pnet.base.keys import KeyPair, short
+from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.verification.verifier import Checks
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.shards import copies_of
+from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_EPOCH
+from p2pnet.log.history import History, open_charter
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState, Phase
+from p2pnet.orchestrator.heartbeats import LOOK_INTO_THE_LOG, Heartbeats
+from p2pnet.orchestrator.leader_takeover import closed_by_owner
+from p2pnet.orchestrator.log_access import Entry, LogAccess
+from p2pnet.orchestrator.migrations import Moves
+from p2pnet.orchestrator.recovery import Recovery
+from p2pnet.orchestrator.requests import PendingRequests
+from p2pnet.orchestrator.training.feeder_state import refused
+from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
+
+IMPROVE_S = 30.0
+
+
+class Conductor:
+    """One network under this node's claim.
+
+    Args:
+        history: the network's log as far as it is known; may be empty. Only the conductor
+            changes it.
+        states: the initial states, for a new network; otherwise the log's genesis has them.
+        checks: required if the network is checked.
+
+    Attributes:
+        network: the state that all parts share; read-only for others.
+    """
+
+    def __init__(
+        self,
+        key: KeyPair,
+        history: History,
+        manifest: common_pb2.Signed,
+        graph: CompiledGraph,
+        *,
+        states: Mapping[str, common_pb2.BlobRef] | None = None,
+        step: int = 0,
+        checks: Checks | CheckedRounds | None = None,
+    ) -> None:
+        network = ConductorState(
+            key,
+            history,
+            manifest,
+            open_charter(history.network_id, manifest),
+            graph,
+            dict(states or {}),
+            trouble=lambda reason, host: self._recovery.trouble(reason, host),
+            log_is_free=self._write,
+            submitted_step=step,
+        )
+        self.network = network
+        self._log = LogAccess(network)
+        self._heartbeats = Heartbeats(network)
+        self._training = Training(network, checks)
+        self._recovery = Recovery(network, self._training, self._placed, self._over)
+        self._requests = PendingRequests(network)
+        self._moves = Moves(network, self._training, self._requests, self._recovery)
+        self._begin: m.Begin | None = None
+        self._improve_at = 0.0
+        self._holder_back = False  # whether a member that has states has returned
+
+    # The core
+
+    def handle(self, event: m.Event, now: float) -> list[m.Effect]:
+        """See `p2pnet.base.core.Core`."""
+        network = self.network
+        network.now = now
+        if network.phase is Phase.OVER:
+            self._refuse(event)
+        else:
+            self._handle(event)
+        if network.ready:
+            self._heartbeats.tell_changes()
+        out, network.out = network.out, []
+        return out
+
+    def deadline(self) -> float | None:
+        """See `p2pnet.base.core.Core`."""
+        times = [self._recovery.resume_at, self._requests.deadline()]
+        if self.network.ready:
+            times += [self._heartbeats.at, self._improve_at, self._moves.deadline()]
+            times.append(self._training.deadline())
+        return min((at for at in times if at is not None), default=None)
+
+    def check(self) -> None:
+        """See `p2pnet.base.core.Core`."""
+        network = self.network
+        self._training.check()
+        if network.ready:
+            assert sorted(network.placement) == sorted(network.graph.vnodes())
+            for hosts in network.lineup.copies.values():
+                assert len(hosts) == len({*hosts})
+        if network.phase is Phase.ALLOCATING:
+            assert self._recovery.pending.pending
+        if network.phase is Phase.OVER:
+            assert not self._requests.any
+
+    # Queries
+
+    def holds(self, now: float) -> bool:
+        """Whether this orchestrator's lease holds: it ends when the log refuses writes for long.
+
+        Then others may still reach the log's keepers and claim the network; if not, no harm.
+        """
+        return self._log.holds(now)
+
+    def needs(self, peer_id: str) -> bool:
+        """Whether a peer hosts or follows a VNode, will do so, or is a log keeper."""
+        hosts = (*self.network.hosts_now, *self._recovery.pending.hosts)
+        return peer_id in hosts or peer_id in self.network.history.keepers
+
+    def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
+        """How much goes between VNodes, as their hosts have said lately."""
+        return self._heartbeats.traffic(now)
+
+    def status(self) -> orchestrator_pb2.StatusReply:
+        """The network's full status."""
+        network, training, health = self.network, self._training, self._heartbeats.health
+        return orchestrator_pb2.StatusReply(
+            network_id=network.network_id,
+            name=network.graph.name,
+            state=network.state,
+            epoch=network.epoch,
+            step=training.step,
+            committed_step=network.committed_step,
+            orchestrator=network.key.peer_id,
+            vnodes=[health[vnode] for vnode in network.graph.vnodes() if vnode in health],
+            locations=network.locations(),
+            relocations=self._recovery.relocations.rows,
+            states=network.states,
+            steps_decided=training.steps_decided,
+            step_bytes=training.step_bytes,
+            detail=network.detail or training.detail,
+            graph=network.graph.to_json(),
+            taken_over=network.taken_over,
+            access=network.history.access,
+            job=training.job_status(),
+            waits_for=network.waits_for,
+            round=None if training.rounds is None else training.rounds.status(),
+        )
+
+    # Events
+
+    def _handle(self, event: m.Event) -> None:
+        match event:
+            case m.Begin():
+                self._begin = event
+                self._log.read()
+            case m.LogRead():
+                self._log_read(event)
+            case m.LogSilent():
+                self._log_silent(event.reason)
+            case m.Appended():
+                self._appended(event.entry)
+            case m.NotAppended():
+                self._not_appended(event.reason)
+            case m.Planned():
+                self._recovery.planned(event)
+                if event.purpose is not m.Purpose.PLACE and self._moves.planned(event):
+                    self._serve_requests()
+            case m.HostAnswered() | m.HostFailed():
+                self._host_replied(event)
+            case m.MemberGone():
+                self.network.hosts.gone(event.peer_id)
+                why = f"peer {short(event.peer_id)} {event.why}"
+                self._recovery.member_gone(event.peer_id, why)
+                self._moves.replace_keepers(patient=True)
+            case m.MemberCame():
+                self.network.hosts.came(event.peer_id, event.member)
+                self._holder_back |= self.network.is_holder(event.peer_id)
+                self._recovery.member_came(event.peer_id)
+                self._moves.replace_keepers(patient=True)
+            case m.Request():
+                self._requested(event)
+            case Tick():
+                self._tick()
+            case _:
+                self._training.handle(event)
+
+    def _host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+        network, host = self.network, event.asked.host
+        failed = event if isinstance(event, m.HostFailed) else None
+        match event.asked.request:
+            case pnode_pb2.AllocateRequest() as asked:
+                if self._recovery.pending.awaits(host, asked.epoch):
+                    self._look_for_claims(failed)
+                    self._recovery.host_replied(event)
+            case pnode_pb2.HeartbeatRequest() as asked:
+                if asked.epoch == network.epoch and network.ready:
+                    self._heartbeats.host_replied(event)
+                    self._look_for_claims(failed)
+            case pnode_pb2.ReadyRequest():
+                self._moves.host_ready(host, failed)
+            case pnode_pb2.DropRequest():
+                network.hosts.released(host, heard=failed is None)
+            case vnode_pb2.RetainRequest():
+                pass  # a hint: quotas hold without it
+            case _:
+                self._training.host_replied(event)
+
+    def _look_for_claims(self, failed: m.HostFailed | None) -> None:
+        """Reads the log if a host knows another claim than ours."""
+        if failed is not None and failed.code in LOOK_INTO_THE_LOG:
+            self._log.read()
+
+    def _refuse(self, event: m.Event) -> None:
+        """Refuses requests that arrive after the end."""
+        code = STALE_EPOCH if self.network.history.closing is None else CLOSED
+        match event:
+            case m.FeederCame():
+                self.network.out.append(m.Tell(event.feeder, refused(code, self.network.detail)))
+            case m.Request():
+                self.network.answer(event.ask, code, self.network.detail)
+            case _:
+                pass
+
+    def _tick(self) -> None:
+        network, now = self.network, self.network.now
+        self._requests.tick()
+        if self._recovery.resume_at is not None and now >= self._recovery.resume_at:
+            self._recovery.resume_at = None
+            if self._begin is not None:
+                self._log.read()
+            else:
+                self._recovery.plan()
+        for part in (self._training, self._heartbeats, self._moves):
+            if network.ready:
+                part.tick()
+        if network.ready and now >= self._improve_at:
+            self._improve_at = now + IMPROVE_S
+            if self._holder_back:
+                self._holder_back = False
+                self._training.commits.retain_again()
+            if not network.uncommitted:
+                self._moves.improve()
+
+    def _placed(self) -> None:
+        """All hosts have agreed."""
+        network = self.network
+        self._improve_at = network.now + IMPROVE_S
+        self._moves.begin_epoch()
+        self._heartbeats.begin_epoch()
+        network.note("placed", epoch=network.epoch, placement=dict(network.placement))
+        self._training.begin_epoch()
+        if self._recovery.pending.terms != network.history.terms:  # they came in the meantime
+            self._training.terms_changed()
+        for host in self._recovery.pending.without:
+            self._recovery.trouble("it has not agreed to its copies", host)
+        if network.ready:
+            self._serve_requests()
+
+    # The log
+
+    def _log_read(self, event: m.LogRead) -> None:
+        commit, states = self.network.history.commit, self.network.states
+        if bad := self._log.was_read(event.entries):
+            self._log_silent(bad)
+        elif self.network.history.closing is not None:
+            self._closed()
+        elif self._begin is not None:
+            self._begin_with_log(self._begin)
+        elif self._log.taken_after(self.network.epoch):
+            self._lost()
+        elif self._log.committed_after(commit):
+            self._committed(states)  # our own commit, whose append was never confirmed
+
+    def _log_silent(self, reason: str) -> None:
+        self._log.was_silent()
+        if self._begin is None:
+            return  # only a check for newer entries; the next append shows them, too
+        self._log.waits()
+        if self._begin.epoch == 0:
+            self._over(FAILED, f"the network's log cannot be reached: {reason}")
+        else:
+            self._recovery.wait(f"the network's log cannot be read: {reason}")
+
+    def _begin_with_log(self, begin: m.Begin) -> None:
+        network, history = self.network, self.network.history
+        if self._log.taken_after(begin.epoch):
+            self._lost()
+            return
+        self._begin = None
+        network.placed(copies_of(history.placement, history.standbys))
+        network.verdicts_changed()
+        self._recovery.relocations.take_over(history)
+        if history.epoch:
+            network.taken_over = history.epoch + 1
+            network.note(
+                "taken_over",
+                epoch=network.taken_over,
+                from_host=history.orchestrator,
+                reason=begin.reason,
+            )
+        self._recovery.start(begin.reason)
+
+    def _appended(self, winner: common_pb2.Signed) -> None:
+        network, history = self.network, self.network.history
+        terms, access = history.terms, history.access
+        written = self._log.was_appended(winner)
+        if isinstance(written, str):
+            self._not_appended(written)
+        elif written is None:
+            pass
+        elif history.closing is not None:
+            self._closed()
+        elif self._log.taken_after(written.epoch):
+            self._lost()
+        elif written.ours and written.void:
+            self._over(FAILED, f"an entry of the log does not count: {written.void}")
+        else:
+            if self._log.committed_after(written.commit):
+                self._committed(written.states)  # perhaps by an earlier append that seemed to fail
+            if written.what is Entry.CLAIM and written.ours:
+                self._recovery.claimed(winner)
+                return
+            if written.what is Entry.STATEMENT and written.ours:
+                self._requests.stated()
+                if history.terms != terms:
+                    self._training.terms_changed()
+            if history.access != access:
+                self._end_refused_training()
+            if written.what is Entry.VERDICT and written.ours:
+                del network.verdicts[0]
+            network.verdicts_changed()
+            if history.revert_to:
+                self._recovery.reverted()
+            self._write()
+
+    def _end_refused_training(self) -> None:
+        """Ends training on data that a charter now forbids; the log takes none of its steps."""
+        network = self.network
+        if why := network.why_data_is_refused:
+            network.tell_feeder(refused(BAD_REQUEST, why))
+            if network.feeder.here or self._training.undecided_work:
+                self._recovery.trouble("its charter lists other datasets now")
+
+    def _not_appended(self, reason: str) -> None:
+        what = self._log.was_not_appended()
+        if what is Entry.CLOSING:
+            self._requests.closed(FAILED, f"the log cannot be written: {reason}")
+        if what is Entry.STATEMENT:
+            self._requests.stated(FAILED, f"the log cannot be written: {reason}")
+        if what is Entry.COMMIT:
+            self._training.commits.not_committed(reason)
+        if self.network.phase is Phase.CLAIMING:
+            self._recovery.wait(reason)
+
+    def _write(self) -> None:
+        """Appends the next waiting entry, unless an append is under way."""
+        if not self._log.writing and (entry := self._next_entry()) is not None:
+            self._log.append(*entry)
+
+    def _next_entry(self) -> tuple[Entry, common_pb2.Signed] | None:
+        network = self.network
+        if asked := self._requests.entry():
+            return asked
+        if verdict := self._log.verdict():
+            return Entry.VERDICT, verdict
+        if network.phase not in (Phase.CLAIMING, Phase.READY):
+            return None
+        # Commit a stored cut before a claim, too: then its steps are not repeated.
+        goes_back = network.returns or network.history.revert_to
+        if not goes_back and (commit := self._training.commits.entry()):
+            return Entry.COMMIT, commit
+        if network.phase is Phase.CLAIMING:
+            claim = self._recovery.claim()
+            return None if claim is None else (Entry.CLAIM, claim)
+        checkpoint = self._log.checkpoint()
+        return None if checkpoint is None else (Entry.CHECKPOINT, checkpoint)
+
+    def _committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
+        self._recovery.committed()
+        self.network.verdicts_changed()
+        self._training.committed(before)
+        if self.network.ready:
+            self._moves.go_on()
+        if self.network.ready:
+            self._serve_requests()
+
+    # Requests
+
+    def _requested(self, event: m.Request) -> None:
+        self._requests.add(event)
+        if isinstance(event, m.CancelAsked | m.StatementAsked):
+            self._write()
+        elif self.network.ready:
+            self._serve_requests()
+        elif self._requests.resigns and self.network.phase is not Phase.CLAIMING:
+            self._resign()  # the next orchestrator continues from the log
+
+    def _serve_requests(self) -> None:
+        """Serves pending requests as far as possible now."""
+        requests = self._requests
+        requests.serve_cuts(self._training)
+        leaving = requests.serve_leaves()
+        if requests.leaves and not leaving:  # it only keeps the log
+            self._moves.replace_keepers(patient=False)
+            return
+        if leaving:
+            self._moves.empty(leaving)
+        if requests.resigns and not leaving and not self._moves.busy:
+            self._training.last_cut()
+            if requests.resigns and not self._training.undecided_work:
+                self._resign()
+
+    def _resign(self) -> None:
+        self._requests.resigned()
+        self._over(DRAINING, "its orchestrator has handed it over")
+
+    # The end
+
+    def _lost(self) -> None:
+        who = self.network.history.orchestrator
+        self._over(STALE_EPOCH, f"another orchestrator, {short(who)}, has taken the network", who)
+
+    def _closed(self) -> None:
+        closing = self.network.history.closing
+        assert closing is not None
+        self._requests.closed()
+        self._over(CLOSED, closed_by_owner(self.network.graph.name, closing.reason))
+
+    def _over(self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "") -> None:
+        network = self.network
+        network.phase, network.why = Phase.OVER, reason
+        self._recovery.stop()
+        self._log.forget()
+        self._training.end(STALE_EPOCH if code == DRAINING else code, reason)
+        self._requests.refuse_all(code, reason)
+        if code in (CLOSED, STALE_EPOCH):  # our hosts may not know yet
+            epoch = network.history.epoch if code == CLOSED else network.epoch
+            network.out += [network.release(host, epoch) for host in network.hosts_now]
+        network.note("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
+        network.out.append(m.Over(code, reason, orchestrator))

@@ -1,0 +1,368 @@
+"""The shell of `Conductor`: makes its plans, calls hosts, and keeps its records in the DHT."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.errors import P2PNetError, RefusedError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import DRAINING, FAILED
+from p2pnet.log.network_log import Log
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller import Conductor
+from p2pnet.orchestrator.controller_events import MakePlan, Planned
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.placement.planner import Planning, host_view, unplanned
+from p2pnet.orchestrator.placement.replicas import NO_LIMITS
+from p2pnet.records.keyspace import name_key, network_key, vnode_key
+from p2pnet.records.record import OwnRecords
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
+from p2pnet.storage.blob_store import open_state
+from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, records_pb2
+from p2pnet.vnode.hosting.hosted_network import raise_refusal
+
+logger = logging.getLogger(__name__)
+
+PROBE_TIMEOUT_S = 1.5
+
+
+class Planner:
+    """Plans for one network. Lives on the gRPC thread; the search runs on another."""
+
+    def __init__(
+        self,
+        swarm: Peers,
+        graph: CompiledGraph,
+        network_id: str,
+        limits: records_pb2.Limits = NO_LIMITS,
+    ) -> None:
+        self._swarm = swarm
+        self._network_id = network_id
+        self._planning = Planning(graph, limits=limits, me=swarm.keypair.peer_id)
+
+    async def plan(self, request: MakePlan) -> Planned:
+        """Probes hosts if asked to, and places the network on those that are there."""
+        answers = await asyncio.gather(*(self._describe(peer) for peer in request.probe))
+        found = dict(zip(request.probe, answers, strict=True))
+        absent = tuple(peer for peer, reply in found.items() if reply is None)
+        rooms = {
+            peer: reply.room_bytes
+            for peer, reply in found.items()
+            if reply is not None and reply.HasField("room_bytes")  # earlier versions do not say
+        }
+        members = [member for member in self._swarm.members() if member.alive]
+        barred = {*request.exclude, *absent}
+        hosts = [host_view(member) for member in members if member.hosting]
+        usable = [host for host in hosts if host.peer_id not in barred]
+        usable = self._planning.with_rooms(request, usable, rooms)
+        now = self._swarm.now()
+        try:
+            planned = await asyncio.to_thread(self._planning.plan, request, usable, now)
+        except UsageError as error:
+            planned = unplanned(request.purpose, error, len(hosts), len(usable))
+        return replace(planned, members=tuple(members), absent=absent)
+
+    async def _describe(self, peer_id: str) -> pnode_pb2.DescribeReply | None:
+        try:
+            return await self._swarm.call(
+                peer_id,
+                pnode_pb2.DescribeRequest(network_id=self._network_id),
+                timeout_s=PROBE_TIMEOUT_S,
+            )
+        except P2PNetError:
+            return None
+
+
+# Records wait this long for the DHT. Then the network goes on: records are hints, and
+# are put again until they are stored.
+PUBLISH_TIMEOUT_S = 3.0
+# What has held for some time is likely to hold as long again, and so do its records: a large model
+# has hundreds, whose renewal would keep hosts busy. After a change, new ones replace them at once.
+SETTLED_TTL_S_MAX = 900
+CLOSED_TTL_S = 30  # of a closed network: whoever looks it up learns so, and then its name is free
+
+
+class Publisher:
+    """The DHT records of one network: its orchestrator, and the host of each VNode."""
+
+    def __init__(
+        self,
+        swarm: Peers,
+        network_id: str,
+        name: str,
+        manifest: common_pb2.Signed,
+        state_url: str,
+        ttl_s: int,
+    ) -> None:
+        self._swarm = swarm
+        self._network_id = network_id
+        self._name = name
+        self._manifest = manifest
+        self._state_url = state_url
+        self._ttl_s = ttl_s
+        self._records = OwnRecords(swarm.keypair)
+        self._keys: dict[bytes, None] = {}
+        self._epoch, self._network = 0, b""  # the newest network record
+
+    async def publish(
+        self,
+        epoch: int,
+        acceptances: Sequence[common_pb2.Signed],
+        vnodes: Sequence[str],
+        keepers: Sequence[str],
+    ) -> None:
+        """Puts the records of an epoch, and renews them until the next epoch's."""
+        network = records_pb2.NetworkRecord(
+            network_id=self._network_id,
+            name=self._name,
+            manifest=self._manifest,
+            epoch=epoch,
+            orchestrator=self._swarm.keypair.peer_id,
+            vnodes=vnodes,
+            state_url=self._state_url,
+            keepers=keepers,
+        ).SerializeToString(deterministic=True)
+        self._epoch, self._network = epoch, network
+        jobs = self._network_jobs()
+        for accepted in acceptances:
+            allocation = records_pb2.Allocation.FromString(accepted.payload)
+            key = vnode_key(self._network_id, allocation.vnode)
+            body = accepted.SerializeToString(deterministic=True)
+            jobs.append((key, self._maker(key, records_pb2.RECORD_KIND_ALLOCATION, epoch, body)))
+        self._keys.update(dict.fromkeys(key for key, _ in jobs))
+        await self._put(jobs)
+
+    async def retire(self) -> None:
+        """Replaces the records of a closed network by such as expire soon."""
+        self._ttl_s = CLOSED_TTL_S
+        if self._network:
+            await self._put(self._network_jobs())
+        await self.close()
+
+    def _network_jobs(self) -> list[tuple[bytes, Callable[[], common_pb2.Signed]]]:
+        keys = (name_key(self._name), network_key(self._network_id))
+        kind = records_pb2.RECORD_KIND_NETWORK
+        return [(key, self._maker(key, kind, self._epoch, self._network)) for key in keys]
+
+    async def _put(self, jobs: Sequence[tuple[bytes, Callable[[], common_pb2.Signed]]]) -> None:
+        puts = [asyncio.ensure_future(self._swarm.keep_record(*job)) for job in jobs]
+        _, late = await asyncio.wait(puts, timeout=PUBLISH_TIMEOUT_S)
+        for put in puts:
+            put.add_done_callback(_note)
+        if late:
+            logger.info("network %s: %d records are not in the DHT yet", self._name, len(late))
+
+    async def close(self) -> None:
+        """Stops renewing the records, so that they expire."""
+        keys, self._keys = self._keys, {}  # only once: another may renew them afterwards
+        for key in keys:
+            try:
+                await self._swarm.drop_record(key)
+            except P2PNetError as error:
+                logger.info("a record could not be withdrawn from the DHT: %s", error)
+
+    def _maker(
+        self, key: bytes, kind: records_pb2.RecordKind, epoch: int, body: bytes
+    ) -> Callable[[], common_pb2.Signed]:
+        """Signs the record afresh each time: only that restarts its TTL."""
+        since = self._swarm.now()
+
+        def make() -> common_pb2.Signed:
+            held_s = int(self._swarm.now() - since)
+            ttl_s = max(self._ttl_s, min(held_s, SETTLED_TTL_S_MAX))
+            return self._records.sign(
+                key, kind, epoch=epoch, ttl_s=ttl_s, now_ms=wall_ms(), body=body
+            )
+
+        return make
+
+
+def _note(put: asyncio.Future[int]) -> None:
+    if not put.cancelled() and isinstance(error := put.exception(), P2PNetError):
+        logger.info("a record did not reach the DHT: %s", error)
+
+
+JOURNAL_TIMEOUT_S = 20.0
+OUR_ERROR = "an error of this orchestrator: see its log"
+
+
+async def ask_host(swarm: Peers, asked: m.AskHost) -> m.HostAnswered | m.HostFailed:
+    """Makes a call to a host."""
+    try:
+        reply: Any = await swarm.call(asked.host, asked.request, timeout_s=asked.timeout_s)
+    except P2PNetError as error:
+        return m.HostFailed(asked, str(error))
+    if reply.HasField("refusal"):
+        code = reply.refusal.code or FAILED
+        return m.HostFailed(asked, reply.refusal.detail, code)
+    return m.HostAnswered(asked, reply)
+
+
+OnOver = Callable[["ConductedNetwork", m.Over], None]
+
+
+class ConductedNetwork:
+    """One network under this node's claim. Lives on the gRPC thread.
+
+    `on_over` is called once, when this node has finished with the network.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        core: Conductor,
+        log: Log,
+        publisher: Publisher,
+        planner: Planner,
+        on_over: OnOver,
+    ) -> None:
+        self.core = core
+        self.settled = asyncio.Event()  # placed and published in the DHT, or over
+        self.over: m.Over | None = None
+        self._swarm = swarm
+        self._log = log
+        self._publisher = publisher
+        self._planner = planner
+        self._on_over = on_over
+        self._feeders: dict[int, asyncio.Queue[orchestrator_pb2.TrainEvent]] = {}
+        self._feeder_numbers = itertools.count(1)
+        self._driver = Driver[m.Event, m.Effect, common_pb2.Refusal | None](
+            core, self._carry_out, swarm.now
+        )
+        self._tasks = TaskSet(f"network {core.network.graph.name}")
+
+    @property
+    def state(self) -> ConductorState:
+        """The network's state; read-only."""
+        return self.core.network
+
+    # Called by the service
+
+    def feed(self, event: m.Event) -> None:
+        """Hands the core an event and carries out its effects."""
+        self._driver.feed(event)
+
+    async def ask(self, make: Callable[[int], m.Event], timeout_s: float) -> None:
+        """Sends the core a request and waits for its answer.
+
+        Raises:
+            RefusedError: the core refuses it, or does not answer in time.
+        """
+        try:
+            raise_refusal(await asyncio.wait_for(self._driver.ask(make), timeout_s))
+        except TimeoutError:
+            raise RefusedError("not in time", code=FAILED) from None
+
+    def feeder_comes(
+        self, peer_id: str, allowed: str, begin: orchestrator_pb2.TrainBegin
+    ) -> tuple[int, asyncio.Queue[orchestrator_pb2.TrainEvent]]:
+        """Registers a feeder; returns its number and the queue of events to send it.
+
+        `allowed`: the peer id by which it may train the network.
+        """
+        number = next(self._feeder_numbers)
+        queue: asyncio.Queue[orchestrator_pb2.TrainEvent] = asyncio.Queue()
+        self._feeders[number] = queue
+        self.feed(m.FeederCame(number, peer_id, allowed, begin))
+        return number, queue
+
+    def feeder_left(self, number: int) -> None:
+        """Unregisters a feeder whose stream is closed."""
+        del self._feeders[number]
+        self.feed(m.FeederLeft(number))
+
+    async def stop(self) -> None:
+        """Stops all background work and lets the records expire."""
+        self._driver.close()
+        await self._tasks.close()
+        await self._publisher.close()
+        await self._log.close()
+
+    # Effects
+
+    def _carry_out(self, effect: m.Effect) -> None:
+        match effect:
+            case m.ReadLog():
+                self._spawn(self._read(effect), m.LogSilent(OUR_ERROR))
+            case m.Append():
+                self._spawn(self._append(effect), m.NotAppended(OUR_ERROR))
+            case m.MakePlan():
+                self._spawn(self._planner.plan(effect), m.Planned(effect.purpose, None, OUR_ERROR))
+            case m.AskHost():
+                self._spawn(ask_host(self._swarm, effect), m.HostFailed(effect, OUR_ERROR))
+            case m.Publish():
+                self._tasks.spawn(self._publish(effect))
+            case m.KeepJournal():
+                self._tasks.spawn(self._keep_journal(effect))
+            case m.Tell():
+                if (queue := self._feeders.get(effect.feeder)) is not None:
+                    queue.put_nowait(effect.event)  # one step at a time, so the queue is short
+            case m.Answer():
+                self._driver.answer(effect.ask, effect.refusal)
+            case m.Note():
+                self._swarm.emit(effect.event, **effect.fields)
+            case m.Over():
+                self.over = effect
+                self.settled.set()
+                is_closed = self.state.history.closing is not None
+                records = self._publisher
+                self._tasks.spawn(records.retire() if is_closed else records.close())
+                planned = effect.code == DRAINING
+                level = logging.INFO if planned else logging.WARNING
+                logger.log(level, "network %s: %s", self.state.graph.name, effect.reason)
+                self._on_over(self, effect)
+
+    def _spawn(self, job: Coroutine[Any, Any, m.Event], instead: m.Event) -> None:
+        """Feeds the job's result back; `instead` if it failed through an error of ours."""
+
+        async def run() -> None:
+            try:
+                event = await job
+            except Exception:
+                logger.exception("network %s: %s", self.state.graph.name, OUR_ERROR)
+                event = instead
+            self.feed(event)
+
+        self._tasks.spawn(run())
+
+    async def _read(self, effect: m.ReadLog) -> m.Event:
+        try:
+            return m.LogRead(tuple(await self._log.read(effect.from_slot)))
+        except P2PNetError as error:
+            return m.LogSilent(str(error))
+
+    async def _append(self, effect: m.Append) -> m.Event:
+        try:
+            return m.Appended(await self._log.append(self.state.history, effect.entry))
+        except P2PNetError as error:
+            return m.NotAppended(str(error))
+
+    async def _publish(self, effect: m.Publish) -> None:
+        vnodes = self.state.graph.vnodes()
+        try:
+            await self._publisher.publish(effect.epoch, effect.acceptances, vnodes, effect.keepers)
+        finally:
+            self.settled.set()  # its submitter may look up its VNodes at once
+
+    async def _keep_journal(self, effect: m.KeepJournal) -> None:
+        """Stores it, as far as that works: an audit finds more with it."""
+        if url := self.state.charter.state_url:
+            with suppress(P2PNetError):
+                store = open_state(url, BLOBS_BYTES_MAX)
+                await asyncio.to_thread(store.put, effect.data)
+        puts = [
+            self._swarm.put_blob(
+                holder, effect.data, network_id=self.state.network_id, timeout_s=JOURNAL_TIMEOUT_S
+            )
+            for holder in effect.holders
+        ]
+        await asyncio.gather(*puts, return_exceptions=True)

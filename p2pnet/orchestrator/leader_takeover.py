@@ -1,0 +1,368 @@
+"""Decides when this node takes over a network whose orchestrator has failed.
+
+The keepers of a network's log and the hosts of its VNodes can take it over; they know each other
+from its last claim. Those alive and allowed by the owner are ranked by the XOR distance of their
+ids to the network's. The first acts at once, each next one a turn later. That avoids races, and
+is not needed for safety: if two claim, the log decides.
+
+An orchestrator's lease ends when it is no longer a living member, or when it has not answered
+for its network for a while, even if its process lives.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import Protocol
+
+from p2pnet.base.core import Tick
+from p2pnet.base.keys import short
+from p2pnet.errors import RemoteError
+from p2pnet.log.history import History
+from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
+from p2pnet.records.keyspace import network_key, peer_position, position
+from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
+
+ASK_EVERY_S = 2.0
+LEASE_TIMEOUT_S = 1.5
+ASKERS = 3  # only this many candidates, first in rank, ask the orchestrator
+SILENT_MAX = 3  # unanswered asks in a row
+DENIED_MAX = 2  # denials in a row
+TURN_S = 1.5  # delay per rank
+TRY_S = 20.0  # how long an attempt may take before the next
+STRANGER_S = 10.0  # grace period for an orchestrator that was never seen alive
+NETWORKS_MAX = 1024
+_GONE = "is gone"
+UNRANKED = 16  # the rank of a node that is not a candidate
+
+
+@dataclass(frozen=True)  # no slots: the cached property lives in __dict__
+class Known:
+    """A network, as of the last claim that this node has seen.
+
+    `keepers`: of the log, as far as known; `hosts`: those in the claim.
+    """
+
+    network_id: str
+    manifest: common_pb2.Signed
+    charter: records_pb2.Manifest
+    epoch: int
+    orchestrator: str
+    keepers: tuple[str, ...]
+    hosts: tuple[str, ...]
+    closed: bool = False
+    why: str = ""  # the owner's reason for closing it
+
+    @cached_property
+    def candidates(self) -> tuple[str, ...]:
+        """The keepers and hosts that the owner allows to orchestrate it, sorted."""
+        peers = sorted({*self.keepers, *self.hosts})
+        return tuple(peer for peer in peers if grants(self.charter, peer))
+
+
+@dataclass(frozen=True, slots=True)
+class Forget:
+    """This node no longer keeps or hosts any of a network."""
+
+    network_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Alive:
+    """The ids of all living members, this node included."""
+
+    peers: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """A takeover by this node failed: not granted, or the log could not be read."""
+
+    network_id: str
+
+
+Event = Known | Forget | Alive | HostAnswered | HostFailed | Failed | Tick
+
+
+@dataclass(frozen=True, slots=True)
+class TakeOver:
+    """Claim the network; `epoch` is that of the lapsed claim."""
+
+    network_id: str
+    epoch: int
+    reason: str
+
+
+Effect = AskHost | TakeOver  # it asks orchestrators for their lease
+
+
+@dataclass(slots=True)
+class _Watched:
+    known: Known
+    since: float
+    met: bool = False  # its orchestrator was seen alive
+    lapsed_at: float | None = None  # when its lease ended
+    reason: str = ""
+    silent: int = 0
+    denied: int = 0
+    ask_at: float = 0.0
+    asking: bool = False
+    trying_until: float = 0.0
+
+
+class Succession:
+    """Watches all networks that this node could take over. `me`: its peer id."""
+
+    def __init__(self, me: str) -> None:
+        self._me = me
+        self._alive: dict[str, None] = {me: None}
+        self._networks: dict[str, _Watched] = {}
+        self._wakes_at = math.inf  # the next deadline, or earlier
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """See `p2pnet.base.core.Core`."""
+        match event:
+            case Alive(peers):
+                self._alive = dict.fromkeys((*peers, self._me))
+                return self._update_all(now)
+            case Tick():
+                return self._update_all(now)
+            case Forget(network_id):
+                self._networks.pop(network_id, None)
+                return []
+            case Known():
+                self._network_known(event, now)
+                network_id = event.network_id
+            case HostAnswered() | HostFailed():
+                network_id = self._answered(event, now)
+            case Failed(network_id):
+                watched = self._networks.get(network_id)
+                if watched is not None:
+                    watched.trying_until = now + TURN_S * (1 + self._rank(watched))
+        watched = self._networks.get(network_id)
+        return [] if watched is None else self._update(watched, now)
+
+    def deadline(self) -> float | None:
+        """See `p2pnet.base.core.Core`."""
+        return None if self._wakes_at == math.inf else self._wakes_at
+
+    def _deadline_of(self, watched: _Watched) -> float:
+        if watched.known.closed:
+            return math.inf
+        if watched.lapsed_at is not None:
+            return max(self._turn(watched), watched.trying_until)
+        if not watched.asking and self._asks(watched):
+            return watched.ask_at
+        if watched.known.orchestrator not in self._alive:
+            return watched.since + STRANGER_S
+        return math.inf
+
+    def check(self) -> None:
+        """See `p2pnet.base.core.Core`."""
+        assert len(self._networks) <= NETWORKS_MAX
+        assert self._me in self._alive
+        assert all(self._wakes_at <= self._deadline_of(it) for it in self._networks.values())
+
+    def known(self, network_id: str) -> Known | None:
+        """What is known of a network."""
+        watched = self._networks.get(network_id)
+        return None if watched is None else watched.known
+
+    # News
+
+    def _network_known(self, known: Known, now: float) -> None:
+        watched = self._networks.get(known.network_id)
+        if watched is None and len(self._networks) >= NETWORKS_MAX:
+            return
+        if watched is None or (known.epoch > watched.known.epoch and not watched.known.closed):
+            # Its orchestrator may still be allocating, so ask later.
+            self._networks[known.network_id] = _Watched(known, now, ask_at=now + ASK_EVERY_S)
+        elif known.closed or (
+            known.epoch == watched.known.epoch and known.keepers and not watched.known.closed
+        ):
+            watched.known = known
+
+    def _answered(self, event: HostAnswered | HostFailed, now: float) -> str:
+        """An orchestrator has its lease, or not; returns the network's id."""
+        network_id: str = event.asked.request.network_id
+        watched = self._networks.get(network_id)
+        if watched is None or watched.known.orchestrator != event.asked.host:
+            return network_id
+        watched.asking = False
+        watched.ask_at = now + ASK_EVERY_S
+        if isinstance(event, HostAnswered):
+            watched.silent = watched.denied = 0
+            watched.lapsed_at = None
+        elif event.code:
+            watched.silent, watched.denied = 0, watched.denied + 1
+            if watched.denied >= DENIED_MAX:
+                self._lapse(watched, "no longer looks after it", now)
+        else:
+            watched.silent += 1
+            if watched.silent >= SILENT_MAX:
+                self._lapse(watched, "does not answer for it", now)
+        return network_id
+
+    def _lapse(self, watched: _Watched, why: str, now: float) -> None:
+        if watched.lapsed_at is None:
+            watched.lapsed_at = now
+            watched.reason = f"orchestrator {short(watched.known.orchestrator)} {why}"
+
+    # Actions
+
+    def _update_all(self, now: float) -> list[Effect]:
+        self._wakes_at = math.inf
+        return [
+            effect for watched in self._networks.values() for effect in self._update(watched, now)
+        ]
+
+    def _update(self, watched: _Watched, now: float) -> list[Effect]:
+        effects: list[Effect] = []
+        if watched.known.closed:
+            return effects
+        orchestrator = watched.known.orchestrator
+        if orchestrator in self._alive:
+            watched.met = True
+            if watched.reason.endswith(_GONE):  # it is back, and may look after it again
+                watched.lapsed_at, watched.reason = None, ""
+                watched.ask_at = min(watched.ask_at, now)
+        elif watched.met or now >= watched.since + STRANGER_S:
+            self._lapse(watched, _GONE, now)
+        if watched.lapsed_at is not None:
+            if now >= max(self._turn(watched), watched.trying_until):
+                effects += self._try(watched, now)
+        elif not watched.asking and now >= watched.ask_at and self._asks(watched):
+            watched.asking = True
+            request = orchestrator_pb2.LeaseRequest(network_id=watched.known.network_id)
+            effects.append(AskHost(orchestrator, request, LEASE_TIMEOUT_S))
+        self._wakes_at = min(self._wakes_at, self._deadline_of(watched))
+        return effects
+
+    def _asks(self, watched: _Watched) -> bool:
+        # Ask this node, too: after a restart it no longer orchestrates its networks.
+        orchestrator = watched.known.orchestrator
+        if orchestrator == self._me:
+            return True
+        return orchestrator in self._alive and self._rank(watched) < ASKERS
+
+    def _try(self, watched: _Watched, now: float) -> list[Effect]:
+        watched.trying_until = now + TRY_S
+        known = watched.known
+        return [TakeOver(known.network_id, known.epoch, watched.reason)]
+
+    def _turn(self, watched: _Watched) -> float:
+        assert watched.lapsed_at is not None
+        return watched.lapsed_at + TURN_S * self._rank(watched)
+
+    def _rank(self, watched: _Watched) -> int:
+        """This node's rank among the living candidates."""
+        target = position(network_key(watched.known.network_id))
+        mine = peer_position(self._me) ^ target
+        known = watched.known
+        if self._me not in known.candidates:
+            return UNRANKED
+        return sum(
+            1
+            for peer in known.candidates
+            if peer in self._alive
+            and peer != known.orchestrator
+            and peer_position(peer) ^ target < mine
+        )
+
+
+# What a node must know of a network to take it over
+
+
+class Keeping(Protocol):
+    """A keeper of logs."""
+
+    def histories(self) -> Iterable[History]:
+        """All logs kept here; read-only."""
+
+
+class Hosting(Protocol):
+    """A host of VNodes."""
+
+    def claims(self) -> Iterable[tuple[common_pb2.Signed, bool]]:
+        """For each network: the newest claim checked here, and whether the network is closed."""
+
+
+def closed_by_owner(name: str, why: str) -> str:
+    """The message that a network is closed."""
+    return f"its owner has closed {name}" + (f": {why}" if why else "")
+
+
+def sightings_of(keeper: Keeping, host: Hosting) -> list[Known]:
+    """All networks that a node keeps or hosts; twice if the host has newer news of one."""
+    seen = [it for history in keeper.histories() if (it := of_history(history)) is not None]
+    kept = {it.network_id: (it.epoch, it.closed) for it in seen}
+    for signed, closed in host.claims():
+        hosted = of_claim(signed, closed=closed)
+        if hosted is not None and (hosted.epoch, closed) > kept.get(hosted.network_id, (-1, False)):
+            seen.append(hosted)
+    return seen
+
+
+def of_history(history: History) -> Known | None:
+    """The network of a kept log; None if it has no claim."""
+    if history.manifest is None or history.charter is None:
+        return None
+    return Known(
+        history.network_id,
+        history.manifest,
+        history.charter,
+        history.epoch,
+        history.orchestrator,
+        history.keepers,
+        tuple(sorted({*history.placement.values()})),
+        history.closing is not None,
+        "" if history.closing is None else history.closing.reason,
+    )
+
+
+def of_claim(signed: common_pb2.Signed, *, closed: bool = False) -> Known | None:
+    """The network of a claim that a host has checked; None if its manifest is invalid."""
+    return _of_entry(signed.payload, closed)
+
+
+@lru_cache(maxsize=256)  # a host looks at its claims every second
+def _of_entry(payload: bytes, closed: bool) -> Known | None:
+    entry = log_pb2.LogEntry.FromString(payload)
+    claim = entry.claim
+    return of_manifest(
+        claim.manifest,
+        claim.epoch,
+        claim.orchestrator,
+        tuple(entry.keepers),
+        tuple(claim.hosts),
+        closed=closed,
+    )
+
+
+def of_manifest(
+    manifest: common_pb2.Signed,
+    epoch: int,
+    orchestrator: str,
+    keepers: Sequence[str],
+    hosts: Sequence[str] = (),
+    *,
+    closed: bool = False,
+) -> Known | None:
+    """A network as another peer describes it; None if the manifest is invalid."""
+    try:
+        charter = open_manifest(manifest)
+    except RemoteError:
+        return None
+    return Known(
+        network_id_of(manifest),
+        manifest,
+        charter,
+        epoch,
+        orchestrator,
+        tuple(keepers),
+        tuple(hosts),
+        closed,
+    )

@@ -1,0 +1,175 @@
+"""The shell of `Succession`: watches networks that this node keeps or hosts; takes them over."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.errors import P2PNetError, RemoteError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import UNKNOWN_NETWORK
+from p2pnet.log.history import History
+from p2pnet.log.stores import LogInStore, open_store
+from p2pnet.orchestrator import leader_takeover
+from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
+from p2pnet.orchestrator.controller_shell import ask_host
+from p2pnet.records.keyspace import by_distance, network_key
+
+logger = logging.getLogger(__name__)
+
+
+LOOK_EVERY_S = 1.0  # at the networks that this node keeps and hosts
+LOOK_INTO_STORE_EVERY_S = 30.0
+REMEMBERED_S = 120.0
+
+
+class SuccessionShell:
+    """Drives the core `Succession`. Lives on the gRPC thread.
+
+    Args:
+        sightings: all networks that this node keeps or hosts.
+        holds: the epoch under which this node orchestrates a network itself, or 0.
+        take_over: begins to claim a network; raises P2PNetError.
+        state_url: a store of logs that have no keepers; their networks are watched, too.
+
+    Attributes:
+        known: what is known of a network, by its id; see `Succession`.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        sightings: Callable[[], Iterable[leader_takeover.Known]],
+        *,
+        holds: Callable[[str], int],
+        take_over: Callable[[leader_takeover.Known, str], Awaitable[object]],
+        state_url: str = "",
+    ) -> None:
+        self._swarm = swarm
+        self._sightings = sightings
+        self._holds = holds
+        self._take_over = take_over
+        self._state_url = state_url
+        self._stored: dict[str, LogInStore] = {}
+        self._warned: dict[str, str] = {}
+        self._core = leader_takeover.Succession(swarm.keypair.peer_id)
+        self._driver = Driver[leader_takeover.Event, leader_takeover.Effect, None](
+            self._core, self._carry_out, swarm.now
+        )
+        self.known = self._core.known
+        self._seen_at: dict[str, float] = {}
+        self._tasks = TaskSet("the heir of networks")
+
+    def start(self) -> None:
+        """Begins to watch."""
+        self._tasks.spawn(self._watch())
+        if self._state_url:
+            self._tasks.spawn(self._watch_store())
+
+    async def close(self) -> None:
+        """Stops watching."""
+        self._driver.close()
+        await self._tasks.close()
+
+    def members_changed(self) -> None:
+        """Passes the living members on to the core."""
+        alive = tuple(member.peer_id for member in self._swarm.members() if member.alive)
+        self._driver.feed(leader_takeover.Alive(alive))
+
+    def over(self, history: History) -> None:
+        """Another orchestrator has taken a network over from this node, or it is closed."""
+        sighting = leader_takeover.of_history(history)
+        if sighting is not None:
+            self._network_seen(sighting)
+
+    def successors(self, history: History) -> list[str]:
+        """Peers that may take a network over from this node, first in rank first."""
+        known = leader_takeover.of_history(history)
+        if known is None or known.closed:
+            return []
+        alive = [member.peer_id for member in self._swarm.members() if member.alive]
+        me = self._swarm.keypair.peer_id
+        able = [peer for peer in known.candidates if peer in alive and peer != me]
+        return by_distance(network_key(history.network_id), able)
+
+    async def _watch(self) -> None:
+        while True:
+            for sighting in self._sightings():
+                self._network_seen(sighting)
+            self._forget_old()
+            self.members_changed()
+            await asyncio.sleep(LOOK_EVERY_S)
+
+    async def _watch_store(self) -> None:
+        closed: dict[str, None] = {}
+        while True:
+            try:
+                store = await asyncio.to_thread(open_store, self._state_url)
+                found = await asyncio.to_thread(store.networks)
+            except P2PNetError as error:
+                logger.warning("cannot list the logs in %s: %s", self._state_url, error)
+                found = []
+            for network_id in [it for it in found if it not in closed][
+                : leader_takeover.NETWORKS_MAX
+            ]:
+                log = self._stored.setdefault(network_id, LogInStore(store, network_id))
+                try:
+                    sighting = leader_takeover.of_history(await log.history())
+                except P2PNetError as error:
+                    self._warn_once(network_id, error)
+                    continue
+                if sighting is not None:
+                    self._network_seen(sighting)
+                    if sighting.closed:
+                        closed[network_id] = None
+                        del self._stored[network_id]
+            await asyncio.sleep(LOOK_INTO_STORE_EVERY_S)
+
+    def _warn_once(self, network_id: str, error: P2PNetError) -> None:
+        if self._warned.get(network_id) != str(error):
+            keep_latest(self._warned, network_id, str(error), leader_takeover.NETWORKS_MAX)
+            logger.warning("cannot read the log of network %s: %s", network_id, error)
+
+    def _network_seen(self, sighting: leader_takeover.Known) -> None:
+        if self.known(sighting.network_id) != sighting:
+            self._driver.feed(sighting)
+        if self.known(sighting.network_id) is not None:
+            self._seen_at[sighting.network_id] = self._swarm.now()
+
+    def _carry_out(self, effect: leader_takeover.Effect) -> None:
+        if isinstance(effect, AskHost):
+            self._tasks.spawn(self._ask(effect))
+        else:
+            self._tasks.spawn(self._claim(effect))
+
+    def _forget_old(self) -> None:
+        """Forgets networks that this node has not kept or hosted for a while."""
+        now = self._swarm.now()
+        for network_id in [it for it, at in self._seen_at.items() if now > at + REMEMBERED_S]:
+            if not self._holds(network_id):
+                del self._seen_at[network_id]
+                self._driver.feed(leader_takeover.Forget(network_id))
+
+    async def _ask(self, effect: AskHost) -> None:
+        if effect.host != self._swarm.keypair.peer_id:
+            self._driver.feed(await ask_host(self._swarm, effect))
+        elif self._holds(effect.request.network_id):
+            self._driver.feed(HostAnswered(effect, None))
+        else:
+            self._driver.feed(HostFailed(effect, "it has restarted", UNKNOWN_NETWORK))
+
+    async def _claim(self, effect: leader_takeover.TakeOver) -> None:
+        sighting = self.known(effect.network_id)
+        if sighting is None or sighting.epoch != effect.epoch or self._holds(effect.network_id):
+            return  # another orchestrator has claimed it meanwhile
+        try:
+            await self._take_over(sighting, effect.reason)
+        except RemoteError as error:
+            logger.info("did not take over network %s: %s", sighting.charter.name, error)
+            self._driver.feed(leader_takeover.Failed(effect.network_id))
+        except P2PNetError as error:
+            logger.warning("cannot take over network %s: %s", sighting.charter.name, error)
+            self._driver.feed(leader_takeover.Failed(effect.network_id))

@@ -1,0 +1,213 @@
+"""Planned moves of VNodes: a host leaves, a keeper is gone, or there is a better placement. Pure.
+
+A move is planned, the new hosts fetch states, and the network makes its last cut under the present
+epoch; only then is the new placement claimed. So the new hosts have the states before the old ones
+drop them, and no decided step is lost.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from p2pnet.base.keys import short
+from p2pnet.graph.shards import Copies, Lineup
+from p2pnet.hops.refusals import BUSY
+from p2pnet.log.history import claims_left
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState, by_host
+from p2pnet.orchestrator.placement.replicas import count
+from p2pnet.orchestrator.recovery import Recovery
+from p2pnet.orchestrator.requests import PendingRequests
+from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.v1 import pnode_pb2
+
+TRIES = 3
+READY_TIMEOUT_S = 30.0
+KEEPER_GONE_S = 30.0
+MORE_KEEPERS_S = 300.0  # how long peers must be there before the log of an idle network gets them
+
+
+@dataclass(slots=True)
+class Move:
+    """One move. `waiting`: hosts that are not ready yet; `cutting`: all hosts are ready."""
+
+    purpose: m.Purpose
+    reason: str
+    copies: Copies = field(default_factory=dict)
+    waiting: dict[str, None] = field(default_factory=dict)
+    cutting: bool = False
+    tries: int = 0
+
+    def prepare(self, copies: Copies, network: ConductorState) -> None:
+        """Has hosts fetch the states that they will need for this placement."""
+        self.copies, had = copies, by_host(network.lineup.left)
+        gains = {
+            host: vnodes
+            for host, here in by_host(copies).items()
+            if (vnodes := tuple(v for v in here if v not in had.get(host, ())))
+        }
+        self.waiting = dict.fromkeys(gains)
+        for host, vnodes in gains.items():
+            request = pnode_pb2.ReadyRequest(
+                network_id=network.network_id,
+                manifest=network.manifest,
+                graph=network.graph.to_json(),
+                vnodes=vnodes,
+                states={v: network.states[v] for v in vnodes if v in network.states},
+            )
+            network.out.append(m.AskHost(host, request, READY_TIMEOUT_S))
+
+    def host_ready(self, host: str, failed: m.HostFailed | None, network: ConductorState) -> bool:
+        """A host has what it needs, or has failed; False if the move must be planned anew."""
+        if host not in self.waiting:
+            return True
+        del self.waiting[host]
+        if failed is not None:
+            if failed.code != BUSY:
+                network.hosts.shun(host, network.now)
+            self.tries += 1
+            self.waiting.clear()
+            self.copies = {}
+            return False
+        self.cutting = not self.waiting
+        return True
+
+    @property
+    def given_up(self) -> bool:
+        """Whether another plan is not worthwhile."""
+        return self.purpose is m.Purpose.IMPROVE or self.tries >= TRIES
+
+    def newcomers(self, network: ConductorState) -> tuple[str, ...]:
+        """Hosts that have no part of the network yet."""
+        there = dict.fromkeys(network.hosts_now)
+        return tuple(host for host in by_host(self.copies) if host not in there)
+
+
+class Moves:
+    """The moves of one network while it is ready, one at a time."""
+
+    def __init__(
+        self,
+        network: ConductorState,
+        training: Training,
+        requests: PendingRequests,
+        recovery: Recovery,
+    ) -> None:
+        self._network = network
+        self._training = training
+        self._requests = requests
+        self._recovery = recovery
+        self._move: Move | None = None
+        self._keepers_at: float | None = None  # when a lost keeper is replaced
+
+    @property
+    def busy(self) -> bool:
+        """Whether a move is under way."""
+        return self._move is not None
+
+    def begin_epoch(self) -> None:
+        """The network has been placed, which ends any move."""
+        self._move = self._keepers_at = None
+
+    def deadline(self) -> float | None:
+        """When `tick` must be called next, while the network is ready."""
+        return self._keepers_at
+
+    def tick(self) -> None:
+        """Replaces keepers that have stayed away, and adds new ones."""
+        if self._keepers_at is not None and self._network.now >= self._keepers_at:
+            self._keepers_at = None
+            self.replace_keepers(patient=False)
+
+    def improve(self) -> None:
+        """Looks for a better placement."""
+        if not self.busy:
+            self._start(m.Purpose.IMPROVE, "a better placement")
+
+    def empty(self, host: str) -> None:
+        """Moves everything away from a host that is leaving."""
+        if self._move is None or self._move.purpose is not m.Purpose.MOVE:
+            self._start(m.Purpose.MOVE, f"peer {short(host)} is leaving")
+
+    def _start(self, purpose: m.Purpose, reason: str) -> None:
+        if self._claims_left:
+            self._move = Move(purpose, reason)
+            self._recovery.make_plan(purpose)
+        else:
+            self._requests.nowhere_to_go("the owner allows no more claims")
+
+    @property
+    def _claims_left(self) -> bool:
+        return claims_left(self._network.history, self._network.charter.limits)
+
+    def planned(self, event: m.Planned) -> bool:
+        """There is a plan; returns whether it is of no use, as a host has failed meanwhile."""
+        network, move = self._network, self._move
+        if move is None or move.purpose is not event.purpose or not network.ready:
+            return False
+        now, copies = network.lineup, event.copies
+        if copies is None or (
+            not event.reason
+            and Lineup(now.lanes, copies).placement == now.placement
+            and count(copies) == count(now.left)
+        ):
+            self._move = None
+            if event.purpose is m.Purpose.MOVE:
+                self._requests.nowhere_to_go(event.reason)
+        elif not network.may_host(copies):
+            self._move = None
+            return True
+        else:
+            move.reason = event.reason or move.reason
+            move.prepare(copies, network)
+        return False
+
+    def host_ready(self, host: str, failed: m.HostFailed | None) -> None:
+        """A host has the states of the VNodes that it is to get, or has failed."""
+        network, move = self._network, self._move
+        if move is None or not network.ready:
+            return
+        if not move.host_ready(host, failed, network):
+            if not move.given_up:
+                self._recovery.make_plan(move.purpose)
+                return
+            self._move = None
+            if move.purpose is m.Purpose.MOVE:
+                self._requests.nowhere_to_go("" if failed is None else failed.reason)
+        elif move.cutting:
+            self._training.last_cut(move.newcomers(network))
+            self.go_on()
+
+    def go_on(self) -> None:
+        """Claims the placement of a move, once all decided steps are committed."""
+        move = self._move
+        if move is None or not move.cutting or self._training.undecided_work:
+            return
+        if self._network.may_host(move.copies):
+            self._recovery.move(move.copies, move.reason)
+        else:
+            self._recovery.start(move.reason)
+
+    def replace_keepers(self, *, patient: bool) -> None:
+        """Replaces keepers that are gone, while there is still a majority to do so.
+
+        And adds some, if there were too few peers before. Every log entry does that in passing. An
+        idle network writes none, so it makes a new claim with an unchanged placement. `patient`:
+        only if that does not change for a while.
+        """
+        network = self._network
+        lost = network.lost_keeper
+        if not network.ready or not (lost or network.lacks_keepers):
+            return
+        if patient or not network.log_has_majority:
+            at = network.now + (KEEPER_GONE_S if lost else MORE_KEEPERS_S)
+            self._keepers_at = at if self._keepers_at is None else min(at, self._keepers_at)
+        elif self._training.feeding:
+            self._training.cut_soon()
+        elif self._move is None and self._claims_left:
+            reason = "more peers can keep its log"
+            if lost:
+                reason = f"keeper {short(lost)} of the log is gone"
+            self._move = Move(m.Purpose.MOVE, reason, network.lineup.left, cutting=True)
+            self._training.last_cut()
+            self.go_on()

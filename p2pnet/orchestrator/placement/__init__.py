@@ -1,0 +1,1 @@
+"""Placement of VNodes on hosts: the cost model, replicas and rebalancing."""

@@ -1,0 +1,116 @@
+"""The error if a network does not fit into the free memory, which says what would help."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from p2pnet.base.units import format_size
+from p2pnet.errors import UsageError
+from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import USUAL_BATCH
+from p2pnet.orchestrator.placement.cost_model import HostView, memory_by_host, reaches
+from p2pnet.orchestrator.placement.partitioning import Unit, units_of
+
+
+class SwarmTooSmallError(UsageError):
+    """The network does not fit into the free memory.
+
+    `memory_missing_bytes` is the missing amount, 0 if there is enough but fragmented.
+    `peers_missing` further peers would suffice, each with `peer_bytes` free: as much as the
+    largest here, or as the largest VNode needs. With batches of at most `batch_max` samples there
+    is probably room; 0: not even then.
+    """
+
+    def __init__(
+        self,
+        text: str,
+        *,
+        memory_missing_bytes: int,
+        peers_missing: int,
+        peer_bytes: int,
+        batch_max: int = 0,
+    ) -> None:
+        super().__init__(text)
+        self.memory_missing_bytes = memory_missing_bytes
+        self.peers_missing = peers_missing
+        self.peer_bytes = peer_bytes
+        self.batch_max = batch_max
+
+
+def too_small(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    unplaced: Sequence[Unit],
+    current: Mapping[str, str],
+) -> SwarmTooSmallError:
+    """Says what is missing, for people."""
+    for unit in unplaced:
+        if unit.needs and not any(reaches(host, unit.needs) for host in hosts):
+            node = next(graph.node(v) for v in unit.vnodes if neighbour_of(graph.node(v).type))
+            return SwarmTooSmallError(
+                f"{node.id} {needs_gateway(neighbour_of(node.type))}, and no peer that can be used "
+                "now has one",
+                memory_missing_bytes=0,
+                peers_missing=1,
+                peer_bytes=unit.memory_bytes,
+            )
+    there = {host.peer_id for host in hosts}
+    ours = memory_by_host(graph, (it for it in current.items() if it[1] in there)).total()
+    total = sum(map(graph.memory_bytes, graph.vnodes()))
+    free = [host.memory_free_bytes for host in hosts]
+    largest, need = max(free, default=0), unplaced[0].memory_bytes
+    each = max(largest, *(unit.memory_bytes for unit in unplaced))
+    peers = _bins([unit.memory_bytes for unit in unplaced], each)
+    missing = max(0, total - sum(free) - ours)
+    smaller = _smaller_batch(graph, sum(free) + ours, largest)
+    if not hosts:
+        text = (
+            f"no peer here hosts VNodes: start one with `p2pnet join`; the network needs "
+            f"{format_size(total)}, on one peer or on several"
+        )
+    else:
+        have = "1 peer has" if len(hosts) == 1 else f"{len(hosts)} peers have"
+        sum_free = format_size(sum(free) + ours)
+        lack = f"and {have} {sum_free} free, but in pieces that are too small or too few"
+        if missing:
+            lack = f"{format_size(missing)} more than the {sum_free} that {have} free"
+        most = f"and the most that a peer has free is {format_size(largest)}"
+        if need <= largest:
+            most = "and does not fit once the others are placed"
+        text = (
+            f"the swarm is too small: VNode {unplaced[0].vnodes[0]} needs {format_size(need)} "
+            f"{most}; the network needs {format_size(total)} in all, {lack}: {peers} more "
+            f"peer{'s' if peers > 1 else ''} with {format_size(each)} free would do, or larger "
+            f"--memory where peers join{f', or `batch_max: {smaller}`' if smaller else ''}"
+        )
+    return SwarmTooSmallError(
+        text,
+        memory_missing_bytes=missing,
+        peers_missing=peers,
+        peer_bytes=each,
+        batch_max=smaller,
+    )
+
+
+def _smaller_batch(graph: CompiledGraph, free_bytes: int, largest_bytes: int) -> int:
+    """The largest batches, up to the usual size, for which there is memory; 0: for none."""
+    size = USUAL_BATCH
+    while size >= graph.micro_batches:
+        if size < graph.batch_max:
+            needs = [unit.memory_bytes for unit in units_of(replace(graph, batch_max=size))]
+            if sum(needs) <= free_bytes and max(needs) <= largest_bytes:
+                return size
+        size //= 2
+    return 0
+
+
+def _bins(needs: Sequence[int], size: int) -> int:
+    """The number of bins of that size that hold all needs: next fit, largest first."""
+    boxes, room = 0, 0
+    for need in sorted(needs, reverse=True):
+        if need > room:
+            boxes, room = boxes + 1, size
+        room -= need
+    return boxes

@@ -1,0 +1,321 @@
+"""Placement: assigns the VNodes of a network to hosts. Pure.
+
+A network goes where a step is forecast to be shortest (`costs`), and stays there. Tried are one
+host for all of it, else as few as have room, or as the owner wants; and ever more where
+micro-batches follow each other, as only then several compute at a time. Each gets a run of
+neighbours in the graph's order, and runs end where little data crosses.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import groupby
+
+from p2pnet.base.keys import short
+from p2pnet.base.units import format_size
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.memory import KERNEL_BYTES, headroom_bytes, uses_kernels
+from p2pnet.orchestrator.placement.cost_model import (
+    OTHERS_NS,
+    Forecast,
+    HostView,
+    memory_by_host,
+    reaches,
+    speed_of,
+)
+from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError as SwarmTooSmallError
+from p2pnet.orchestrator.placement.out_of_memory import too_small
+from p2pnet.orchestrator.placement.partitioning import Row, Seat, Unit, units_of
+
+# How much shorter a step must be elsewhere than where the network is fed. Measured speeds of equal
+# machines are up to a fifth apart.
+FAR_FACTOR = 1.25
+_BEGINNINGS_MAX = 8  # hosts around which others are sought
+_LARGE = 50_000  # VNodes times stretches to place: the first option that is found will do
+_ALIKE_NS = 1_000_000  # a smaller difference decides nothing
+
+
+def place(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    *,
+    batch_size: int,
+    current: Mapping[str, str] | None = None,
+    hosts_min: int = 0,
+    hosts_max: int = 0,
+    adds_ns: Mapping[str, int] | None = None,
+) -> dict[str, str]:
+    """Assigns every VNode of a network to a host.
+
+    `current` says where VNodes live now: only those whose host is missing move, if that is
+    possible. It is on `hosts_min` hosts, if so many can take a part, and on `hosts_max` at most; 0:
+    no limit. `adds_ns`: by host, how much longer a step takes if it takes part, such as for the way
+    to whoever feeds the network. If possible, further hosts keep `headroom_bytes` free.
+
+    Raises:
+        SwarmTooSmallError: names the VNode, its need, the free memory, and how much memory and
+            how many peers are missing.
+    """
+    hosts, current = sorted(hosts, key=lambda host: host.peer_id), current or {}
+    many = hosts_min, hosts_max
+
+    def attempt(hosts: Sequence[HostView], current: Mapping[str, str]) -> _Search:
+        # Hosts of its VNodes have loaded the kernels, and count them as used.
+        headroom, begun = headroom_bytes(graph), set(current.values())
+        roomy = [
+            host
+            if host.peer_id in begun
+            else replace(host, memory_free_bytes=max(0, host.memory_free_bytes - headroom))
+            for host in hosts
+        ]
+        for offered in (roomy, hosts) if headroom else (hosts,):
+            search = _Search(graph, offered, batch_size, current, many, adds_ns or {})
+            if search.place_all():
+                break
+        return search
+
+    search = attempt(hosts, current)
+    if search.unplaced and search.kept:  # then all may move, to make room
+        taken = memory_by_host(graph, current.items())
+        freed = [
+            replace(it, memory_free_bytes=it.memory_free_bytes + taken[it.peer_id]) for it in hosts
+        ]
+        search = attempt(freed, {})
+    if search.unplaced:
+        raise too_small(graph, hosts, search.unplaced, current)
+    return {vnode: search.assigned[vnode] for vnode in graph.vnodes()}
+
+
+class _Search:
+    """A placement under construction.
+
+    Attributes:
+        assigned: VNodes with their hosts, so far.
+        kept: how many of them were there.
+        unplaced: those for which there is no room.
+    """
+
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        hosts: Sequence[HostView],
+        batch_size: int,
+        current: Mapping[str, str],
+        many: tuple[int, int],
+        adds_ns: Mapping[str, int],
+    ) -> None:
+        self._answers = graph.context > 0 and not graph.trainable
+        self.forecast = Forecast(
+            graph,
+            hosts,
+            batch_size=1 if self._answers else batch_size,
+            current=current,
+            for_token=self._answers,
+        )
+        self.units = units_of(graph)
+        self.assigned: dict[str, str] = {}
+        self.unplaced: list[Unit] = []
+        hosts_min, hosts_max = many
+        self._hosts, self._hosts_min, self._hosts_max = hosts, hosts_min, hosts_max
+        self._free = [host.memory_free_bytes for host in hosts]
+        self._adds_ns = [adds_ns.get(host.peer_id, 0) for host in hosts]
+        work, turns = sum(self.forecast.work.values()), _turns(graph.name, hosts)
+        if hosts_max:  # of copies, those with the same host meet each time: peers know each other
+            turns = [(turn, at) for at, (turn, _) in enumerate(turns)]
+        # What a step would take if a host did all of it; about equal ones come in turn.
+        self._alone = [
+            ((self._busy_ns(at) + added + int(work / speed_of(host))) // _ALIKE_NS, turns[at])
+            for at, (host, added) in enumerate(zip(hosts, self._adds_ns, strict=True))
+        ]
+        for unit in self.units:
+            homes = [self.forecast.index.get(current.get(vnode, ""), -1) for vnode in unit.vnodes]
+            is_one = homes[0] >= 0 and homes == homes[:1] * len(homes)
+            if is_one and reaches(hosts[homes[0]], unit.needs):
+                self.assigned.update(dict.fromkeys(unit.vnodes, hosts[homes[0]].peer_id))
+        self.kept = len(self.assigned)
+
+    def place_all(self) -> bool:
+        """Places all units that have no host; False if there is not enough room."""
+        self._by_size([unit for unit in self._homeless() if unit.needs])
+        stretches = [
+            list(units)
+            for placed, units in groupby(self.units, lambda it: it.vnodes[0] in self.assigned)
+            if not placed
+        ]
+        is_large = len(self.forecast.vnodes) * len(stretches) > _LARGE
+        for stretch in stretches if not self.unplaced else ():
+            row = Row(self.forecast, stretch)
+            options = self._options(row)
+            if not is_large:
+                options = iter(sorted(options, key=lambda it: self._rank(row, it)))
+            best = next(options, None)
+            if best is None:
+                self._by_size(stretch)
+            else:
+                for unit, at in zip(stretch, best, strict=True):
+                    self._put(unit, at)
+        return not self.unplaced
+
+    def _options(self, row: Row) -> Iterator[list[int]]:
+        """A host for each unit of a stretch; the most promising first."""
+        every = range(len(self._hosts))
+        tours = [self._tour(row, begin) for begin in self._beginnings(row)]
+        tours.append(sorted(every, key=lambda at: (-self._free[at], self._alone[at])))
+        used = self._used()
+        if (lacking := self._hosts_min - len(used)) > 0:
+            tours = [[at for at in tour if at not in used] for tour in tours] + tours
+        for tour in tours:
+            seats = [self._seat(at) for at in tour]
+            needed = row.fewest(seats)
+            if needed and len(needed) < lacking:
+                needed = seats[:lacking]
+            count = len(needed)
+            while needed:
+                is_even = count > 1 and (self.forecast.parts > 1 or lacking > 0)
+                found = row.divide(needed, is_even=is_even, for_all=lacking > 0)
+                if found and len({*found, *used}) <= (self._hosts_max or len(every)):
+                    yield found
+                count *= 2
+                more = count <= min(len(seats), 2 * self.forecast.parts)
+                needed = seats[:count] if more and self.forecast.parts > 1 else []
+
+    def _rank(self, row: Row, option: Sequence[int]) -> tuple[int, float, int]:
+        """The least has as many hosts as are wanted, then the shortest step, then fewest hosts."""
+        hosts = len({*option, *self._used()})
+        return max(0, self._hosts_min - hosts), round(self._step_s(row, option), 3), hosts
+
+    def _step_s(self, row: Row, option: Sequence[int]) -> float:
+        """A step if a stretch is placed so; others without a host count as beside those before."""
+        chosen = {
+            vnode: self._hosts[at].peer_id
+            for unit, at in zip(row.units, option, strict=True)
+            for vnode in unit.vnodes
+        }
+        last, placed = self._hosts[option[0]].peer_id, {}
+        for vnode in self.forecast.vnodes:
+            last = placed[vnode] = chosen.get(vnode) or self.assigned.get(vnode, last)
+        far_s = max(self._adds_ns[self.forecast.index[host]] for host in placed.values()) / 1e9
+        step_s = self.forecast.step(placed).step_s
+        return (step_s + far_s) * (FAR_FACTOR if far_s else 1.0)
+
+    def _beginnings(self, row: Row) -> list[int]:
+        """The hosts of a stretch's neighbours, and those that would be done first."""
+        here = {vnode for unit in row.units for vnode in unit.vnodes}
+        ends = [(a, b) for b, sources in self.forecast.sources.items() for a in sources]
+        beside = [b if a in here else a for a, b in ends if (a in here) != (b in here)]
+        near = [self.forecast.index[self.assigned[it]] for it in beside if it in self.assigned]
+        able = [at for at, free in enumerate(self._free) if free >= row.units[0].memory_bytes]
+        best = sorted(able, key=self._alone.__getitem__)
+        first = list(dict.fromkeys(near))[: _BEGINNINGS_MAX - 1]
+        return list(dict.fromkeys([*first, *best[:_BEGINNINGS_MAX]]))[:_BEGINNINGS_MAX]
+
+    def _tour(self, row: Row, begin: int) -> list[int]:
+        """All hosts, in the order in which they would help the first one."""
+
+        def key(at: int) -> tuple[int, tuple[int, int]]:
+            if at == begin:
+                return -1, (0, 0)
+            way_ns = self.forecast.distances.edge_ns(begin, at, row.usual_bytes)
+            hops = max(
+                1, row.memory[-1] // max(1, self._free[at])
+            )  # more hosts like this, more hops
+            return self._alone[at][0] + hops * way_ns // _ALIKE_NS, self._alone[at][1]
+
+        return sorted(range(len(self._hosts)), key=key)
+
+    def _by_size(self, units: Sequence[Unit]) -> None:
+        """The largest first, each into the smallest gap: this may fit where runs do not."""
+        for unit in sorted(units, key=lambda it: -it.memory_bytes):
+            used = self._used()
+            is_full = 0 < self._hosts_max <= len(used)
+            lacks = len(used) < self._hosts_min
+            able = [
+                (
+                    at in used if lacks else bool(unit.needs) and at not in used,
+                    free,
+                    self._alone[at],
+                    at,
+                )
+                for at, free in enumerate(self._free)
+                if free >= unit.memory_bytes
+                and reaches(self._hosts[at], unit.needs)
+                and (at in used or not is_full)
+            ]
+            if able:
+                self._put(unit, min(able)[-1])
+            else:
+                self.unplaced.append(unit)
+
+    def _put(self, unit: Unit, at: int) -> None:
+        self._free[at] -= unit.memory_bytes
+        self.assigned.update(dict.fromkeys(unit.vnodes, self._hosts[at].peer_id))
+
+    def _homeless(self) -> list[Unit]:
+        return [unit for unit in self.units if unit.vnodes[0] not in self.assigned]
+
+    def _used(self) -> dict[int, None]:
+        return {self.forecast.index[peer_id]: None for peer_id in self.assigned.values()}
+
+    def _busy_ns(self, at: int) -> int:
+        host = self._hosts[at]
+        return max(0, host.vnodes - self.forecast.counted[host.peer_id]) * OTHERS_NS
+
+    def _seat(self, at: int) -> Seat:
+        return Seat(at, self._busy_ns(at), speed_of(self._hosts[at]), self._free[at])
+
+
+def _turns(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:
+    """For each host: how many of its IP group come before it, and its position, both by hash.
+
+    So networks begin at different hosts, and the loss of one subnet costs little.
+    """
+    by_hash = sorted(
+        range(len(hosts)),
+        key=lambda at: hashlib.sha256(f"{salt}\0{hosts[at].peer_id}".encode()).digest(),
+    )
+    seen = Counter[str]()
+    turns = [(0, 0)] * len(hosts)
+    for position, at in enumerate(by_hash):
+        group = hosts[at].ip_group
+        turns[at] = (seen[group] if group else 0, position)
+        seen[group] += 1
+    return turns
+
+
+def rejected(graph: CompiledGraph, hosts: Sequence[HostView]) -> Iterator[tuple[str, str, str]]:
+    """Each VNode with each host that could not have it, and why."""
+    for unit in units_of(graph):
+        need = format_size(unit.memory_bytes)
+        need += f" with its group of {len(unit.vnodes)}" if len(unit.vnodes) > 1 else ""
+        for host in hosts:
+            why = ""
+            if not reaches(host, unit.needs):
+                why = f"has no gateway to {' and '.join(unit.needs)} beside it"
+            elif unit.memory_bytes > host.memory_free_bytes:
+                why = f"needs {need}, has {format_size(max(0, host.memory_free_bytes))} free"
+            if why:
+                yield from ((vnode, host.peer_id, why) for vnode in unit.vnodes)
+
+
+def kernel_warning(
+    graph: CompiledGraph, hosts: Sequence[HostView], placed: Mapping[str, str]
+) -> str:
+    """Names the hosts that are sure to have no room for compiled kernels; "" if there are none."""
+    taken = memory_by_host(graph, placed.items())
+    lacking = [
+        short(host.peer_id)
+        for host in hosts
+        if host.peer_id in taken
+        and host.memory_bytes - host.memory_free_bytes < KERNEL_BYTES  # so it has not loaded them
+        and host.memory_free_bytes - taken[host.peer_id] < KERNEL_BYTES
+    ]
+    if not (lacking and uses_kernels(graph)):
+        return ""
+    return (
+        f"{graph.name} leaves no memory for compiled kernels on {', '.join(lacking[:8])}, which "
+        f"makes a CPU many times slower: add a peer, or lend {format_size(headroom_bytes(graph))} "
+        "more on each with --memory"
+    )

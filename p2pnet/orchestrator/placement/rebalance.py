@@ -1,0 +1,224 @@
+"""Decides when a better placement is worth a move. Pure.
+
+A move stops the network for a moment, and its gain is only estimated: it may be gone half a
+minute later, and two networks may flee to the same idle host. So a move is proposed only if the
+predicted step gets shorter by a factor *and* by an absolute time, if this has been so for a
+while, if it pays back its cost, and after a pause, both of the network and of each VNode; and
+only a few times an hour. There is none to hosts without memory for newcomers while old VNodes are
+still there, nor while one of the hosts is suspected or missing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from p2pnet.errors import UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.orchestrator.placement.cost_model import (
+    UNMEASURED_BYTES_PER_S,
+    Forecast,
+    HostView,
+    memory_by_host,
+)
+from p2pnet.orchestrator.placement.placer import place
+from p2pnet.orchestrator.placement.replicas import NO_LIMITS
+from p2pnet.v1.records_pb2 import Limits
+
+HOUR_S = 3600.0
+RESTART_S = 2.0  # a claim, the allocations, and resent batches
+
+
+@dataclass(frozen=True, slots=True)
+class Hysteresis:
+    """How large and how lasting a gain must be."""
+
+    factor: float = 1.5  # of the step's time
+    gain_s: float = 0.02  # per step
+    held_s: float = 90.0  # how long every check must have found a gain
+    payback_s: float = 300.0  # of training, after which the gain exceeds the cost
+    pause_s: float = 600.0  # since the last relocation, for any reason
+    vnode_pause_s: float = 1800.0  # since the last relocation of the same VNode
+    moves_an_hour: int = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A better placement of the whole network, and its reason."""
+
+    placement: Mapping[str, str]
+    moved: tuple[str, ...]  # VNodes
+    before_s: float  # per step
+    after_s: float
+    reason: str
+
+
+def improve(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    current: Mapping[str, str],
+    *,
+    batch_size: int,
+    hysteresis: Hysteresis = Hysteresis(),
+    limits: Limits = NO_LIMITS,
+) -> Move | None:
+    """The best move now, if it is worth it.
+
+    `hosts` are those that may be used, with their present load, this network included.
+    """
+    by_id = {host.peer_id: host for host in hosts}
+    used = [by_id.get(current.get(vnode, "")) for vnode in graph.vnodes()]
+    now_on = [host for host in used if host is not None]
+    if len(now_on) < len(used) or any(host.suspect for host in now_on):
+        return None
+    on = frozenset(host.peer_id for host in now_on)
+    choice = [host for host in hosts if host.peer_id in on or not host.suspect]
+    empty = _without(graph, choice, current)
+    forecast = Forecast(graph, empty, batch_size=batch_size)
+    before = forecast.step(current)
+    rest = [host for host in choice if host.peer_id != before.slowest_host]
+    # First try to move what the slowest host has, and leave the others; then allow all to move.
+    for able, stay in ((rest, current), (empty, None)):
+        try:
+            placed = place(
+                graph,
+                able,
+                batch_size=batch_size,
+                current=stay,
+                hosts_min=limits.hosts_min,
+                hosts_max=limits.hosts_max,
+            )
+        except UsageError:
+            continue
+        after_s = forecast.step(placed).step_s
+        moved = tuple(vnode for vnode in graph.vnodes() if placed[vnode] != current[vnode])
+        cost_s = RESTART_S + graph.cut_every / 2 * before.step_s
+        cost_s += sum(
+            graph.node(vnode).state_bytes
+            / (by_id[placed[vnode]].down_bytes_per_s or UNMEASURED_BYTES_PER_S)
+            for vnode in moved
+        )
+        if _pays(before.step_s, after_s, hysteresis, cost_s) and _has_room(
+            graph, by_id, placed, moved
+        ):
+            reason = (
+                f"a step would take {after_s * 1e3:.0f} ms instead of {before.step_s * 1e3:.0f}"
+            )
+            return Move(placed, moved, before.step_s, after_s, reason)
+    return None
+
+
+def _pays(before_s: float, after_s: float, rules: Hysteresis, cost_s: float = 0.0) -> bool:
+    gain_s = before_s - after_s
+    return (
+        gain_s >= rules.gain_s
+        and before_s >= rules.factor * after_s
+        and cost_s * before_s <= gain_s * rules.payback_s
+    )
+
+
+class Rebalancer:
+    """Decides whether to move one network now; called about every half minute.
+
+    It detects relocations since the last call by itself, whatever caused them.
+    """
+
+    def __init__(
+        self,
+        graph: CompiledGraph,
+        *,
+        batch_size: int,
+        hysteresis: Hysteresis = Hysteresis(),
+        limits: Limits = NO_LIMITS,
+    ) -> None:
+        self._graph, self._limits = graph, limits
+        self._batch = batch_size
+        self._hysteresis = hysteresis
+        self._seen: Mapping[str, str] = {}
+        self._relocated_at: float | None = None
+        self._moved_at: dict[str, float] = {}
+        self._better_since: float | None = None
+        self._wanted: frozenset[str] = frozenset()  # VNodes that every check since then would move
+        self._proposed: deque[float] = deque(maxlen=max(1, hysteresis.moves_an_hour))
+        self._looked_at: tuple[tuple[HostView, ...], Mapping[str, str]] | None = None
+        self._found: Move | None = None
+
+    def improve(
+        self, hosts: Sequence[HostView], current: Mapping[str, str], now: float
+    ) -> Move | None:
+        """A move that is worth it now, or None. `hosts` as in the function `improve`."""
+        rules = self._hysteresis
+        self._notice(current, now)
+        found = self._look(hosts, current)
+        if found is None:
+            self._better_since = None
+            return None
+        # The gain must last, so at least one VNode must be the same each time.
+        same = [vnode for vnode in found.moved if vnode in self._wanted]
+        if self._better_since is None or not same:
+            self._better_since = now
+            same = list(found.moved)
+        self._wanted = frozenset(same)
+        rested = self._relocated_at is None or now - self._relocated_at >= rules.pause_s
+        tired = any(
+            now - self._moved_at.get(vnode, float("-inf")) < rules.vnode_pause_s
+            for vnode in found.moved
+        )
+        spent = len(self._proposed) == self._proposed.maxlen and now - self._proposed[0] < HOUR_S
+        if now - self._better_since < rules.held_s or not rested or tired or spent:
+            return None
+        self._proposed.append(now)
+        self._relocated_at = now  # even if the move is not made
+        self._better_since = None
+        return found
+
+    def _notice(self, current: Mapping[str, str], now: float) -> None:
+        moved = [vnode for vnode in current if self._seen.get(vnode) not in (None, current[vnode])]
+        for vnode in moved:
+            self._moved_at[vnode] = now
+        if moved:
+            self._relocated_at = now
+        self._seen = dict(current)
+
+    def _look(self, hosts: Sequence[HostView], current: Mapping[str, str]) -> Move | None:
+        """Searches again only after a change: a large network takes a second."""
+        view = tuple(sorted(hosts, key=lambda host: host.peer_id)), dict(current)
+        if view != self._looked_at:
+            self._looked_at = view
+            self._found = improve(
+                self._graph,
+                view[0],
+                current,
+                batch_size=self._batch,
+                hysteresis=self._hysteresis,
+                limits=self._limits,
+            )
+        return self._found
+
+
+def _without(
+    graph: CompiledGraph, hosts: Sequence[HostView], current: Mapping[str, str]
+) -> list[HostView]:
+    """The hosts as they would be without this network."""
+    ours = Counter(current[vnode] for vnode in graph.vnodes())
+    kept = memory_by_host(graph, ((vnode, current[vnode]) for vnode in graph.vnodes()))
+    return [
+        replace(
+            host,
+            vnodes=max(0, host.vnodes - ours[host.peer_id]),
+            memory_free_bytes=host.memory_free_bytes + kept[host.peer_id],
+        )
+        for host in hosts
+    ]
+
+
+def _has_room(
+    graph: CompiledGraph,
+    hosts: Mapping[str, HostView],
+    placed: Mapping[str, str],
+    moved: Sequence[str],
+) -> bool:
+    """New hosts load arriving VNodes before they drop departing ones."""
+    arriving = memory_by_host(graph, ((vnode, placed[vnode]) for vnode in moved))
+    return all(need <= hosts[peer_id].memory_free_bytes for peer_id, need in arriving.items())

@@ -1,0 +1,322 @@
+"""Chooses the hosts of VNodes' copies, and predicts what more of them bring. Pure, deterministic.
+
+Copies must not die together, so they are on different hosts, and if possible in different IP
+groups. Those that do not fit are left out: a network with too few still trains, and returns to its
+last cut when a host dies.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import OFF
+from p2pnet.graph.shards import Copies
+from p2pnet.orchestrator.placement.cost_model import (
+    EDGE_NS,
+    Distances,
+    HostView,
+    gradient_bytes,
+    predict,
+    reaches,
+    slowed,
+)
+from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
+from p2pnet.orchestrator.placement.partitioning import units_of
+from p2pnet.orchestrator.placement.placer import place
+from p2pnet.v1.records_pb2 import Limits
+
+NO_LIMITS = Limits()
+WORTH = 1.1  # another copy must make a step shorter by this factor
+
+
+def count(copies: Copies) -> int:
+    """The total number of copies of VNodes."""
+    return sum(map(len, copies.values()))
+
+
+def complete(copies: Copies) -> int:
+    """The number of copies of the whole network; 1 if it is not placed."""
+    return min(map(len, copies.values()), default=1)
+
+
+def users(copies: Copies) -> Counter[str]:
+    """How many VNodes each host has."""
+    return Counter(host for hosts in copies.values() for host in hosts)
+
+
+def choose(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    placed: Mapping[str, str],
+    *,
+    current: Copies,
+    hosts_max: int = 0,
+) -> Copies:
+    """A placement with further copies, as many as the network wants and as fit.
+
+    Args:
+        placed: the first copies.
+        current: the present copies, whose memory on hosts is used by this network.
+        hosts_max: the maximum number of hosts, those of the placement included; 0: no limit.
+    """
+    free = {host.peer_id: host.memory_free_bytes for host in hosts}
+    groups = {host.peer_id: host.ip_group or host.peer_id for host in hosts}
+    usable = [host for host in hosts if not host.suspect]
+    for vnode in graph.vnodes():
+        need = graph.memory_bytes(vnode)
+        for peer in current.get(vnode, ()):
+            if peer in free:
+                free[peer] += need
+        if placed[vnode] in free:
+            free[placed[vnode]] -= need
+    chosen: dict[str, tuple[str, ...]] = {vnode: (host,) for vnode, host in placed.items()}
+    used = dict.fromkeys(placed.values())
+    load = dict.fromkeys(free, 0)
+    for unit in units_of(graph):
+        first, need = unit.vnodes[0], unit.memory_bytes
+        taken = [placed[first]]
+        reaching = [host.peer_id for host in usable if reaches(host, unit.needs)]
+        for _ in range(graph.replicas - 1):
+            near = {groups.get(peer, peer) for peer in taken}
+            full = 0 < hosts_max <= len(used)
+            able = [
+                (
+                    peer not in current.get(first, ())[1:],  # it already follows the VNode
+                    groups[peer] in near,
+                    load[peer],
+                    -free[peer],
+                    peer,
+                )
+                for peer in reaching
+                if peer not in taken and free[peer] >= need and (peer in used or not full)
+            ]
+            if not able:
+                break
+            peer = min(able)[-1]
+            taken.append(peer)
+            used[peer] = None
+            free[peer] -= need
+            load[peer] += len(unit.vnodes)
+        for vnode in unit.vnodes:
+            chosen[vnode] = (placed[vnode], *taken[1:])
+    return chosen
+
+
+def ways_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
+    """How far each other host is from `me`, where steps are decided and most networks are fed."""
+    index = {host.peer_id: number for number, host in enumerate(hosts)}
+    if me not in index:
+        return {}
+    distances = Distances(hosts)
+    return {
+        peer: 0 if peer == me else EDGE_NS + distances.between_ns(index[me], number)
+        for peer, number in index.items()
+    }
+
+
+def rows(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    *,
+    current: Copies,
+    limits: Limits = NO_LIMITS,
+    count: int = 0,
+    me: str = "",
+) -> Copies:
+    """A placement for several lanes.
+
+    A row is a copy of the whole network. Each gets its own hosts, so that a lane need not leave
+    them, in IP groups of its own if it fits there. There are `count` rows, or as many as the
+    network wants, if so many fit. The first is near `me`, and the others where they exchange
+    gradients with it soon. The memory that this network uses must be free in `hosts`; for the rest
+    see `choose`.
+
+    Raises:
+        SwarmTooSmallError: not even one row fits.
+    """
+    left = {host.peer_id: host for host in hosts}
+    most = min(len(hosts), limits.hosts_max or len(hosts))
+    wanted = count or graph.replicas_max
+    fewest = max(1, most // wanted)
+    found: list[Mapping[str, str]] = []
+    used: Counter[str] = Counter()  # hosts by IP group
+    adds_ns = ways_ns(hosts, me)
+    for number in range(wanted):
+        before = {vnode: peers[number] for vnode, peers in current.items() if peers[number:]}
+        row: Mapping[str, str] = before if len(before) == len(graph.vnodes()) else {}
+        if not row or not all(peer in left for peer in row.values()):
+            apart = [
+                host for host in left.values() if not host.ip_group or host.ip_group not in used
+            ]
+            for able in (apart, list(left.values())):
+                try:
+                    least = -(-(limits.hosts_min - sum(used.values())) // (wanted - number))
+                    many = Limits(hosts_min=max(0, least), hosts_max=most)
+                    row = _narrow(graph, able, before, fewest, many, adds_ns)
+                    break
+                except SwarmTooSmallError:
+                    if number == 0:
+                        raise
+            else:
+                break
+        found.append(row)
+        if number == 0 and wanted > 1:
+            adds_ns = _exchanges_ns(graph, hosts, row[graph.vnodes()[0]], wanted)
+        for peer in dict.fromkeys(row.values()):
+            used[left.pop(peer).ip_group] += 1
+            most -= 1
+        if most < 1:
+            break
+    return {vnode: tuple(row[vnode] for row in found) for vnode in graph.vnodes()}
+
+
+def _narrow(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    current: Mapping[str, str],
+    fewest: int,
+    limits: Limits,
+    adds_ns: Mapping[str, int],
+) -> Mapping[str, str]:
+    """A placement on as few hosts as possible, from `fewest` on."""
+    fewest = max(limits.hosts_min, fewest)
+    while True:
+        try:
+            return place(
+                graph,
+                hosts,
+                batch_size=graph.batch_max,
+                current=current,
+                hosts_min=limits.hosts_min,
+                hosts_max=fewest,
+                adds_ns=adds_ns,
+            )
+        except SwarmTooSmallError:
+            if fewest >= limits.hosts_max:
+                raise
+            fewest = min(2 * fewest, limits.hosts_max)
+
+
+def _exchanges_ns(
+    graph: CompiledGraph, hosts: Sequence[HostView], first: str, copies: int
+) -> dict[str, int]:
+    """How long a copy on each host takes to exchange gradients with one on the first."""
+    index = {host.peer_id: number for number, host in enumerate(hosts)}
+    distances, size = Distances(hosts), gradient_bytes(graph)
+    return {
+        peer: 0 if peer == first else distances.exchange_ns(index[first], number, size, copies)
+        for peer, number in index.items()
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """A predicted step that `count` copies compute together; `exchange_s` of it for gradients."""
+
+    count: int
+    step_s: float
+    exchange_s: float
+    copies: Copies
+
+
+def shared(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    copies: Copies,
+    *,
+    batch_size: int,
+    current: Copies | None = None,
+) -> Shared:
+    """Predicts a step of a placement with its copies, each of which computes some lanes."""
+    count = complete(copies)
+    lanes = -(-graph.lanes // count)  # of the copy that has the most
+    all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
+    ours = users(current or {})  # which the hosts' counts include
+    free = [replace(it, vnodes=max(0, it.vnodes - ours[it.peer_id])) for it in hosts]
+    rows_s = [
+        predict(
+            graph,
+            free,
+            row,
+            batch_size=max(1, batch_size * lanes // graph.lanes),
+            micro_batches=max(1, graph.micro_batches * lanes // graph.lanes),
+        ).step_s
+        for row in all_rows
+    ]
+    there, first = {host.peer_id: host for host in hosts}, graph.vnodes()[0]
+    loads = (
+        (there[row[first]], int(step_s * 1e9)) for row, step_s in zip(all_rows, rows_s, strict=True)
+    )
+    compute_s = max(*rows_s, slowed(loads) / 1e9)
+    exchange_s = 0.0
+    if count > 1:
+        ways = _exchanges_ns(graph, hosts, copies[graph.vnodes()[0]][0], count)
+        exchange_s = max(ways[peer] for row in all_rows[1:] for peer in row.values()) / 1e9
+    return Shared(count, compute_s + exchange_s, exchange_s, copies)
+
+
+def with_copies(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    count: int,
+    *,
+    batch_size: int,
+    current: Copies | None = None,
+    limits: Limits = NO_LIMITS,
+    me: str = "",
+) -> Shared:
+    """Predicts a step with `count` copies, or fewer if they do not fit; see `rows`."""
+    found = rows(graph, hosts, current=current or {}, limits=limits, count=count, me=me)
+    return shared(graph, hosts, found, batch_size=batch_size, current=current)
+
+
+def fastest(
+    graph: CompiledGraph,
+    hosts: Sequence[HostView],
+    *,
+    current: Copies,
+    limits: Limits = NO_LIMITS,
+    me: str = "",
+    batch_size: int = 0,
+    measured_s: Mapping[int, float] | None = None,
+) -> Shared:
+    """As many copies as make a step clearly faster, on hosts that would be idle.
+
+    Two at least if they check each other. `batch_size`: samples a step; 0: as many as there may be.
+    `measured_s`: how long steps took with so many copies; that counts more than any forecast, and
+    the forecasts for other numbers are as wrong as those for the present one.
+    """
+    needed = 1 if graph.checked == OFF else 2
+    ours = users(current)
+    idle = [host for host in hosts if host.vnodes <= ours[host.peer_id]]
+    found: list[Shared] = []
+    for count in range(1, graph.replicas_max + 1):
+        try:
+            more = with_copies(
+                graph,
+                hosts if count <= needed else idle,
+                count,
+                batch_size=batch_size or graph.batch_max,
+                current=current,
+                limits=limits,
+                me=me,
+            )
+        except SwarmTooSmallError:
+            if not found:
+                raise
+            break
+        if more.count < count:
+            break
+        found.append(more)
+    known = {it.count: (measured_s or {})[it.count] / it.step_s for it in found
+             if it.count in (measured_s or {})}  # fmt: skip
+    usual = known.get(complete(current), 1.0)
+    steps_s = [it.step_s * known.get(it.count, usual) for it in found]
+    best = 0
+    for number, step_s in enumerate(steps_s):
+        if found[number].count <= needed or steps_s[best] >= WORTH * step_s:
+            best = number
+    return found[best]

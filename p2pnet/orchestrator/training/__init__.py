@@ -1,0 +1,1 @@
+"""The orchestrator's side of training: deciding steps, snapshots and commits."""

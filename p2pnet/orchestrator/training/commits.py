@@ -1,0 +1,298 @@
+"""Brings cuts into the log: hosts store the states of all VNodes, then a commit names them. Pure.
+
+A part of `Conductor`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from p2pnet.base.keys import sha256
+from p2pnet.errors import RemoteError
+from p2pnet.features.verification.journal import HOLDERS, Journal, reference
+from p2pnet.features.verification.verified_steps import CheckedSteps
+from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
+from p2pnet.log.entries import HOLDERS_MAX
+from p2pnet.log.new_entries import new_commit
+from p2pnet.log.restrictions import check_new_entry
+from p2pnet.orchestrator import controller_events as m
+from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.training.snapshots import Cuts, States, StatesDiffer, StoredCut, copies_of
+from p2pnet.orchestrator.training.step_ledger import Decide, Saved, Unsaved
+from p2pnet.records.access import ANYONE
+from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
+
+COMMIT_RETRY_S = 2.0
+STORE_TIMEOUT_S = 30.0
+RETAIN_TIMEOUT_S = 2.0
+BYTES_A_SECOND = 1_000_000  # the upload rate of a slow volunteer
+
+
+class Commits:
+    """The cuts of one network, until they are committed.
+
+    Attributes:
+        going_to: new hosts of VNodes after the next cut, which get copies of it.
+        retry_at: when the log is tried again.
+    """
+
+    def __init__(
+        self, network: ConductorState, journal: Journal, checked: CheckedSteps | None
+    ) -> None:
+        self.going_to: tuple[str, ...] = ()
+        self.retry_at: float | None = None
+        self._network = network
+        self._journal = journal
+        self._checked = checked
+        self._cuts = Cuts()
+        self._norms: tuple[float, ...] = ()  # of the last steps before the cut
+        self._signed = b""  # the journal that the commit which is being written names
+
+    @property
+    def busy(self) -> bool:
+        """Whether a cut is on its way into the log."""
+        return self._cuts.busy
+
+    def begin_epoch(self) -> None:
+        """The network starts from its last commit."""
+        self._network.uncommitted = ""
+        self.going_to, self.retry_at = (), None
+        self._journal.forget()
+        self.retain_again()
+
+    def interrupt(self) -> None:
+        """The epoch ends. A stored cut may still be committed, before the next claim."""
+        self._cuts.forget_storing()
+        self.retry_at = None
+
+    # Storing
+
+    def store(self, step: int, result: Decide | None, norms: tuple[float, ...]) -> None:
+        """Has hosts store all VNodes as they are after a step."""
+        network = self._network
+        self._norms = norms
+        self._ask(
+            self._cuts.begin(
+                network.placement,
+                network.epoch,
+                step,
+                result,
+                self._witnesses(),
+                network.trainer,
+            )
+        )
+
+    def stored(self, result: Decide, states: States, units: Sequence[common_pb2.Signed]) -> None:
+        """Peers have the states after a step already, made of these units: only commit them."""
+        network = self._network
+        self._journal.trained_apart(result.step, units)
+        self._cuts.stored = StoredCut(
+            network.epoch, result.step, dict(sorted(states.items())), result, network.trainer
+        )
+        network.log_is_free()
+
+    def store_again(self) -> bool:
+        """Asks others after a host has failed; returns whether a cut is being stored."""
+        if self._cuts.step is None:
+            return False
+        self._ask(self._cuts.ask_again(self._network.placement, self._witnesses()))
+        return True
+
+    def _witnesses(self) -> dict[str, str]:
+        """VNode -> the host of another copy, if the network is checked."""
+        if self._checked is None:
+            return {}
+        copies = self._network.lineup.left
+        return {vnode: hosts[1] for vnode, hosts in copies.items() if hosts[1:]}
+
+    def _ask(self, vnodes_of: Mapping[str, tuple[str, ...]]) -> None:
+        network, graph = self._network, self._network.graph
+        for host, vnodes in vnodes_of.items():
+            request = vnode_pb2.SaveRequest(
+                network_id=network.network_id,
+                epoch=network.epoch,
+                step=self._cuts.step,
+                vnodes=vnodes,
+                copy_to=self._copy_to(host, vnodes),
+                norms=self._norms,
+            )
+            size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
+            timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # which is computed first
+            timeout_s += size_bytes * (1 + copies_of(size_bytes)) / BYTES_A_SECOND
+            network.out.append(m.AskHost(host, request, timeout_s))
+
+    def _copy_to(self, host: str, vnodes: Sequence[str]) -> list[str]:
+        """The peers that get copies of a host's states: different ones for each host."""
+        network, hosts = self._network, self._network.hosts
+        barred, for_all = hosts.barred(network.now), network.access.export == ANYONE
+        others = [
+            peer
+            for peer, member in hosts.members.items()
+            if peer in hosts.alive
+            and peer not in (host, *barred)
+            and member.hosting
+            and (member.guards or for_all)
+        ]
+        at = sum(host.encode()) % max(1, len(others))
+        turned = others[at:] + others[:at]
+        copies = copies_of(sum(network.graph.node(vnode).state_bytes for vnode in vnodes))
+        wanted = min(max(copies, len(self.going_to)), HOLDERS_MAX - 1)
+        return sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
+
+    def host_replied(
+        self, asked: vnode_pb2.SaveRequest, event: m.HostAnswered | m.HostFailed
+    ) -> Saved | Unsaved | None:
+        """A host has stored its part of a cut, or not; returns what has become of the cut."""
+        host, step = event.asked.host, int(asked.step)
+        if isinstance(event, m.HostFailed):
+            return self._failed(host, asked, event.reason, event.code)
+        if not self._network.ready:
+            return None
+        try:
+            cut = self._cuts.host_stored(host, asked.epoch, step, dict(event.reply.states))
+        except StatesDiffer as error:
+            self._cuts.forget_storing()
+            if self._checked is None:
+                self._network.one_has_lied(step, tuple(error.digests))
+            else:
+                self._checked.states_differ(step, error)
+            return None
+        except ValueError as error:
+            self._network.hosts.shun(host, self._network.now)
+            return self._failed(host, asked, str(error), 0)
+        if cut is None:
+            return None
+        if self._checked is not None:
+            self._checked.states_agree(cut)
+        return Saved(cut.step)
+
+    def _failed(
+        self, host: str, asked: vnode_pb2.SaveRequest, reason: str, code: int
+    ) -> Unsaved | None:
+        network, step = self._network, int(asked.step)
+        if not self._cuts.is_for(asked.epoch, step):
+            return None
+        if code == NO_MEMORY:
+            # A new epoch would not free space, and would lose the steps since the last cut.
+            self._cuts.forget_storing()
+            self._hindered(reason)
+            return Unsaved(step)
+        if code == STATE_LOST:
+            network.lost.reported(network.committed_step, network.epoch, reason, network.now)
+            host = ""
+        network.trouble(f"the cut at step {step} failed: {reason}", host)
+        return None
+
+    # The log
+
+    def entry(self) -> common_pb2.Signed | None:
+        """The commit that is to be appended to the log, if any."""
+        network, cut = self._network, self._cuts.stored
+        if cut is None or self.retry_at is not None:
+            return None
+        mine = network.history.orchestrator == network.key.peer_id
+        if not mine or not cut.epoch == network.epoch == network.history.epoch:
+            self._cuts.forget_stored()
+            return None
+        result, journal, losses = cut.result, None, None
+        if not network.hosts.earlier:
+            losses = self._journal.losses(network.committed_step, cut.step, network.fingerprint)
+            self._signed = self._journal.statements(cut.step)
+            journal = reference(self._signed, _holders(cut.states))
+        entry = new_commit(
+            network.history,
+            network.key,
+            cut.step,
+            cut.states,
+            result=None if result is None else (result.loss, result.correct, result.samples),
+            keepers=network.next_keepers,
+            feeder=cut.feeder,
+            losses=losses,
+            journal=journal,
+        )
+        try:
+            check_new_entry(entry, network.history)
+        except RemoteError as error:  # it is in the log already, or can never be
+            network.note("cut_dropped", step=cut.step, reason=str(error))
+            self._cuts.forget_stored()
+            return None
+        return entry
+
+    def committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
+        """The log has a new commit of ours; `before` are the states of the one before."""
+        network, step = self._network, self._network.committed_step
+        if self._cuts.stored is not None and self._cuts.stored.step <= step:
+            self._cuts.forget_stored()
+        network.uncommitted = ""
+        self._keep_journal()
+        self._retain(before)
+        committed = orchestrator_pb2.Committed(step=step)
+        network.tell_feeder(orchestrator_pb2.TrainEvent(committed=committed))
+        slot = network.history.next_slot - 1
+        network.note("committed", step=step, epoch=network.epoch, slot=slot)
+
+    def not_committed(self, reason: str) -> None:
+        """The log has no majority. Steps continue, and are committed when it has one again."""
+        self.retry_at = None  # it is retried before the next claim
+        if self._network.ready:
+            self.retry_at = self._network.now + COMMIT_RETRY_S
+            self._hindered(reason)
+
+    def _hindered(self, reason: str) -> None:
+        """Steps can't be committed for now."""
+        network, is_known = self._network, bool(self._network.uncommitted)
+        network.uncommitted = reason
+        if not is_known:
+            network.note("uncommitted", reason=reason, step=network.committed_step)
+            self.tell_uncommitted()
+
+    def tell_uncommitted(self) -> None:
+        """Tells the feeder if steps cannot be committed for now."""
+        network = self._network
+        if network.uncommitted:
+            uncommitted = orchestrator_pb2.Uncommitted(
+                step=network.committed_step, reason=network.uncommitted
+            )
+            event = orchestrator_pb2.TrainEvent(uncommitted=uncommitted)
+            network.tell_feeder(event)
+
+    # What others keep
+
+    def retain_again(self) -> None:
+        """Tells holders again which states to keep: one that was off may not know it."""
+        before = self._network.history.before
+        self._retain({} if before is None else before.states)
+
+    def _retain(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
+        """Tells holders which states they still have to keep; see `Cuts.to_retain`.
+
+        `before`: the states of the commit before the last.
+        """
+        network, history = self._network, self._network.history
+        claim = history.entry(history.claims[-1][0])
+        assert claim is not None
+        job, earlier = history.job, history.commits.commits[:-2]
+        kept = () if job is None else job.kept
+        spare = [ref for commit in earlier for ref in commit.states.values()]
+        spare += history.journals
+        told, digests, unneeded = self._cuts.to_retain(before, network.states, kept, spare)
+        # With the claim, a holder that does not know the network can check its log.
+        request = vnode_pb2.RetainRequest(
+            network_id=network.network_id, digests=digests, spare=unneeded, claim=claim
+        )
+        network.out += [m.AskHost(peer, request, RETAIN_TIMEOUT_S) for peer in told]
+
+    def _keep_journal(self) -> None:
+        """Has peers keep what hosts have signed up to the last commit."""
+        history, signed = self._network.history, self._signed
+        journal = None if history.commit is None else history.commit.journal
+        if journal is not None and signed and journal.digest == sha256(signed):
+            self._network.out.append(m.KeepJournal(tuple(journal.holders), signed))
+        self._signed = b""
+        self._journal.forget(self._network.committed_step)
+
+
+def _holders(states: Mapping[str, common_pb2.BlobRef]) -> tuple[str, ...]:
+    """Some of those who have a cut."""
+    holders = dict.fromkeys(holder for ref in states.values() for holder in ref.holders)
+    return tuple(sorted(holders)[:HOLDERS])

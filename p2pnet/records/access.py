@@ -1,0 +1,151 @@
+"""Who may train a network, ask it, and have its weights. Pure.
+
+The owner says so in the spec's `access`, which the signed manifest covers, and later in the
+network's log (`p2pnet.log.history`). Each orchestrator and host checks it by the keys that a caller
+has proven (`p2pnet.net.rpc.authentication`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from p2pnet.base import keys
+from p2pnet.errors import MalformedError, SpecError
+
+TRAIN, INFER, EXPORT = USES = ("train", "infer", "export")
+ANYONE, OWNER = "anyone", "owner"
+PEERS_MAX = 64
+AUTHORITIES_MAX = 8
+REVOKED_MAX = 128
+TICKET_MS_MAX = 365 * 86400 * 1000  # for so long a ticket can be valid
+_WORDS = {TRAIN: "train it", INFER: "use it", EXPORT: "have its weights"}
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """Who may train a network, ask it for outputs, and fetch its weights.
+
+    Each is `anyone`, `owner`, or peer ids, sorted, with spaces between them.
+
+    `revoked`: peer ids, with when the owner has revoked their tickets, in ms since 1970; sorted.
+
+    Under a charter: `governors` (peer ids) may do all that the owner may, and if there are
+    `datasets` (ids), only jobs on these train the network.
+    """
+
+    train: str = ANYONE
+    infer: str = ANYONE
+    export: str = ANYONE
+    revoked: tuple[tuple[str, int], ...] = ()
+    governors: tuple[str, ...] = ()
+    datasets: tuple[str, ...] = ()
+
+    def check(self) -> None:
+        """Raises SpecError for anything else."""
+        for use, who in self._by_use():
+            peers = [] if who in (ANYONE, OWNER) else who.split(" ")
+            if len(peers) > PEERS_MAX:
+                raise SpecError(f"access: {use} names {len(peers)} peers, more than {PEERS_MAX}")
+            for peer_id in peers:
+                try:
+                    keys.public_key_of(peer_id)
+                except MalformedError:
+                    raise _unknown(use, peer_id) from None
+        if len(self.revoked) > REVOKED_MAX:
+            raise SpecError(f"the tickets of at most {REVOKED_MAX} peers can be revoked in a year")
+
+    def changed(self, given: Mapping[str, object]) -> Access:
+        """With what a user wrote for some uses, as in a spec; raises SpecError."""
+        for use in given:
+            if use not in USES:
+                raise SpecError(f"access has the unknown key {use!r}: it takes {', '.join(USES)}")
+        changes: dict[str, Any] = {use: _who(use, who) for use, who in given.items()}
+        access = replace(self, **changes)
+        access.check()
+        return access
+
+    def without_tickets(self, peer_id: str, at_ms: int) -> Access:
+        """With the tickets revoked that a peer has got until then."""
+        known = {peer: at for peer, at in self.revoked if at > at_ms - TICKET_MS_MAX}
+        access = replace(self, revoked=tuple(sorted({**known, peer_id: at_ms}.items())))
+        access.check()
+        return access
+
+    def shown(self) -> dict[str, str | list[str]]:
+        """As a user would write it."""
+        return {
+            use: who if who in (ANYONE, OWNER) else who.split(" ") for use, who in self._by_use()
+        }
+
+    def _by_use(self) -> list[tuple[str, str]]:
+        return [(use, getattr(self, use)) for use in USES]
+
+    def refuse(
+        self,
+        use: str,
+        name: str,
+        owner: bytes,
+        proven: Sequence[str],
+        ticketed: Container[str] = (),
+    ) -> str:
+        """Why a caller with these peer ids may not use network `name`; "" if it may.
+
+        `use`: one of `USES`; `owner`: the owner's public key; `ticketed`: uses for which the caller
+        has tickets.
+        """
+        who: str = getattr(self, use)
+        if who == ANYONE or use in ticketed:
+            return ""
+        allowed = (keys.peer_id_of(owner), *self.governors, *who.split(" "))
+        if any(peer_id in allowed for peer_id in proven):
+            return ""
+        role = "governors" if self.governors else "owner"
+        others = "" if who == OWNER else f", and peers that the {role} named,"
+        return f"only the {role} of {name}{others} may {_WORDS[use]}"
+
+    def refuse_data(self, name: str, dataset_id: str = "") -> str:
+        """Why network `name` may not be trained on a dataset; "" if it may.
+
+        Without `dataset_id`: on batches that a caller sends, which nobody can verify.
+        """
+        if not self.datasets or dataset_id in self.datasets:
+            return ""
+        more = " (`p2pnet charter show` lists others)" if self.datasets[1:] else ""
+        return (
+            f"the charter of {name} allows training only on the datasets that it lists: use "
+            f"`p2pnet train {name} --data {self.datasets[0]}`{more}"
+        )
+
+
+def check_authorities(trusted: str) -> None:
+    """Checks `Settings.trusted`; raises SpecError."""
+    names = trusted.split(" ") if trusted else []
+    if len(names) > AUTHORITIES_MAX or names != sorted(dict.fromkeys(names)):
+        raise SpecError(f"trust names at most {AUTHORITIES_MAX} authorities, each once")
+    for name in names:
+        try:
+            keys.public_key_of(name)
+        except MalformedError:
+            raise SpecError(
+                f"trust takes authorities as `p2pnet trust keygen` prints them, not {name[:80]!r}"
+            ) from None
+
+
+def _who(use: str, given: object) -> str:
+    names = given.split() if isinstance(given, str) else given
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+        raise _unknown(use, given)
+    words = [name.lower() for name in names]
+    if ANYONE in words:
+        return ANYONE
+    peers = (name for name, word in zip(names, words, strict=True) if word != OWNER)
+    return " ".join(sorted(dict.fromkeys(peers))) or OWNER
+
+
+def _unknown(use: str, given: object) -> SpecError:
+    return SpecError(
+        f"access: {use} must be {ANYONE}, {OWNER}, or peer ids as `p2pnet members` lists them, "
+        f"not {repr(given)[:80]}"
+    )

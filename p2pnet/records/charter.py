@@ -1,0 +1,240 @@
+"""Charters: what a community decides of a model, by governors who can change. Pure.
+
+A charter is a service (`p2pnet.records.service`) whose list says more: who may use the model, what
+it is trained on, and which weights are released. Each decision is a new list, which names the one
+before by its digest. Its version is the time when it was proposed: so no two are alike by chance,
+and of two decisions that did not know of each other the later one holds.
+
+Governors change as the root keys of The Update Framework do (theupdateframework.github.io, "5.3
+Update the root role"): the first list of new ones needs the threshold of those before, too. It is
+found under the ids of both, so who follows the old ones goes on with the new ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pnet.base import keys
+from p2pnet.base.keys import peer_id_of
+from p2pnet.errors import MalformedError, SpecError
+from p2pnet.records.access import ANYONE, EXPORT, INFER, TRAIN, Access
+from p2pnet.records.manifest import check_name, check_network_id
+from p2pnet.v1.records_pb2 import Charter, Governors, Origin, Release, ServiceManifest
+
+PAYLOAD_BYTES_MAX = 12 << 10  # with the signatures of 32 governors it fits into a DHT record
+DATASETS_MAX = 16
+WHY_CHARS_MAX = 200
+CREDITS_MAX = 64  # hosts whose work before a fork is remembered
+LAPSE_MS_MAX = 90 * 86400 * 1000
+LAPSE_MS = 14 * 86400 * 1000
+VERSION_MAX = 2**53  # milliseconds
+_KEY_BYTES = 32
+_RELEASE_KEY_BYTES = (0, 33)
+_DIGEST_CHARS = 64
+
+
+def check(manifest: ServiceManifest) -> None:
+    """Raises MalformedError if a charter's own part is out of range."""
+    charter = manifest.charter
+    is_first = begins(manifest)
+    if manifest.ByteSize() > PAYLOAD_BYTES_MAX:
+        raise MalformedError(f"a charter has at most {PAYLOAD_BYTES_MAX >> 10} KiB")
+    if manifest.version != manifest.issued_at_ms or manifest.version >= VERSION_MAX:
+        raise MalformedError("a charter's version is not the time when it was proposed")
+    if not 1 <= charter.begun_at_ms <= manifest.version:
+        raise MalformedError("a charter does not say since when it has its governors")
+    if len(charter.previous) != (32 if not is_first or charter.origin.charter_id else 0):
+        raise MalformedError("a charter does not name the list before it")
+    if charter.HasField("before"):
+        _check_before(manifest, charter.before)
+    if charter.proposer not in (*manifest.governors, *charter.before.keys):
+        raise MalformedError("a charter's list is not proposed by one of its governors")
+    if not 0 < charter.lapses_at_ms - manifest.issued_at_ms <= LAPSE_MS_MAX:
+        raise MalformedError(f"a proposal lapses within {LAPSE_MS_MAX // 86_400_000} days")
+    if len(charter.why) > WHY_CHARS_MAX or not charter.why.isprintable():
+        raise MalformedError(f"a reason has up to {WHY_CHARS_MAX} printable characters")
+    if len(charter.release_key) not in _RELEASE_KEY_BYTES:
+        raise MalformedError("a release key is a compressed P-256 key of 33 bytes")
+    _check_use(charter)
+    _check_origin(charter.origin, is_first=is_first)
+
+
+def begins(manifest: ServiceManifest) -> bool:
+    """Whether it is the first list of a charter."""
+    charter = manifest.charter
+    return bool(charter.begun_at_ms == manifest.version and not charter.HasField("before"))
+
+
+def _check_before(manifest: ServiceManifest, before: Governors) -> None:
+    if manifest.charter.begun_at_ms != manifest.version:
+        raise MalformedError("a charter's new governors begin with their first list")
+    known = list(before.keys)
+    if known != sorted(set(known)) or any(len(key) != _KEY_BYTES for key in known):
+        raise MalformedError("a charter's governors before must be keys, sorted and unique")
+    if not 1 <= before.threshold <= len(known):
+        raise MalformedError("a charter's threshold before is out of range")
+    if not 1 <= before.begun_at_ms < manifest.charter.begun_at_ms:
+        raise MalformedError("a charter's new governors begin after those before")
+    if (known, before.threshold) == (list(manifest.governors), manifest.threshold):
+        raise MalformedError("a charter's new governors are those before")
+
+
+def _check_use(charter: Charter) -> None:
+    try:
+        access_of(charter).check()
+    except SpecError as error:
+        raise MalformedError(str(error)) from None
+    datasets = list(charter.datasets)
+    if len(datasets) > DATASETS_MAX or datasets != sorted(set(datasets)):
+        raise MalformedError(f"a charter names up to {DATASETS_MAX} datasets, sorted, each once")
+    for dataset_id in datasets:
+        check_network_id(dataset_id)
+    if charter.HasField("release"):
+        release = charter.release
+        check_name("release", release.name)
+        check_network_id(release.network_id)
+        check_network_id(release.of)
+        if len(release.model_digest) != _DIGEST_CHARS:
+            raise MalformedError("a release has no digest of its weights")
+
+
+def _check_origin(origin: Origin, *, is_first: bool) -> None:
+    if not origin.ByteSize():
+        return
+    if not is_first or len(origin.credits) > CREDITS_MAX:
+        raise MalformedError("only the first list of a fork says where it comes from")
+    check_network_id(origin.network_id)
+    if origin.charter_id:
+        check_network_id(origin.charter_id)
+    for credit in origin.credits:
+        keys.public_key_of(credit.peer_id)
+
+
+def access_of(charter: Charter) -> Access:
+    """Who may use the model."""
+    return Access(charter.train or ANYONE, charter.infer or ANYONE, charter.export or ANYONE)
+
+
+# Writing lists
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What a proposal changes; None and () leave things as they are.
+
+    Attributes:
+        add, remove: governors' public keys. Who is added may also submit networks.
+        access: by use, as in a spec.
+        datasets: ids of what the model is trained on, instead of those before.
+        networks, drop: ids of networks that volunteers host, or no longer.
+        release_key: P-256, compressed.
+    """
+
+    add: tuple[bytes, ...] = ()
+    remove: tuple[bytes, ...] = ()
+    threshold: int | None = None
+    access: Mapping[str, object] | None = None
+    datasets: tuple[str, ...] | None = None
+    networks: tuple[str, ...] = ()
+    drop: tuple[str, ...] = ()
+    release: Release | None = None
+    release_key: bytes | None = None
+
+
+NOTHING = Changes()
+
+
+def following(
+    payload: bytes,
+    changes: Changes,
+    *,
+    proposer: bytes,
+    now_ms: int,
+    why: str = "",
+    lapse_ms: int = LAPSE_MS,
+) -> ServiceManifest:
+    """The list that would replace another one, with some changes.
+
+    Raises:
+        SpecError: invalid access.
+    """
+    manifest = ServiceManifest.FromString(payload)
+    charter = manifest.charter
+    before = Governors(
+        threshold=manifest.threshold, keys=manifest.governors, begun_at_ms=charter.begun_at_ms
+    )
+    # Later than the list before, whatever this machine's clock says.
+    manifest.issued_at_ms = manifest.version = max(now_ms, manifest.version + 1)
+    charter.previous, charter.proposer, charter.why = keys.sha256(payload), proposer, why
+    charter.lapses_at_ms = manifest.issued_at_ms + lapse_ms
+    charter.ClearField("origin")
+    charter.ClearField("before")
+    now = sorted({*manifest.governors, *changes.add} - {*changes.remove})
+    if changes.threshold is not None:
+        manifest.threshold = changes.threshold
+    if (now, manifest.threshold) != (list(before.keys), before.threshold):
+        charter.before.CopyFrom(before)
+        charter.begun_at_ms = manifest.issued_at_ms
+        _replace(manifest.governors, now)
+        _replace(manifest.owners, {*manifest.owners, *changes.add} - {*changes.remove})
+    apply(manifest, changes)
+    return manifest
+
+
+def apply(manifest: ServiceManifest, changes: Changes) -> None:
+    """Changes all but the governors; raises SpecError for invalid access."""
+    charter = manifest.charter
+    access = access_of(charter).changed(changes.access or {})
+    charter.train, charter.infer, charter.export = (
+        "" if who == ANYONE else who for who in (access.train, access.infer, access.export)
+    )
+    if changes.datasets is not None:
+        _replace(charter.datasets, changes.datasets)
+    networks = {*manifest.networks, *changes.networks} - {*changes.drop}
+    if changes.release is not None:  # volunteers host it instead of the one before
+        networks -= {charter.release.network_id}
+        networks |= {changes.release.network_id, changes.release.of}
+        charter.release.CopyFrom(changes.release)
+    _replace(manifest.networks, networks)
+    if changes.release_key is not None:
+        charter.release_key = changes.release_key
+
+
+def _replace(field: Any, values: Iterable[Any]) -> None:
+    values = sorted(set(values))
+    del field[:]
+    field.extend(values)
+
+
+# For people
+
+
+def shown(manifest: ServiceManifest) -> dict[str, Any]:
+    """What a charter says, without what only its signatures need."""
+    charter = manifest.charter
+    access = access_of(charter).shown()
+    return {
+        "governors": [peer_id_of(key) for key in manifest.governors],
+        "threshold": manifest.threshold,
+        **{use: access[use] for use in (TRAIN, INFER, EXPORT)},
+        "datasets": list(charter.datasets),
+        "release": release_shown(charter.release) if charter.HasField("release") else None,
+        "networks": list(manifest.networks),
+        "owners": [peer_id_of(key) for key in manifest.owners],
+        "release_key": charter.release_key.hex() or None,
+    }
+
+
+def release_shown(release: Release) -> dict[str, Any]:
+    """What a charter says of a release."""
+    fields = "model_digest", "name", "network_id", "of", "step"
+    return {key: getattr(release, key) for key in fields}
+
+
+def differences(was: bytes | None, payload: bytes) -> dict[str, tuple[Any, Any]]:
+    """What a list changes, by what `shown` calls it: as it is, and as it would be."""
+    now = shown(ServiceManifest.FromString(payload))
+    before = dict.fromkeys(now) if was is None else shown(ServiceManifest.FromString(was))
+    return {key: (before[key], now[key]) for key in now if before[key] != now[key]}

@@ -1,0 +1,213 @@
+"""What governors do with a charter: they propose, sign and object. Pure.
+
+A signature cannot be taken back. So governors sign no proposal that does not follow what holds, and
+of two that did not know of each other the later one wins (`p2pnet.records.charter`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+
+from p2pnet.base import keys
+from p2pnet.base.keys import KeyPair, short
+from p2pnet.errors import MalformedError, NotFoundError, UsageError
+from p2pnet.features.governance.list_store import Lists
+from p2pnet.records import charter as charters
+from p2pnet.records import service as services
+from p2pnet.records.charter import NOTHING, Changes
+from p2pnet.records.proposals import board_id, has_lapsed, joined, open_any, version_id
+from p2pnet.records.service import Service, check_manifest, missing, objection_terms
+from p2pnet.v1.records_pb2 import Charter, Objection, Origin, ServiceManifest, SignedService
+
+AHEAD_MS_MAX = 3600 * 1000  # how wrong governors' clocks may be
+SHORT = 8  # digits of an id that people type
+
+
+class Stage(StrEnum):
+    """What has become of a proposal."""
+
+    OPEN = "open"
+    DECIDED = "decided"
+    REJECTED = "rejected"  # too many governors are against it
+    OVERTAKEN = "overtaken"  # something else was decided
+    LAPSED = "lapsed"
+
+
+_WHY_NOT = {
+    Stage.DECIDED: "it is decided already",
+    Stage.REJECTED: "too many governors are against it: propose something else",
+    Stage.OVERTAKEN: "something else was decided since it was proposed: propose it again",
+    Stage.LAPSED: "it was not decided in time: propose it again",
+}
+
+
+class Governed:
+    """A charter as one machine knows it.
+
+    Attributes:
+        newest: its lists, as they look to who follows it from its beginning.
+        proposals: those that its present governors decide, the latest first.
+    """
+
+    def __init__(self, lists: Lists, charter_id: str) -> None:
+        self.charter_id = charter_id
+        self.newest = lists.newest(charter_id)
+        self.proposals = lists.of(board_id(self.newest.found_by))
+
+    @property
+    def standing(self) -> Sequence[Service]:
+        """Its newest list; none before the first, two if governors have contradicted themselves."""
+        return self.newest.standing
+
+    def stage_of(self, proposal: Service, now_ms: int) -> Stage:
+        """What has become of a proposal."""
+        assert proposal.charter is not None
+        if not missing(proposal):
+            return Stage.DECIDED
+        digests = [keys.sha256(it.payload) for it in self.standing]
+        if digests and proposal.charter.previous not in digests:
+            return Stage.OVERTAKEN
+        if has_lapsed(proposal, now_ms):
+            return Stage.LAPSED
+        for _, threshold, governors in proposal.quorums:
+            if sum(key not in proposal.objections for key in governors) < threshold:
+                return Stage.REJECTED
+        return Stage.OPEN
+
+    def find(self, text: str) -> Service:
+        """The proposal whose id begins so; raises NotFoundError."""
+        found = [it for it in self.proposals if version_id(it.payload).startswith(text)]
+        if len(found) != 1:
+            what = "several proposals begin" if found else "there is no proposal that begins"
+            raise NotFoundError(f"{what} with {text!r}: `p2pnet proposals` lists them")
+        return found[0]
+
+    def check_governor(self, governor: KeyPair) -> None:
+        """Raises UsageError unless the charter has begun, and this is one of its governors."""
+        if not self.standing:
+            raise NotFoundError(
+                f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
+                "first list, see `p2pnet proposals`"
+            )
+        _check_governor(self.standing[0].name, [self.standing[0].governors], governor)
+
+    def propose(
+        self,
+        governor: KeyPair,
+        changes: Changes,
+        now_ms: int,
+        *,
+        why: str = "",
+        lapse_ms: int = charters.LAPSE_MS,
+    ) -> SignedService:
+        """A new proposal, signed by who makes it.
+
+        Raises:
+            UsageError: it changes nothing or is invalid, or this is no governor; says why.
+        """
+        self.check_governor(governor)
+        last = self.standing[0]
+        manifest = charters.following(
+            last.payload, changes, proposer=governor.public_key, now_ms=now_ms, why=why,
+            lapse_ms=lapse_ms,
+        )  # fmt: skip
+        payload = _checked(manifest)
+        if not charters.differences(last.payload, payload):
+            raise UsageError("this changes nothing: say what is to be different")
+        return self.sign(SignedService(payload=payload), governor, now_ms)
+
+    def sign(self, signed: SignedService, governor: KeyPair, now_ms: int) -> SignedService:
+        """Adds a governor's signature to a proposal; signing twice changes nothing.
+
+        Raises:
+            UsageError: it is not for this governor to sign, or not now; says why.
+        """
+        proposal, me = services.open_draft(signed), governor.public_key
+        if me in proposal.signers:
+            return signed
+        name = version_id(proposal.payload)[:SHORT]
+        _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
+        if (stage := self.stage_of(proposal, now_ms)) is not Stage.OPEN:
+            raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
+        if proposal.version > now_ms + AHEAD_MS_MAX:  # nothing could replace it until then
+            raise UsageError(f"{name} cannot be signed: it is from the future; compare your clocks")
+        for other in self.proposals:
+            if other.version == proposal.version and me in other.signers:
+                raise UsageError(
+                    f"{name} cannot be signed: you have signed another one of the same time, and "
+                    "nobody could say which of the two holds; have this one proposed again"
+                )
+        mine = services.sign(signed.payload, governor)
+        return joined(signed, SignedService(payload=signed.payload, signatures=[mine]))
+
+
+def begin(
+    name: str,
+    governors: Sequence[bytes],
+    threshold: int,
+    founder: KeyPair,
+    now_ms: int,
+    *,
+    why: str = "",
+    changes: Changes = NOTHING,
+    origin: Origin | None = None,
+    previous: bytes = b"",
+) -> SignedService:
+    """The first list of a charter, signed by its founder, for the other governors to sign.
+
+    `origin`, `previous`: of a fork, where it comes from, and the digest of the list that it left.
+    Raises UsageError if it is invalid.
+    """
+    known = sorted(set(governors))
+    manifest = ServiceManifest(
+        name=name, version=now_ms, threshold=threshold, governors=known, owners=known,
+        issued_at_ms=now_ms,
+        charter=Charter(
+            begun_at_ms=now_ms, previous=previous, proposer=founder.public_key, why=why,
+            origin=origin, lapses_at_ms=now_ms + charters.LAPSE_MS,
+        ),
+    )  # fmt: skip
+    charters.apply(manifest, changes)
+    payload = _checked(manifest)
+    return SignedService(payload=payload, signatures=[services.sign(payload, founder)])
+
+
+def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
+    """Adds a governor's word against a proposal.
+
+    Raises:
+        UsageError: this is no governor, or has signed it; or it is decided.
+        MalformedError: the reason is empty, or too long.
+    """
+    proposal = open_any(signed)
+    _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
+    if governor.public_key in proposal.signers or not missing(proposal):
+        raise UsageError(
+            "you have signed it, or enough others have, and signatures cannot be taken back: "
+            "propose something else instead"
+        )
+    by = governor.sign(services.OBJECTION, objection_terms(proposal.payload, why))
+    mine = Objection(public_key=by.public_key, why=why, signature=by.signature)
+    said = {it.public_key: it for it in signed.objections} | {by.public_key: mine}
+    return SignedService(
+        payload=signed.payload,
+        signatures=signed.signatures,
+        objections=[said[key] for key in sorted(said)],
+    )
+
+
+def _checked(manifest: ServiceManifest) -> bytes:
+    try:
+        check_manifest(manifest)
+    except MalformedError as error:
+        raise UsageError(f"invalid charter: {error}") from None
+    return manifest.SerializeToString(deterministic=True)
+
+
+def _check_governor(name: str, sets: Iterable[Sequence[bytes]], governor: KeyPair) -> None:
+    if not any(governor.public_key in who for who in sets):
+        raise UsageError(
+            f"only its governors decide on {name}, and your key {short(governor.peer_id)} "
+            "is none of theirs: `p2pnet charter show` lists them"
+        )

@@ -1,0 +1,108 @@
+"""Credentials: an authority states that it knows who runs a host, which is then checked less. Pure.
+
+A host carries its credentials in its advert. What an authority has revoked is a service's list
+(`p2pnet.records.service`) of the name REVOKED, signed by the authority alone: its `owners` are the
+keys of these hosts. Peers that have seen it never forget it
+(`p2pnet.features.governance.list_store`).
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from functools import lru_cache
+from pathlib import Path
+
+from p2pnet.base import keys
+from p2pnet.base.datadir import read_whole
+from p2pnet.base.keys import KeyPair, parse_canonical, parse_message
+from p2pnet.base.text import decode_text
+from p2pnet.errors import (
+    ForgedError,
+    NewerError,
+    RemoteError,
+    ResourceError,
+    UsageError,
+)
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.service import REVOKED, open_service, service_id_of
+from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
+
+CREDENTIALS_MAX = 4  # of a host
+BYTES_MAX = 512
+FILE_BYTES_MAX = 4 << 10
+
+
+def issue(authority: KeyPair, peer_id: str, issued_at_ms: int, valid_ms: int) -> common_pb2.Signed:
+    """A credential for a host. Raises MalformedError if `peer_id` is none."""
+    keys.public_key_of(peer_id)
+    credential = gossip_pb2.Credential(
+        peer_id=peer_id, issued_at_ms=issued_at_ms, expires_at_ms=issued_at_ms + valid_ms
+    )
+    return authority.sign(keys.CREDENTIAL, credential.SerializeToString(deterministic=True))
+
+
+@lru_cache(maxsize=8192)
+def open_credential(data: bytes, peer_id: str) -> tuple[str, int]:
+    """The authority of a host's credential, and when it expires, in ms since 1970.
+
+    Raises:
+        MalformedError: it is none.
+        ForgedError: it is invalid, or another host's.
+    """
+    signed = parse_message(common_pb2.Signed, data)
+    credential = parse_canonical(gossip_pb2.Credential, signed.payload, BYTES_MAX)
+    authority = keys.verify(keys.CREDENTIAL, signed)
+    if credential.peer_id != peer_id:
+        raise ForgedError(f"a credential is {credential.peer_id}'s, not {peer_id}'s")
+    return authority, credential.expires_at_ms
+
+
+def authorities_of(credentials: Sequence[bytes], peer_id: str, now_ms: int) -> tuple[str, ...]:
+    """The authorities that vouch for a host now; invalid credentials do not count."""
+    found: dict[str, None] = {}
+    for data in credentials[:CREDENTIALS_MAX]:
+        try:
+            authority, expires_at_ms = open_credential(data, peer_id)
+        except RemoteError:
+            continue
+        if now_ms < expires_at_ms:
+            found[authority] = None
+    return tuple(found)
+
+
+def read_credential(path: Path) -> bytes:
+    """Reads a credential from a file, as `p2pnet trust issue` prints it; raises UsageError."""
+    try:
+        text = decode_text(read_whole(path, FILE_BYTES_MAX) or b"")
+        data = base64.b64decode("".join(text.split()), validate=True)
+        signed = parse_message(common_pb2.Signed, data)
+        open_credential(data, parse_message(gossip_pb2.Credential, signed.payload).peer_id)
+    except NewerError as error:
+        raise UsageError(f"{path}: {error}") from None
+    except (ValueError, RemoteError, ResourceError):
+        raise UsageError(
+            f"{path} has no credential: save there what `p2pnet trust issue PEER` prints"
+        ) from None
+    return data
+
+
+def revocations_id(authority: str) -> str:
+    """The id of the list of what an authority has revoked."""
+    return service_id_of(REVOKED, 1, [keys.public_key_of(authority)])
+
+
+def revoked(authority: str, found: Sequence[OpenRecord]) -> frozenset[str]:
+    """The peer ids that any of these lists names: see `p2pnet.features.governance.list_store`."""
+    list_id = revocations_id(authority)
+    lists = [
+        open_service(record.content)
+        for record in found
+        if isinstance(record.content, records_pb2.SignedService)
+    ]
+    return frozenset(
+        keys.peer_id_of(owner)
+        for each in lists
+        if each.service_id == list_id
+        for owner in each.owners
+    )

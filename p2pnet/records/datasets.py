@@ -1,0 +1,114 @@
+"""Datasets: training data that peers keep, as a signed statement of its owner names it. Pure.
+
+Samples are divided into parts, each a file of its own with its digest: so it may come from anybody.
+Who keeps all parts says so in the DHT, under the dataset's id and name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pnet.base import keys
+from p2pnet.base.keys import KeyPair, parse_canonical
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.records.keyspace import dataset_key, dataset_name_key
+from p2pnet.records.manifest import check_name, check_network_id
+from p2pnet.v1 import common_pb2, records_pb2
+
+PARTS_MAX = 256  # their digests take 8 KiB of a record's 16
+PART_BYTES_MAX = 64 << 20
+PAYLOAD_BYTES_MAX = 14 << 10
+SOURCE_CHARS_MAX = 512
+DIMS_MAX = 8
+SAMPLES_MAX = 2**48
+DTYPES = ("float32", "int64", "uint8")
+
+
+@dataclass(frozen=True, slots=True)
+class OpenDataset:
+    """A valid dataset, with its id and its signed form."""
+
+    dataset_id: str
+    about: records_pb2.Dataset
+    signed: common_pb2.Signed
+
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        """Where the DHT has who keeps it."""
+        by_name = (dataset_name_key(self.about.name),) if self.about.name else ()
+        return (dataset_key(self.dataset_id), *by_name)
+
+
+def sign_dataset(
+    owner: KeyPair,
+    *,
+    name: str,
+    samples: int,
+    part_samples: int,
+    parts: Sequence[bytes],
+    size_bytes: int,
+    columns: Sequence[records_pb2.Column],
+    source: str,
+    now_ms: int,
+    expires_at_ms: int = 0,
+) -> OpenDataset:
+    """A new dataset; raises MalformedError if a value is out of range."""
+    about = records_pb2.Dataset(
+        owner=owner.public_key,
+        name=name,
+        samples=samples,
+        part_samples=part_samples,
+        parts=parts,
+        size_bytes=size_bytes,
+        columns=columns,
+        source=source[:SOURCE_CHARS_MAX],
+        created_at_ms=now_ms,
+        expires_at_ms=expires_at_ms,
+    )
+    return open_dataset(owner.sign(keys.DATASET, about.SerializeToString(deterministic=True)))
+
+
+def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
+    """Opens and checks a dataset.
+
+    Raises:
+        ForgedError: it is not signed by its owner.
+        MalformedError: it is none, or a value is out of range.
+    """
+    about = parse_canonical(records_pb2.Dataset, signed.payload, PAYLOAD_BYTES_MAX)
+    keys.verify(keys.DATASET, signed)
+    if about.owner != signed.public_key:
+        raise ForgedError("a dataset is not signed by its owner")
+    if about.name:
+        check_name("dataset", about.name)
+    if not 1 <= about.part_samples <= about.samples <= SAMPLES_MAX:
+        raise MalformedError("a dataset has no samples, or too many")
+    parts = -(-about.samples // about.part_samples)
+    if len(about.parts) != parts or parts > PARTS_MAX or {*map(len, about.parts)} != {32}:
+        raise MalformedError(f"a dataset has up to {PARTS_MAX} parts, each with its digest")
+    if about.size_bytes > parts * PART_BYTES_MAX or len(about.source) > SOURCE_CHARS_MAX:
+        raise MalformedError("a dataset is too large, or has too long a source")
+    if len(about.columns) != 2 or any(
+        column.dtype not in DTYPES or len(column.shape) > DIMS_MAX for column in about.columns
+    ):
+        raise MalformedError(f"a dataset has samples and targets, each {' or '.join(DTYPES)}")
+    return OpenDataset(keys.sha256(signed.payload)[:16].hex(), about, signed)
+
+
+def sign_drop(owner: KeyPair, dataset_id: str) -> common_pb2.Signed:
+    """The owner's statement that nobody needs to keep a dataset any more."""
+    drop = records_pb2.DatasetDrop(dataset_id=dataset_id)
+    return owner.sign(keys.DATASET_DROP, drop.SerializeToString(deterministic=True))
+
+
+def open_drop(signed: common_pb2.Signed) -> tuple[str, bytes]:
+    """The id of the dataset that is given up, and the public key of who has signed that.
+
+    Raises:
+        ForgedError, MalformedError: it is no such statement.
+    """
+    drop = parse_canonical(records_pb2.DatasetDrop, signed.payload, 128)
+    keys.verify(keys.DATASET_DROP, signed)
+    check_network_id(drop.dataset_id)
+    return drop.dataset_id, signed.public_key

@@ -1,0 +1,190 @@
+"""Manifests: the terms that a network's owner signs; creating and checking them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pnet.base import keys
+from p2pnet.base.keys import KeyPair, parse_canonical
+from p2pnet.errors import ForgedError, MalformedError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.records.keyspace import name_key, peer_position, position
+from p2pnet.v1 import common_pb2, records_pb2
+
+MANIFEST_BYTES_MAX = 8 << 10
+NAME_CHARS_MAX = 64
+ORCHESTRATORS_MAX = 64
+KEEPERS_MAX = 9
+STATE_URL_CHARS_MAX = 512
+STATE_SCHEMES = ("file://", "s3://")
+_WALL_MS_MAX = 2**53
+_NONCE_BYTES_MAX = 64
+_NETWORK_ID = re.compile(r"[0-9a-f]{32}")
+
+
+def network_id_of(signed_manifest: common_pb2.Signed) -> str:
+    """A network's id: the first 16 bytes of the SHA-256 of the manifest's payload, as hex."""
+    return keys.sha256(signed_manifest.payload)[:16].hex()
+
+
+def is_network_id(text: str) -> bool:
+    """Whether it is 32 hexadecimal digits."""
+    return _NETWORK_ID.fullmatch(text) is not None
+
+
+def check_network_id(network_id: str) -> None:
+    """Raises MalformedError for anything but 32 hexadecimal digits."""
+    if not is_network_id(network_id):
+        raise MalformedError(f"{network_id[:64]!r} is not a network id (32 hex digits)")
+
+
+def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
+    """Opens and verifies a signed manifest.
+
+    Raises:
+        ForgedError: not signed by the owner that it names.
+        MalformedError: not a manifest, or a field is out of range.
+    """
+    manifest = parse_canonical(records_pb2.Manifest, signed.payload, MANIFEST_BYTES_MAX)
+    keys.verify(keys.MANIFEST, signed)
+    if manifest.owner != signed.public_key:
+        raise ForgedError("a manifest is not signed by its owner")
+    check_name("network", manifest.name)
+    if len(manifest.spec_digest) != 32:
+        raise MalformedError("a manifest's spec digest is not a SHA-256")
+    if len(manifest.nonce) > _NONCE_BYTES_MAX:
+        raise MalformedError("a manifest's nonce is too long")
+    if len(manifest.orchestrators) > ORCHESTRATORS_MAX:
+        raise MalformedError(f"a manifest names more than {ORCHESTRATORS_MAX} orchestrators")
+    for peer_id in manifest.orchestrators:
+        keys.public_key_of(peer_id)
+    check_keepers(manifest.keepers)
+    check_state_url(manifest.state_url)
+    if manifest.keepers and manifest.state_url:
+        raise MalformedError("a manifest names both keepers and a store for the log")
+    if not 0 <= manifest.limits.expires_at_ms <= _WALL_MS_MAX:
+        raise MalformedError("a manifest's end is out of range")
+    return manifest
+
+
+def check_keepers(keepers: Sequence[str]) -> None:
+    """Raises MalformedError unless these are at most 9 peer ids, sorted and unique."""
+    if len(keepers) > KEEPERS_MAX or sorted(dict.fromkeys(keepers)) != list(keepers):
+        raise MalformedError(f"a log has up to {KEEPERS_MAX} keepers, sorted, each once")
+    for peer_id in keepers:
+        keys.public_key_of(peer_id)
+
+
+def check_state_url(url: str) -> None:
+    """Raises MalformedError unless it is a file:// or s3:// URL, or "" (the log is on peers)."""
+    if not url:
+        return
+    if len(url) > STATE_URL_CHARS_MAX or not url.isprintable():
+        raise MalformedError(f"a state URL has up to {STATE_URL_CHARS_MAX} printable characters")
+    if not url.startswith(STATE_SCHEMES):
+        raise MalformedError(f"{url[:80]!r} is neither a file:// nor an s3:// URL")
+
+
+def grants(manifest: records_pb2.Manifest, peer_id: str) -> bool:
+    """Whether the owner lets that peer orchestrate the network."""
+    return manifest.any_orchestrator or peer_id in manifest.orchestrators
+
+
+def check_name(what: str, name: str, chars_max: int = NAME_CHARS_MAX) -> None:
+    """Raises MalformedError if a name is empty, too long, or not printable."""
+    if not 0 < len(name) <= chars_max or not name.isprintable():
+        raise MalformedError(f"a {what} name has 1 to {chars_max} printable characters")
+
+
+# Creating a manifest
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The owner's terms for orchestrators; by default there are none.
+
+    Attributes:
+        allow: the peers that may orchestrate; empty: any peer.
+        hosts_max: of the network; claims_max: over its lifetime; 0: no limit.
+        expires_in_s: after this, hosts accept no new VNodes; 0: never.
+        hosts_min: it begins on so many, and has them as long as they are there.
+        pin: the states that it must begin with (`p2pnet.log.frozen`), in place of a random nonce.
+    """
+
+    allow: tuple[str, ...] = ()
+    hosts_max: int = 0
+    claims_max: int = 0
+    expires_in_s: float = 0.0
+    hosts_min: int = 0
+    pin: bytes = b""
+
+    def check(self) -> None:
+        """Raises UsageError for invalid terms."""
+        if len(self.allow) > ORCHESTRATORS_MAX:
+            raise UsageError(f"at most {ORCHESTRATORS_MAX} peers can be named as orchestrators")
+        for peer_id in self.allow:
+            try:
+                keys.public_key_of(peer_id)
+            except MalformedError as error:
+                raise UsageError(
+                    f"{error}: `p2pnet members` lists the ids of all members"
+                ) from None
+        hosts = self.hosts_min, self.hosts_max
+        for what, number in (*(("hosts", it) for it in hosts), ("claims", self.claims_max)):
+            if not 0 <= number < 2**32:
+                raise UsageError(f"{number} is not a number of {what}")
+        if 0 < self.hosts_max < self.hosts_min:
+            raise UsageError(f"at least {hosts[0]} hosts and at most {hosts[1]} cannot both be")
+        if not 0 <= self.expires_in_s <= 100 * 365 * 86400:
+            raise UsageError("a network ends within 100 years, or never")
+
+    def candidates(self, alive: Sequence[str], name: str, first: str) -> list[str]:
+        """Peers to ask to orchestrate: `first` if allowed, then those closest to the name.
+
+        Raises:
+            UsageError: no allowed peer is alive.
+        """
+        allowed = [peer for peer in alive if not self.allow or peer in self.allow]
+        if not allowed:
+            raise UsageError(
+                "none of the peers that may orchestrate the network is online: "
+                f"{', '.join(self.allow)}"
+            )
+        target = position(name_key(name))
+        return sorted(allowed, key=lambda peer: (peer != first, peer_position(peer) ^ target))
+
+
+def new_manifest(
+    owner: KeyPair,
+    graph: CompiledGraph,
+    terms: Terms,
+    *,
+    keepers: Sequence[str],
+    state_url: str,
+    now_ms: int,
+    nonce: bytes,
+) -> common_pb2.Signed:
+    """The manifest of a new network: its log is on `keepers`, or where `state_url` says."""
+    limits = records_pb2.Limits(
+        hosts_min=terms.hosts_min,
+        hosts_max=terms.hosts_max,
+        claims_max=terms.claims_max,
+        expires_at_ms=now_ms + round(terms.expires_in_s * 1000) if terms.expires_in_s else 0,
+    )
+    manifest = records_pb2.Manifest(
+        owner=owner.public_key,
+        name=graph.name,
+        spec_digest=graph.digest,
+        any_orchestrator=not terms.allow,
+        orchestrators=sorted(dict.fromkeys(terms.allow)),
+        created_at_ms=now_ms,
+        nonce=terms.pin or nonce,
+        micro_batches=graph.micro_batches,
+        compute_threads=1,
+        keepers=() if state_url else sorted(keepers),
+        state_url=state_url,
+        limits=limits if limits.ByteSize() else None,
+    )
+    return owner.sign(keys.MANIFEST, manifest.SerializeToString(deterministic=True))

@@ -1,0 +1,369 @@
+"""Signed records: creating, checking and merging them. Pure.
+
+A record is one author's statement under one key. Only (epoch, sequence) decides which of two is
+newer; `issued_at_ms` merely limits how long an old record can be replayed to a peer that has
+never seen a newer one (DESIGN D5).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+
+from p2pnet.base import keys
+from p2pnet.base.keys import parse_canonical, parse_message
+from p2pnet.errors import ForgedError, MalformedError, NewerError, RemoteError
+from p2pnet.records.datasets import OpenDataset, open_dataset
+from p2pnet.records.keyspace import name_key, network_key, vnode_key
+from p2pnet.records.manifest import (
+    MANIFEST_BYTES_MAX,
+    NAME_CHARS_MAX,
+    check_name,
+    grants,
+    network_id_of,
+    open_manifest,
+)
+from p2pnet.records.proposals import open_any, ranks_by_key
+from p2pnet.records.service import parse_signed
+from p2pnet.v1 import common_pb2, records_pb2
+
+BODY_BYTES_MAX = 16 << 10
+PAYLOAD_BYTES_MAX = BODY_BYTES_MAX + 256
+SET_BYTES_MAX = 256 << 10
+AUTHORS_MAX = 32  # under one key
+TTL_S_MAX = 24 * 3600
+REPLAY_MS = 2 * 3600 * 1000  # how wrong wall clocks may be
+VNODE_CHARS_MAX = 128
+_ADDRS_MAX = 16
+_TEXT_CHARS_MAX = 512
+_KEEPERS_MAX = 32
+_STANDBYS_MAX = 15
+_SET_VERSION = 1
+_COUNTER_MAX = (1 << 63) - 1
+
+NETWORK = records_pb2.RECORD_KIND_NETWORK
+ALLOCATION = records_pb2.RECORD_KIND_ALLOCATION
+SERVICE = records_pb2.RECORD_KIND_SERVICE
+DATASET = records_pb2.RECORD_KIND_DATASET
+
+Content = (
+    records_pb2.Allocation | records_pb2.NetworkRecord | records_pb2.SignedService | OpenDataset
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenRecord:
+    """A checked record. `content` is its parsed body; `age_s` its age."""
+
+    key: bytes
+    author: str  # peer id
+    kind: int
+    epoch: int
+    sequence: int
+    ttl_s: int
+    issued_at_ms: int
+    body: bytes
+    content: Content
+    signed: common_pb2.Signed
+    age_s: float = 0.0
+
+    @property
+    def rank(self) -> tuple[int, int, bytes]:
+        """Higher is newer. The payload only decides if an author contradicts itself."""
+        return (self.epoch, self.sequence, self.signed.payload)
+
+    @property
+    def subject(self) -> str | None:
+        """Records with the same key and subject compete: a higher epoch of any author wins.
+
+        The keys of VNodes and networks belong to one network; under a name there may be several,
+        so the subject is their id. None for services and datasets, which have no claims.
+        """
+        if isinstance(self.content, records_pb2.NetworkRecord):
+            network_id = self.content.network_id
+            return "" if self.key == network_key(network_id) else str(network_id)
+        return "" if isinstance(self.content, records_pb2.Allocation) else None
+
+    @property
+    def expires_in_s(self) -> float:
+        """The rest of its lifetime; negative if it has expired."""
+        return self.ttl_s - self.age_s
+
+    @property
+    def size_bytes(self) -> int:
+        """Its approximate size in a store or a message."""
+        return len(self.signed.payload) + 128
+
+
+def make_record(
+    keypair: keys.KeyPair,
+    key: bytes,
+    kind: int,
+    *,
+    epoch: int,
+    sequence: int,
+    ttl_s: int,
+    issued_at_ms: int,
+    body: bytes,
+) -> common_pb2.Signed:
+    """Creates a signed record. Raises ValueError if every holder would refuse it."""
+    if len(body) > BODY_BYTES_MAX:
+        raise ValueError(f"a record's body has at most {BODY_BYTES_MAX} bytes, not {len(body)}")
+    if not 1 <= ttl_s <= TTL_S_MAX:
+        raise ValueError(f"a record's TTL is from 1 to {TTL_S_MAX} s, not {ttl_s}")
+    record = records_pb2.Record(
+        key=key,
+        kind=records_pb2.RecordKind.Name(kind),
+        epoch=epoch,
+        sequence=sequence,
+        ttl_s=ttl_s,
+        issued_at_ms=issued_at_ms,
+        body=body,
+    )
+    return keypair.sign(keys.RECORD, record.SerializeToString(deterministic=True))
+
+
+def next_sequence(last: int, wall_ms: int) -> int:
+    """A sequence number above the last one, and above those used before a restart.
+
+    Unless the clock was ahead then: see `p2pnet.records.sequence_numbers`.
+    """
+    return max(last + 1, wall_ms)
+
+
+class OwnRecords:
+    """Signs the records of one author, each with a new sequence number."""
+
+    def __init__(self, keypair: keys.KeyPair) -> None:
+        self._keypair = keypair
+        self._sequence = 0
+
+    def sign(
+        self, key: bytes, kind: int, *, epoch: int, ttl_s: int, now_ms: int, body: bytes
+    ) -> common_pb2.Signed:
+        """A record that is issued now, by the wall clock."""
+        sequence = self._sequence = next_sequence(self._sequence, now_ms)
+        return make_record(
+            self._keypair, key, kind,
+            epoch=epoch, sequence=sequence, ttl_s=ttl_s, issued_at_ms=now_ms, body=body,
+        )  # fmt: skip
+
+
+def open_record(
+    signed: common_pb2.Signed, key: bytes, wall_ms: int, *, is_ours: bool = False
+) -> OpenRecord:
+    """Checks a record that was found under `key`, at that wall-clock time.
+
+    `is_ours`: this process has just signed it, so the signature need not be checked.
+
+    Raises:
+        ForgedError: an invalid signature, grant or key, or a replay.
+        MalformedError: not a record, or a field is out of range.
+    """
+    record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
+    if not 1 <= record.ttl_s <= TTL_S_MAX:
+        raise MalformedError(f"a record has an invalid TTL of {record.ttl_s} s")
+    if len(record.body) > BODY_BYTES_MAX:
+        raise MalformedError(f"a record's body of {len(record.body)} bytes is too long")
+    if max(record.epoch, record.sequence) > _COUNTER_MAX:
+        raise MalformedError("a record's claim number or sequence has more than 63 bits")
+    author = keys.peer_id_of(signed.public_key) if is_ours else keys.verify(keys.RECORD, signed)
+    if record.key != key:
+        raise ForgedError("a record was found under another key than its own")
+    age_ms = wall_ms - record.issued_at_ms
+    if not -REPLAY_MS <= age_ms <= record.ttl_s * 1000 + REPLAY_MS:
+        raise ForgedError("a record's time is too long ago or in the future")
+    if record.kind == ALLOCATION:
+        content: Content = _open_allocation(record, author)
+    elif record.kind == NETWORK:
+        content = _open_network(record, author)
+    elif record.kind == SERVICE:
+        content = _open_service(record)
+    elif record.kind == DATASET:
+        content = _open_dataset(record)
+    else:
+        raise NewerError("a record of an unknown kind")
+    return OpenRecord(
+        key=key,
+        author=author,
+        kind=record.kind,
+        epoch=record.epoch,
+        sequence=record.sequence,
+        ttl_s=record.ttl_s,
+        issued_at_ms=record.issued_at_ms,
+        body=record.body,
+        content=content,
+        signed=_bare(signed),
+    )
+
+
+def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.Allocation:
+    """The host's signed statement that it runs the VNode for the author in this epoch."""
+    accepted = parse_canonical(common_pb2.Signed, record.body, BODY_BYTES_MAX)
+    allocation = parse_canonical(records_pb2.Allocation, accepted.payload, BODY_BYTES_MAX)
+    host = keys.verify(keys.ACCEPTANCE, accepted)
+    check_name("VNode", allocation.vnode, VNODE_CHARS_MAX)
+    _check_texts("addresses", allocation.addrs, _ADDRS_MAX)
+    _check_texts("standbys", allocation.standbys, _STANDBYS_MAX)
+    if allocation.host in allocation.standbys:
+        raise MalformedError("an allocation names its host as a further copy")
+    if len(allocation.role) > NAME_CHARS_MAX:
+        raise MalformedError("an allocation's role is too long")
+    if not 1 <= allocation.lease_s <= TTL_S_MAX:
+        raise MalformedError(f"an allocation has an invalid lease of {allocation.lease_s} s")
+    if allocation.host != host:
+        raise ForgedError("an allocation is not signed by its host")
+    if allocation.claimant != author:
+        raise ForgedError("an allocation was not published by its claimant")
+    if allocation.epoch != record.epoch:
+        raise ForgedError("an allocation has another claim number than its record")
+    if record.key != vnode_key(allocation.network_id, allocation.vnode):
+        raise ForgedError("an allocation is under another VNode's key")
+    _check_manifest(allocation.manifest, allocation.network_id, author, record.epoch)
+    return allocation
+
+
+def _open_network(record: records_pb2.Record, author: str) -> records_pb2.NetworkRecord:
+    """An orchestrator's statement that it runs the network in this epoch."""
+    network = parse_canonical(records_pb2.NetworkRecord, record.body, BODY_BYTES_MAX)
+    check_name("network", network.name)
+    for vnode in network.vnodes:
+        check_name("VNode", vnode, VNODE_CHARS_MAX)
+    _check_texts("state URLs", [network.state_url], 1)
+    _check_texts("keepers", network.keepers, _KEEPERS_MAX)
+    if network.orchestrator != author:
+        raise ForgedError("a network's record was not published by its orchestrator")
+    if network.epoch != record.epoch:
+        raise ForgedError("a network's record has another claim number than its body")
+    if record.key not in (name_key(network.name), network_key(network.network_id)):
+        raise ForgedError("a network's record is under neither its name's nor its id's key")
+    manifest = _check_manifest(network.manifest, network.network_id, author, record.epoch)
+    if manifest.name != network.name:
+        raise ForgedError("a network's record has another name than its manifest")
+    return network
+
+
+def _open_service(record: records_pb2.Record) -> records_pb2.SignedService:
+    """The list that a service's governors signed, or a proposal; any peer may publish it."""
+    signed = parse_signed(record.body)
+    ranks = ranks_by_key(open_any(signed))
+    if record.key not in ranks:
+        raise ForgedError("a service's record is under another key than its own")
+    if record.epoch != ranks[record.key]:  # so that holders keep the newest of over 32
+        raise ForgedError("a service's record has another number than its version")
+    return signed
+
+
+def _open_dataset(record: records_pb2.Record) -> OpenDataset:
+    """A dataset that the record's author keeps."""
+    found = open_dataset(parse_canonical(common_pb2.Signed, record.body, BODY_BYTES_MAX))
+    if record.key not in found.keys:
+        raise ForgedError("a dataset's record is under neither its name's nor its id's key")
+    return found
+
+
+def _check_manifest(
+    signed: common_pb2.Signed, network_id: str, claimant: str, epoch: int
+) -> records_pb2.Manifest:
+    if len(signed.payload) > MANIFEST_BYTES_MAX or network_id_of(signed) != network_id:
+        raise ForgedError("a record has the manifest of another network")
+    manifest = open_manifest(signed)
+    if not grants(manifest, claimant):
+        raise ForgedError(f"the network's owner does not let {keys.short(claimant)} orchestrate it")
+    if 0 < manifest.limits.claims_max < epoch:  # each claim takes one epoch
+        raise ForgedError(f"the network's owner allows only {manifest.limits.claims_max} claims")
+    return manifest
+
+
+def _check_texts(what: str, texts: Iterable[str], count_max: int) -> None:
+    lengths = [len(text) for text in texts]
+    if len(lengths) > count_max or max(lengths, default=0) > _TEXT_CHARS_MAX:
+        raise MalformedError(f"a record has too many or too long {what}")
+
+
+def merge(records: Iterable[OpenRecord]) -> list[OpenRecord]:
+    """The newest record of each author, newest first, at most AUTHORS_MAX; without past epochs.
+
+    Of copies of the same record, the greatest age counts: it may only grow. The function is
+    commutative, associative and idempotent, so the order of answers does not matter.
+    """
+    newest: dict[str, OpenRecord] = {}
+    for record in records:
+        known = newest.get(record.author)
+        if known is None or (known.rank, known.age_s) < (record.rank, record.age_s):
+            newest[record.author] = record
+    in_order = sorted(newest.values(), key=lambda r: (r.epoch, r.sequence, r.author), reverse=True)
+    return in_date(in_order)[:AUTHORS_MAX]
+
+
+def in_date(records: Iterable[OpenRecord]) -> list[OpenRecord]:
+    """Records under one key that are of the newest epoch of their subject (DESIGN D6)."""
+    all_of = list(records)
+    highest: dict[str, int] = {}
+    for record in all_of:
+        if record.subject is not None:
+            highest[record.subject] = max(record.epoch, highest.get(record.subject, 0))
+    return [r for r in all_of if r.subject is None or r.epoch == highest[r.subject]]
+
+
+def serialise_set(records: Iterable[OpenRecord]) -> bytes:
+    """A RecordSet of the newest records that fit into SET_BYTES_MAX."""
+    out = records_pb2.RecordSet(version=_SET_VERSION)
+    size_bytes = 0
+    for record in merge(records):
+        size_bytes += record.size_bytes
+        if size_bytes > SET_BYTES_MAX - 64:
+            break
+        out.records.add(record=record.signed, age_ms=max(0, math.ceil(record.age_s * 1000)))
+    return out.SerializeToString()
+
+
+def parse_set(data: bytes) -> list[tuple[common_pb2.Signed, float]]:
+    """The unchecked records of a RecordSet, each with its age in seconds.
+
+    Raises:
+        MalformedError: not a RecordSet, too long, or of another version.
+    """
+    if len(data) > SET_BYTES_MAX:
+        raise MalformedError(f"a record set has {len(data)} bytes, over {SET_BYTES_MAX}")
+    parsed = parse_message(records_pb2.RecordSet, data)
+    if parsed.version > _SET_VERSION:
+        raise NewerError("a record set")
+    if parsed.version != _SET_VERSION:
+        raise MalformedError(f"a record set has the unknown version {parsed.version}")
+    if len(parsed.records) > AUTHORS_MAX:
+        raise MalformedError(f"a record set has over {AUTHORS_MAX} records")
+    return [(_bare(held.record), held.age_ms / 1000) for held in parsed.records]
+
+
+def open_set(
+    data: bytes, key: bytes, wall_ms: int, on_newer: Callable[[], object] = lambda: None
+) -> tuple[list[OpenRecord], int]:
+    """The valid, unexpired records of a set, and the number of others.
+
+    `on_newer` is called for each that only a newer version can read.
+
+    Raises:
+        MalformedError: not a RecordSet.
+    """
+    good: list[OpenRecord] = []
+    parsed = parse_set(data)
+    for signed, age_s in parsed:
+        try:
+            record = replace(open_record(signed, key, wall_ms), age_s=age_s)
+        except NewerError:
+            on_newer()
+            continue
+        except RemoteError:
+            continue
+        if record.expires_in_s > 0:
+            good.append(record)
+    return merge(good), len(parsed) - len(good)
+
+
+def _bare(signed: common_pb2.Signed) -> common_pb2.Signed:
+    """A copy without unknown fields that a peer may have added."""
+    return common_pb2.Signed(
+        payload=signed.payload, public_key=signed.public_key, signature=signed.signature
+    )

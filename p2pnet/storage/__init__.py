@@ -1,0 +1,1 @@
+"""Storage of VNode states and datasets: content-addressed blobs on peers or in S3."""

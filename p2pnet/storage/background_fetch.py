@@ -1,0 +1,153 @@
+"""Keeps states of networks that this node has promised to fetch, in the background.
+
+So a large model goes over the line of whoever submits it once: the first of these peers fetches its
+weights, and the next one fetches them from there. A file for each promise outlives a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+
+from p2pnet.base import versioned_files
+from p2pnet.base.backoff import Backoff
+from p2pnet.base.datadir import finished_files, read_whole, write_private
+from p2pnet.base.driver import TaskSet
+from p2pnet.base.keys import short
+from p2pnet.errors import LocalError, P2PNetError, RefusedError, RemoteError, ResourceError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.records.manifest import check_network_id
+from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobKeeper
+from p2pnet.v1 import common_pb2, data_pb2
+
+logger = logging.getLogger(__name__)
+
+NETWORKS_MAX = 64
+STATES_MAX = 10_000
+FILE_BYTES_MAX = 4 << 20
+HOLDERS_MAX = 8
+ASK_TIMEOUT_S = 10.0
+RETRY_S, RETRY_MAX_S = 2.0, 600.0
+TRIES_MAX = 200  # a day, at the longest pauses
+_KIND, _VERSION = b"prom", 1
+
+
+class PromisedStates:
+    """The states that this node still has to fetch. Lives on the gRPC thread.
+
+    Args:
+        lends: whether this node keeps anything for others.
+    """
+
+    def __init__(self, swarm: Peers, blobs: BlobKeeper, directory: Path, *, lends: bool) -> None:
+        self._swarm = swarm
+        self._blobs = blobs
+        self._directory = directory
+        self._lends = lends
+        self._fetching: dict[str, asyncio.Task[None]] = {}  # by network
+        self._line = asyncio.Lock()  # one state at a time: others need the line, too
+        self._tasks = TaskSet("promised states")
+
+    def services(self) -> dict[str, Method]:
+        """The methods of the gRPC service Data."""
+        return served(self._keep_states)
+
+    def start(self) -> None:
+        """Goes on with what was promised before a restart."""
+        for path in finished_files(self._directory):
+            try:
+                data = read_whole(path, FILE_BYTES_MAX) or b""
+                message = data_pb2.KeepStatesRequest
+                self._fetch_later(
+                    versioned_files.unseal_message(message, _KIND, _VERSION, data, FILE_BYTES_MAX)
+                )
+            except LocalError as error:
+                logger.warning("%s, which names states to fetch, is not used: %s", path, error)
+
+    async def close(self) -> None:
+        """Stops until the next start."""
+        await self._tasks.close()
+
+    async def _keep_states(
+        self, request: data_pb2.KeepStatesRequest, caller: Caller
+    ) -> data_pb2.KeepStatesReply:
+        check_network_id(request.network_id)
+        if why := self._unwilling(request):
+            raise RefusedError(why, code=NO_MEMORY)
+        if request.states and request.network_id not in self._fetching:
+            try:
+                await asyncio.to_thread(self._write, request)
+            except ResourceError as error:
+                raise RefusedError(str(error), code=NO_MEMORY) from None
+            self._fetch_later(request)
+        return data_pb2.KeepStatesReply()
+
+    def _unwilling(self, request: data_pb2.KeepStatesRequest) -> str:
+        if not self._lends:
+            return "this peer keeps nothing for others"
+        if request.network_id not in self._fetching and len(self._fetching) >= NETWORKS_MAX:
+            return "this peer fetches states of too many networks: try again later"
+        states = request.states
+        too_many = (
+            len(states) > STATES_MAX
+            or request.ByteSize() > FILE_BYTES_MAX - versioned_files.HEAD_BYTES
+        )
+        if too_many or any(it.size_bytes > BLOB_BYTES_MAX for it in states):
+            return "these are too many states, or too large ones"
+        if any(len(it.digest) != 32 or len(it.holders) > HOLDERS_MAX for it in states):
+            return "a state is not named by its SHA-256 and at most 8 holders"
+        return ""
+
+    def _fetch_later(self, request: data_pb2.KeepStatesRequest) -> None:
+        task = self._fetching[request.network_id] = self._tasks.spawn(self._fulfil(request))
+        task.add_done_callback(lambda task: self._ended(request.network_id, task))
+
+    def _ended(self, network_id: str, task: asyncio.Task[None]) -> None:
+        if self._fetching.get(network_id) is task:
+            del self._fetching[network_id]
+
+    async def _fulfil(self, request: data_pb2.KeepStatesRequest) -> None:
+        backoff, network_id = Backoff(RETRY_S, RETRY_MAX_S), request.network_id
+        for _ in range(TRIES_MAX):
+            try:
+                for ref in request.states:
+                    async with self._line:
+                        await self._blobs.fetch(ref, network_id, "")
+            except P2PNetError as error:  # also if all holders are away: they may come back
+                logger.info("states of network %s are not here yet: %s", network_id, error)
+                await asyncio.sleep(backoff.failed())
+            else:
+                await self._ask_next(request)
+                break
+        await asyncio.to_thread((self._directory / network_id).unlink, missing_ok=True)
+
+    async def _ask_next(self, request: data_pb2.KeepStatesRequest) -> None:
+        """Has the next peer that is willing fetch the same from here."""
+        me, left = self._swarm.keypair.peer_id, list(request.next)
+        states = [
+            common_pb2.BlobRef(
+                digest=ref.digest,
+                size_bytes=ref.size_bytes,
+                holders=[me, *ref.holders][:HOLDERS_MAX],
+            )
+            for ref in request.states
+        ]
+        while left:
+            peer_id = left.pop(0)
+            asked = data_pb2.KeepStatesRequest(
+                network_id=request.network_id, states=states, next=left
+            )
+            try:
+                reply = await self._swarm.call(peer_id, asked, timeout_s=ASK_TIMEOUT_S)
+            except RemoteError as error:
+                logger.info("peer %s fetches no states: %s", short(peer_id), error)
+                continue
+            if not reply.HasField("refusal"):
+                return
+
+    def _write(self, request: data_pb2.KeepStatesRequest) -> None:
+        data = versioned_files.seal(_KIND, _VERSION, request.SerializeToString(deterministic=True))
+        write_private(self._directory / request.network_id, data)

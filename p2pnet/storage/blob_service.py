@@ -1,0 +1,465 @@
+"""Stores VNode states on this node and on peers, and transfers them over gRPC.
+
+A state is stored here and copied to other PNodes before a commit names it. It is fetched from
+here or from any holder that is still alive. With `--state URL`, states are stored there instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from p2pnet.base import clock
+from p2pnet.base.core import keep_latest
+from p2pnet.base.keys import sha256, short
+from p2pnet.errors import (
+    ForgedError,
+    NotFoundError,
+    RefusedError,
+    RemoteError,
+    ResourceError,
+    UnreachableError,
+)
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, NO_MEMORY, NOT_GRANTED, STATE_LOST
+from p2pnet.log.entries import HOLDERS_MAX
+from p2pnet.log.history import open_charter
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.records.manifest import check_network_id, network_id_of
+from p2pnet.storage.blob_access import Guards
+from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
+from p2pnet.storage.garbage_collector import Reclaimer
+from p2pnet.storage.retention import BlobAges
+from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
+from p2pnet.storage.transfers import (
+    CHUNK_BYTES,
+    TRANSFER_TIMEOUT_S,
+    chunks_of,
+    finished,
+    packed,
+    transfer_s,
+)
+from p2pnet.v1 import common_pb2, vnode_pb2
+
+logger = logging.getLogger(__name__)
+
+BLOBS_BYTES_MAX = 64 << 30  # on this disk; also the limit of a shared directory
+SAY_AGAIN_S = 600.0
+# Once one other peer has a state, further copies get so long, and so many times as long as it took.
+LATE_S, LATE_FACTOR = 1.0, 3.0
+SHARED_MAX = 64
+UNCHANGED_HOLDERS = 3  # of a state that commits name again and again
+
+# (network id, caller, its claim): raises RefusedError if it does not orchestrate that network.
+CheckClaimant = Callable[[str, str, common_pb2.Signed], Awaitable[None]]
+
+
+class BlobKeeper:
+    """The blobs of this node.
+
+    Lives on the gRPC thread; worker threads do file access and hashing.
+
+    Args:
+        guards: a directory for what is known of states that not everybody may have.
+        owners: a file for which networks the blobs belong to.
+
+    Attributes:
+        check_claimant: checks who may say which states of a network to keep; unset: nobody may.
+        frozen_states: a frozen network's states by its log, known after `check_claimant`. No
+            orchestrator can have them deleted.
+        reclaimer: deletes the blobs of networks that have ended, once it is started.
+    """
+
+    def __init__(
+        self, store: BlobStore, swarm: Peers, guards: Path | None = None, owners: Path | None = None
+    ) -> None:
+        self._store = store
+        self._swarm = swarm
+        self._shared: dict[str, StateStore] = {}  # where networks keep their states, by URL
+        self.check_claimant: CheckClaimant | None = None
+        self.frozen_states: Callable[[str], Mapping[str, common_pb2.BlobRef]] = lambda _: {}
+        self._say_again_at = -math.inf
+        self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        store.tidy()
+        # File times are wall clock; everything else uses the node's clock.
+        ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
+        ages = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
+        self._ages = BlobAges(ages, swarm.now())
+        self._guards = Guards(swarm, guards, found)
+        self.reclaimer = Reclaimer(swarm, self._ages, self._delete, owners)
+
+    def services(self) -> dict[str, Mapping[str, Method]]:
+        """The gRPC services."""
+        return {
+            "Blob": {
+                **served(self._put, self._get, timeout_s=300),
+                **served(self._retain),
+                **self.reclaimer.methods(),
+            }
+        }
+
+    async def store(
+        self,
+        data: bytes,
+        network_id: str,
+        copy_to: Sequence[str],
+        state_url: str,
+        guard: common_pb2.Signed | None = None,
+    ) -> common_pb2.BlobRef:
+        """Stores a state here and on the peers `copy_to`; the reference names its holders.
+
+        `guard`: the network's manifest, if its owner says who may have its states.
+
+        Raises:
+            ResourceError: nobody could store it, or none of `copy_to`.
+        """
+        digest = await asyncio.to_thread(sha256, data)
+        ref = common_pb2.BlobRef(digest=digest, size_bytes=len(data))
+        if state_url:
+            shared = self._shared.get(state_url) or open_state(state_url, BLOBS_BYTES_MAX)
+            keep_latest(self._shared, state_url, shared, SHARED_MAX)
+            await asyncio.to_thread(shared.put, data, digest.hex())
+            return ref
+        full: ResourceError | None = None
+        try:
+            await self._keep(network_id, data, digest, guard)
+            ref.holders.append(self._swarm.keypair.peer_id)
+        except ResourceError as error:  # copies on peers suffice
+            self._log_not_kept(error)
+            full = error
+
+        there: list[str] = []
+        now, late = asyncio.get_running_loop().time, asyncio.timeout(None)
+        began = now()
+
+        async def copy(peer_id: str, holders: Sequence[str]) -> None:
+            try:
+                await self._swarm.put_blob(
+                    peer_id,
+                    data,
+                    network_id=network_id,
+                    timeout_s=transfer_s(len(data)),
+                    digest=digest,
+                    guard=guard,
+                    holders=holders,
+                )
+            except RemoteError as error:
+                logger.info("peer %s did not store a copy of a state: %s", short(peer_id), error)
+                return
+            if not there:  # a commit waits no longer for a machine that sleeps
+                late.reschedule(now() + LATE_S + LATE_FACTOR * (now() - began))
+            there.append(peer_id)
+
+        with suppress(TimeoutError):
+            async with late:
+                # A large one leaves this machine once: others get it from the first that has it.
+                first = copy_to[: len(data) > CHUNK_BYTES]
+                await asyncio.gather(*(copy(it, ()) for it in first))
+                await asyncio.gather(*(copy(it, tuple(there)) for it in copy_to[len(first) :]))
+        ref.holders.extend(it for it in copy_to if it in there)
+        if not ref.holders:
+            raise full or ResourceError("no peer stored the state")
+        if copy_to and ref.holders == [self._swarm.keypair.peer_id]:
+            raise ResourceError("no other peer stored a copy of the state")
+        return ref
+
+    async def keep_copies(
+        self,
+        ref: common_pb2.BlobRef,
+        network_id: str,
+        copy_to: Sequence[str],
+        state_url: str,
+        guard: common_pb2.Signed | None = None,
+    ) -> common_pb2.BlobRef:
+        """Replaces copies of an unchanged state that were lost with their holders.
+
+        Returns the reference with its present holders. `guard`: as for `store`. Raises the errors
+        of `fetch` and `store`.
+        """
+        me = self._swarm.keypair.peer_id
+        alive = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
+        left = [holder for holder in ref.holders if holder in alive or holder == me]
+        wanted = min(1 + len(copy_to), UNCHANGED_HOLDERS)
+        if state_url or len(left) >= wanted:
+            return ref
+        others = [peer for peer in copy_to if peer not in left][: wanted - len({*left, me})]
+        data = await self.fetch(ref, network_id, state_url, guard)
+        try:
+            more = await self.store(data, network_id, others, state_url, guard)
+        except ResourceError:
+            if len(left) < 2:
+                raise
+            return ref  # the next cut tries it again
+        holders = dict.fromkeys((*left, *more.holders))
+        return common_pb2.BlobRef(digest=ref.digest, size_bytes=ref.size_bytes, holders=holders)
+
+    async def fetch(
+        self,
+        ref: common_pb2.BlobRef,
+        network_id: str,
+        state_url: str,
+        guard: common_pb2.Signed | None = None,
+        uploader: str = "",
+    ) -> bytes:
+        """Reads a state from this disk, a holder or `state_url`, and checks its digest.
+
+        `guard`: as for `store`. `uploader`: see `Owner`.
+
+        Raises:
+            RefusedError: with code STATE_LOST: the state is missing or damaged in the store at
+                `state_url`, or on all holders that are still members.
+                With code NO_ACCESS: its owner does not let this peer have it.
+            UnreachableError: a peer that may have it does not answer.
+            ResourceError: the store at `state_url` does not answer.
+        """
+        if state_url:
+            shared = open_state(state_url, BLOB_BYTES_MAX)
+            try:
+                return await asyncio.to_thread(shared.get, ref.digest.hex())
+            except NotFoundError as error:
+                if not ref.holders:  # as of a submitted state
+                    raise _lost(str(error)) from error
+        unsure = 0  # holders that may still have it
+        denied: RemoteError | None = None
+        try:
+            if self._guards.is_for(ref.digest, network_id):
+                self._ages.adopt(network_id, ref.digest)
+                return await asyncio.to_thread(self._store.get, ref.digest.hex())
+        except NotFoundError:
+            pass
+        except ResourceError as error:
+            logger.warning("cannot read a state from this disk: %s", error)
+            unsure += 1
+        here = dict.fromkeys(m.peer_id for m in self._swarm.members() if m.alive)
+        for holder in ref.holders:
+            if holder == self._swarm.keypair.peer_id:
+                continue
+            try:
+                data = await self._swarm.get_blob(
+                    holder,
+                    ref.digest,
+                    network_id=network_id,
+                    timeout_s=transfer_s(ref.size_bytes),
+                )
+            except RemoteError as error:
+                logger.info("cannot fetch a state from peer %s: %s", short(holder), error)
+                if isinstance(error, RefusedError) and error.code == NO_ACCESS:
+                    denied = error
+                unsure += holder in here and not _has_not(error)
+                continue
+            try:
+                await self._keep(network_id, data, ref.digest, guard, uploader)
+            except ResourceError as error:  # a full disk does not stop the VNode
+                self._log_not_kept(error)
+            return data
+        if denied is not None:
+            raise denied
+        if unsure:
+            raise UnreachableError(
+                f"a state cannot be fetched now: {unsure} of the peers that may have it do not "
+                "answer"
+            )
+        raise _lost(
+            f"a state is lost: none of the {len(ref.holders)} peers that held it still has it"
+        )
+
+    async def prefetch(
+        self, refs: Sequence[common_pb2.BlobRef], manifest: common_pb2.Signed
+    ) -> tuple[bytes, ...]:
+        """Fetches states that may be needed soon; returns the digests of those that were not here.
+
+        Who may have them from here then follows from the network's log, whatever it says. This
+        peer itself may have to wait until a claim names it.
+
+        Raises the same errors as `fetch`.
+        """
+        new = []
+        for ref in refs:
+            is_new = not await asyncio.to_thread(self._store.has, ref.digest.hex())
+            try:
+                await self.fetch(ref, network_id_of(manifest), "", manifest)
+            except RefusedError as error:
+                if error.code == NO_ACCESS:
+                    break
+                raise
+            if is_new:
+                new.append(ref.digest)
+        return tuple(new)
+
+    async def release(self, digests: Sequence[bytes], network_id: str) -> None:
+        """Deletes prefetched states of a network that was placed elsewhere."""
+        for digest in digests:
+            if self._ages.release(network_id, digest):
+                await self._delete(digest)
+
+    async def keep_all(self, owner: str, digests: Sequence[bytes], holders: Sequence[str]) -> None:
+        """Keeps blobs for a dataset until `give_up`; fetches those that are not here from peers.
+
+        Raises:
+            NotFoundError: none of the holders has one of them.
+            ResourceError: there is no space.
+        """
+        for digest in digests:
+            if await asyncio.to_thread(self._store.has, digest.hex()):
+                continue
+            for holder in holders:
+                try:
+                    data = await self._swarm.get_blob(
+                        holder, digest, network_id=owner, timeout_s=TRANSFER_TIMEOUT_S
+                    )
+                except RemoteError as error:
+                    logger.info("cannot fetch a part from peer %s: %s", short(holder), error)
+                    continue
+                await self._keep(owner, data, digest)
+                break
+            else:
+                raise NotFoundError("a part is neither here nor on a peer that keeps the dataset")
+        for digest in self._ages.retain(owner, digests, self._swarm.now()):
+            await self._delete(digest)
+
+    async def give_up(self, owner: str) -> None:
+        """Deletes what was kept for a dataset; at once only what is not new."""
+        for digest in self._ages.retain(owner, (), self._swarm.now()):
+            await self._delete(digest)
+
+    async def _delete(self, digest: bytes) -> None:
+        async with self._lock(digest):
+            if digest not in self._ages:  # else another network has stored it meanwhile
+                await asyncio.to_thread(self._store.drop, digest.hex())
+                await self._guards.drop(digest)
+
+    def _lock(self, digest: bytes) -> asyncio.Lock:
+        """Keeps a blob from being deleted for one network while it is stored for another."""
+        return self._locks.setdefault(digest, asyncio.Lock())
+
+    async def _keep(
+        self,
+        network_id: str,
+        data: bytes,
+        digest: bytes,
+        guard: common_pb2.Signed | None = None,
+        uploader: str = "",
+    ) -> None:
+        """Stores a blob; if space is short, first deletes those that are needed least.
+
+        What somebody has stored for everybody stays so. `uploader`: see `Owner`.
+        """
+        while True:
+            try:
+                async with self._lock(digest):
+                    await self._guard(digest, guard)
+                    await asyncio.to_thread(self._store.put, data, digest.hex())
+                    self._ages.put(network_id, digest, self._swarm.now(), uploader)
+                return
+            except NoRoomError:
+                old = self._ages.least_needed(self._swarm.now(), network_id)
+                if old is None:
+                    raise
+                await self._delete(old)
+
+    async def _guard(self, digest: bytes, guard: common_pb2.Signed | None) -> None:
+        if guard is None:
+            await self._guards.drop(digest)
+        elif self._guards.covers(digest) or not await asyncio.to_thread(
+            self._store.has, digest.hex()
+        ):
+            await self._guards.put(digest, guard)
+
+    def _log_not_kept(self, error: ResourceError) -> None:
+        """Logs a warning at most every SAY_AGAIN_S, and otherwise at level INFO."""
+        now = self._swarm.now()
+        aloud = now >= self._say_again_at
+        if aloud:
+            self._say_again_at = now + SAY_AGAIN_S
+        level = logging.WARNING if aloud else logging.INFO
+        logger.log(level, "cannot store a state on this node: %s", error)
+
+    async def _put(
+        self, chunks: AsyncIterator[vnode_pb2.BlobChunk], caller: Caller
+    ) -> vnode_pb2.BlobPutReply:
+        data, first = bytearray(), None
+        async for chunk in chunks:
+            if first is None:
+                first = chunk
+                check_network_id(first.network_id)
+            data += chunk.data
+            if first.size_bytes > BLOB_BYTES_MAX or len(data) > first.size_bytes:
+                raise RefusedError("received more bytes than announced", code=BAD_REQUEST)
+        uploader = caller.peer_id if first is not None and first.provisional else ""
+        if first is not None and first.size_bytes and not data:
+            return await self._take_up(first, uploader)
+        whole, digest = await asyncio.to_thread(finished, data)
+        if first is None or digest != first.digest:
+            raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
+        try:
+            guard = first.guard if first.HasField("guard") else None
+            if guard is not None:
+                open_charter(first.network_id, guard)
+            await self._keep(first.network_id, whole, first.digest, guard, uploader)
+        except ResourceError as error:
+            raise RefusedError(str(error), code=NO_MEMORY) from None
+        return vnode_pb2.BlobPutReply()
+
+    async def _take_up(self, asked: vnode_pb2.BlobChunk, uploader: str) -> vnode_pb2.BlobPutReply:
+        """Keeps a state for one more network, if it is here and everybody may have it.
+
+        Else it is fetched from `holders`, if the caller names some.
+        """
+        async with self._lock(asked.digest):
+            known = await asyncio.to_thread(self._store.has, asked.digest.hex())
+            if known and not self._guards.covers(asked.digest):
+                self._ages.put(asked.network_id, asked.digest, self._swarm.now(), uploader)
+                return vnode_pb2.BlobPutReply()
+        if not asked.holders:
+            raise _lost("this state is not here: send it")
+        guard = asked.guard if asked.HasField("guard") else None
+        if guard is not None:
+            open_charter(asked.network_id, guard)
+        holders = asked.holders[:HOLDERS_MAX]
+        ref = common_pb2.BlobRef(digest=asked.digest, size_bytes=asked.size_bytes, holders=holders)
+        await self.fetch(ref, asked.network_id, "", guard, uploader)
+        if not await asyncio.to_thread(self._store.has, asked.digest.hex()):
+            raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
+        return vnode_pb2.BlobPutReply()
+
+    async def _get(
+        self, request: vnode_pb2.BlobGetRequest, caller: Caller
+    ) -> AsyncGenerator[vnode_pb2.BlobChunk, None]:
+        await self._guards.check(request.digest, request.network_id, caller)
+        try:
+            data = await asyncio.to_thread(self._store.get, request.digest.hex())
+        except NotFoundError as error:
+            raise _lost(str(error)) from None
+        for chunk in chunks_of(data, request.digest, ""):
+            yield await asyncio.to_thread(packed, chunk) if request.unpacks else chunk
+
+    async def _retain(
+        self, request: vnode_pb2.RetainRequest, caller: Caller
+    ) -> vnode_pb2.RetainReply:
+        check_network_id(request.network_id)
+        if self.check_claimant is None:
+            raise RefusedError(
+                "this peer cannot check who orchestrates the network", code=NOT_GRANTED
+            )
+        await self.check_claimant(request.network_id, caller.peer_id, request.claim)
+        frozen = {ref.digest: None for ref in self.frozen_states(request.network_id).values()}
+        named = [*request.digests, *frozen]
+        spare = [digest for digest in request.spare if digest not in frozen]
+        for digest in self._ages.retain(request.network_id, named, self._swarm.now(), spare):
+            await self._delete(digest)
+        return vnode_pb2.RetainReply()
+
+
+def _lost(detail: str) -> RefusedError:
+    return RefusedError(detail, code=STATE_LOST)
+
+
+def _has_not(error: RemoteError) -> bool:
+    """Whether an error shows that a peer no longer has a state."""
+    lost = isinstance(error, RefusedError) and error.code == STATE_LOST
+    return lost or isinstance(error, ForgedError)

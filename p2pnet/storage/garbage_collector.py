@@ -1,0 +1,279 @@
+"""Frees the disk space of networks that were cancelled, or whose upload was never finished.
+
+It is a mark-and-sweep collection over the swarm's logs. Networks share states (an adapter or a
+release begins with references to another network's), and this node may have been off when the
+second one was submitted. So before it deletes a blob, it reads the log of every open network.
+
+A cancellation counts only if a log proves it. `Blob.Reclaim` only makes this node look at once;
+otherwise it looks soon after its start, and then at growing intervals.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from pathlib import Path
+
+from p2pnet.base import versioned_files
+from p2pnet.base.core import keep_latest
+from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.base.driver import TaskSet
+from p2pnet.base.tasks import ask_each
+from p2pnet.errors import (
+    ForgedError,
+    LocalError,
+    MalformedError,
+    P2PNetError,
+    RefusedError,
+    RemoteError,
+    UnreachableError,
+)
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BUSY
+from p2pnet.log.history import History
+from p2pnet.log.referenced_states import needed_states
+from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.records.keyspace import dataset_key, network_key
+from p2pnet.records.manifest import check_network_id
+from p2pnet.storage.retention import BlobAges, Owner
+from p2pnet.v1 import kept_pb2, log_pb2, records_pb2, vnode_pb2
+
+logger = logging.getLogger(__name__)
+
+FIRST_CHECK_S, CHECK_EVERY_S_MAX, CHECK_GROWTH = 5.0, 1800.0, 4
+SAVE_EVERY_S = 5.0
+LOOKUP_TIMEOUT_S = 5.0
+HINT_TRIES, HINT_RETRY_S = 3, 0.5  # replicas learn of a cancellation a moment after its owner
+HINT_AGAIN_S = 10.0  # hints about the same network are refused for so long
+HINTS_MAX = 256
+LOGS_MAX = 16_384  # remembered as read
+FILE_BYTES_MAX = 64 << 20
+_KIND, _VERSION = b"ownr", 1
+
+Listings = Sequence[tuple[str, log_pb2.LogSummary]]
+"""The replicas of a log with what each says of it, the longest log first."""
+
+
+class Reclaimer:
+    """Deletes the blobs that no network needs any more. Lives on the gRPC thread.
+
+    Args:
+        delete: deletes a blob that `ages` has given up.
+        file: where the blobs' owners are saved; None: they are forgotten at the end.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        ages: BlobAges,
+        delete: Callable[[bytes], Awaitable[None]],
+        file: Path | None = None,
+    ) -> None:
+        self._swarm = swarm
+        self._ages = ages
+        self._delete = delete
+        self._file = file
+        self._one_at_a_time = asyncio.Lock()
+        self._hinted = asyncio.Event()
+        self._hinted_at: dict[str, float] = {}  # by network
+        self._read: dict[str, None] = {}  # logs that were searched for blobs without an owner
+        self._tasks = TaskSet("reclaiming disk space")
+        if file is not None:
+            ages.recall(_load(file))
+        self._saved = ages.owners()
+
+    def methods(self) -> dict[str, Method]:
+        """Its part of the gRPC service Blob."""
+        return served(self._reclaim)
+
+    def start(self) -> None:
+        """Begins the periodic checks; membership and DHT must run."""
+        self._tasks.spawn(self._check_periodically())
+        self._tasks.spawn(self._save_periodically())
+
+    async def close(self) -> None:
+        """Stops, and saves the blobs' owners."""
+        await self._tasks.close()
+        await self._save()
+
+    async def _reclaim(
+        self, request: vnode_pb2.ReclaimRequest, caller: Caller
+    ) -> vnode_pb2.ReclaimReply:
+        network_id, now = request.network_id, self._swarm.now()
+        check_network_id(network_id)
+        if network_id not in self._ages.owners():
+            return vnode_pb2.ReclaimReply()
+        if now < self._hinted_at.get(network_id, -math.inf) + HINT_AGAIN_S:
+            raise RefusedError("this peer has just checked that network", code=BUSY)
+        keep_latest(self._hinted_at, network_id, now, HINTS_MAX)
+        self._ages.withdraw(network_id, caller.peer_id)
+        self._hinted.set()  # for blobs that are still on their way, and if this sweep fails
+        for _ in range(HINT_TRIES):
+            await self._sweep()
+            if network_id not in self._ages.owners():
+                return vnode_pb2.ReclaimReply()
+            await asyncio.sleep(HINT_RETRY_S)
+        raise RefusedError("no log shows that the network has ended", code=BUSY)
+
+    async def _check_periodically(self) -> None:
+        pause_s = FIRST_CHECK_S
+        while True:
+            try:
+                async with asyncio.timeout(pause_s):
+                    await self._hinted.wait()
+            except TimeoutError:
+                pause_s = min(CHECK_GROWTH * pause_s, CHECK_EVERY_S_MAX)
+            else:
+                self._hinted.clear()
+                pause_s = FIRST_CHECK_S
+                continue
+            try:
+                if await self._may_have_garbage():
+                    await self._sweep()
+            except P2PNetError as error:
+                logger.info("cannot find out now which states are still needed: %s", error)
+
+    async def _may_have_garbage(self) -> bool:
+        """A cheap test, which spares most nodes the calls to all members."""
+        owners = self._ages.owners()
+        active = await ask_each(owners, self._is_active)
+        return bool(self._ages.without_owner()) or not all(active.get(owner) for owner in owners)
+
+    async def _is_active(self, owner: str) -> bool:
+        """Whether the DHT has a network or dataset, and no replica of its log says it is closed."""
+        records = await self._swarm.find_records(network_key(owner), timeout_s=LOOKUP_TIMEOUT_S)
+        for record in records:
+            if isinstance(record.content, records_pb2.NetworkRecord):
+                self._ages.submitted(owner)
+                replies = await self._list_logs(record.content.keepers, owner)
+                return not any(log.closed for reply in replies.values() for log in reply.logs)
+        return bool(await self._swarm.find_records(dataset_key(owner), timeout_s=LOOKUP_TIMEOUT_S))
+
+    async def _sweep(self) -> None:
+        """Deletes the blobs of closed networks and abandoned uploads that no open network needs.
+
+        Raises:
+            RemoteError: too few members answer, or an open network's log cannot be read. Nothing
+                is deleted then.
+        """
+        async with self._one_at_a_time:
+            ages, began = self._ages, self._swarm.now()
+            logs = await self._all_logs()
+            for network_id in logs:
+                ages.submitted(network_id)
+            ended = await self._closed(logs)
+            deletes, searching = bool(ended or ages.abandoned(began)), bool(ages.without_owner())
+            for network_id, listings in logs.items():
+                is_open = network_id not in ended and not all(log.closed for _, log in listings)
+                if is_open and (deletes or (searching and network_id not in self._read)):
+                    await self._mark(network_id, listings)
+            gone = ages.forget([*ended, *ages.abandoned(began)]) if deletes else []
+            for digest in gone:
+                await self._delete(digest)
+            if gone:
+                logger.info("deleted %d states that no network needs any more", len(gone))
+
+    async def _all_logs(self) -> dict[str, Listings]:
+        """The logs that members keep, by network; raises UnreachableError without a majority."""
+        members = [member.peer_id for member in self._swarm.members() if member.alive]
+        replies = await self._list_logs(members)
+        if 2 * len(replies) <= len(members):
+            raise UnreachableError(f"only {len(replies)} of {len(members)} members answer")
+        logs: dict[str, list[tuple[str, log_pb2.LogSummary]]] = {}
+        for replica, reply in replies.items():
+            for log in reply.logs:
+                logs.setdefault(log.network_id, []).append((replica, log))
+        return {it: sorted(found, key=lambda row: -row[1].next_slot) for it, found in logs.items()}
+
+    async def _list_logs(
+        self, peers: Collection[str], network_id: str = ""
+    ) -> dict[str, log_pb2.ListLogsReply]:
+        request = log_pb2.ListLogsRequest(name=network_id)
+        return await ask_each(
+            peers, lambda peer: self._swarm.call(peer, request, timeout_s=CALL_TIMEOUT_S)
+        )
+
+    async def _closed(self, logs: Mapping[str, Listings]) -> list[str]:
+        """The networks with blobs here whose logs prove that they are closed."""
+        owners, searching = self._ages.owners(), bool(self._ages.without_owner())
+        closed = []
+        for network_id, listings in logs.items():
+            replicas = [replica for replica, log in listings if log.closed]
+            if replicas and (network_id in owners or (searching and network_id not in self._read)):
+                try:
+                    history = await read_from_any(self._swarm, network_id, replicas)
+                except RemoteError as error:
+                    logger.info("cannot read the log of network %s: %s", network_id, error)
+                    continue
+                if history.closing is not None:
+                    self._adopt(history)
+                    closed.append(network_id)
+        owners = self._ages.owners()
+        return [network_id for network_id in closed if network_id in owners]
+
+    async def _mark(self, network_id: str, listings: Listings) -> None:
+        """Makes an open network an owner of the blobs that its log names."""
+        replicas = [replica for replica, _ in listings]
+        try:
+            history = await read_from_any(self._swarm, network_id, replicas)
+        except (
+            ForgedError,
+            MalformedError,
+        ) as error:  # a log that nobody proves must not block all deletion
+            logger.info("the log of network %s is ignored: %s", network_id, error)
+            return
+        if history.closing is None:
+            self._adopt(history)
+
+    def _adopt(self, history: History) -> None:
+        me, is_open = self._swarm.keypair.peer_id, history.closing is None
+        refs = [ref for states in needed_states(history).values() for ref in states.values()]
+        if not is_open and history.genesis is not None:
+            refs += history.genesis.states.values()
+        for ref in refs:
+            is_holder = is_open and me in ref.holders
+            self._ages.adopt(history.network_id, ref.digest, is_holder=is_holder)
+        for ref in history.journals:
+            self._ages.adopt(history.network_id, ref.digest)
+        keep_latest(self._read, history.network_id, None, LOGS_MAX)
+
+    async def _save_periodically(self) -> None:
+        """Not at every change: commits would wait for it, and the logs make up for a crash."""
+        while True:
+            await asyncio.sleep(SAVE_EVERY_S)
+            await self._save()
+
+    async def _save(self) -> None:
+        owners = self._ages.owners()
+        if self._file is None or owners == self._saved:
+            return
+        self._saved = owners
+        kept = kept_pb2.KeptBlobOwners(
+            owners=[
+                kept_pb2.KeptBlobOwner(id=name, digests=owner.digests, uploader=owner.uploader)
+                for name, owner in owners.items()
+            ]
+        )
+        data = versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+        try:
+            await asyncio.to_thread(write_whole, self._file, data)
+        except LocalError as error:  # a full disk is reported where states are stored
+            logger.info("cannot save which networks need the states here: %s", error)
+
+
+def _load(file: Path) -> dict[str, Owner]:
+    """What `Reclaimer` has saved; nothing if that is unusable, as the logs say most of it, too."""
+    try:
+        data = read_whole(file, FILE_BYTES_MAX)
+        if data is None:
+            return {}
+        kept = versioned_files.unseal_message(
+            kept_pb2.KeptBlobOwners, _KIND, _VERSION, data, FILE_BYTES_MAX
+        )
+    except LocalError as error:
+        logger.warning("%s, which says whose the states here are, is ignored: %s", file, error)
+        return {}
+    return {owner.id: Owner(tuple(owner.digests), owner.uploader) for owner in kept.owners}

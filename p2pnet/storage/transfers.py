@@ -1,0 +1,205 @@
+"""Transfers of states and data between peers, over gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import TypeVar
+
+from google.protobuf.message import Message
+
+from p2pnet.base.keys import sha256, short
+from p2pnet.base.waits import waiting
+from p2pnet.errors import ForgedError, RefusedError, UnreachableError
+from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.net.rpc.channel import MESSAGE_BYTES_MAX, Stream
+from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.hosting.hosted_network import clip
+
+M = TypeVar("M", bound=Message)
+
+CHUNK_BYTES = 512 << 10  # the fastest of 256 KiB to 1 MiB, measured
+BLOB_BYTES_MAX = 4 << 30
+TRANSFER_TIMEOUT_S = 20.0  # and the time for the state over the slowest line
+SLOWEST_BYTES_S = 64 << 10
+
+
+def transfer_s(size_bytes: int) -> float:
+    """How long a state may be on its way."""
+    return TRANSFER_TIMEOUT_S + size_bytes / SLOWEST_BYTES_S
+
+
+def chunks_of(
+    data: bytes,
+    digest: bytes,
+    network_id: str,
+    guard: common_pb2.Signed | None = None,
+    *,
+    provisional: bool = False,
+) -> Iterator[vnode_pb2.BlobChunk]:
+    """Splits a blob into messages; the first one, always present, has its digest and size."""
+    yield vnode_pb2.BlobChunk(
+        digest=digest,
+        size_bytes=len(data),
+        data=data[:CHUNK_BYTES],
+        network_id=network_id,
+        guard=guard,
+        provisional=provisional,
+    )
+    for at in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
+        yield vnode_pb2.BlobChunk(data=data[at : at + CHUNK_BYTES])
+
+
+def packed(chunk: vnode_pb2.BlobChunk) -> vnode_pb2.BlobChunk:
+    """The same, compressed if that saves a lot, as of tokens and updates. Call it in a thread."""
+    from p2pnet.hops import tensors  # numpy: idle nodes do without
+
+    payload = tensors.compressed(chunk.data)
+    if payload is not None:
+        chunk.unpacked_bytes, chunk.data = len(chunk.data), payload
+    return chunk
+
+
+def _data_of(chunk: vnode_pb2.BlobChunk) -> bytes | bytearray:
+    """Raises MalformedError."""
+    if not chunk.unpacked_bytes:
+        return chunk.data
+    from p2pnet.hops import tensors
+
+    return tensors.decompressed(chunk.data, min(chunk.unpacked_bytes, MESSAGE_BYTES_MAX))
+
+
+def finished(data: bytearray) -> tuple[bytes, bytes]:
+    """Returns a received blob as bytes, and its SHA-256. Slow: call it in a thread."""
+    whole = bytes(data)
+    return whole, sha256(whole)
+
+
+class Transfers(ABC):
+    """Sends states and data to peers, and fetches them: for nodes and clients."""
+
+    @abstractmethod
+    def stream(
+        self, peer_id: str, method: str, reply_type: type[M], *, timeout_s: float
+    ) -> AbstractAsyncContextManager[Stream[M]]:
+        """An open stream to a peer; see `p2pnet.net.rpc.dialer.Dialer.stream`."""
+
+    @asynccontextmanager
+    async def _transfer(
+        self, peer_id: str, method: str, reply_type: type[M], timeout_s: float
+    ) -> AsyncIterator[Stream[M]]:
+        """A `stream` that is reported if it takes long."""
+        direction = "to" if method == "Blob/Put" else "from"
+        with waiting(f"the transfer of weights or data {direction} peer {short(peer_id)}"):
+            async with self.stream(peer_id, method, reply_type, timeout_s=timeout_s) as stream:
+                yield stream
+
+    async def put_blob(
+        self,
+        peer_id: str,
+        data: bytes,
+        *,
+        network_id: str,
+        timeout_s: float,
+        digest: bytes = b"",
+        guard: common_pb2.Signed | None = None,
+        holders: Sequence[str] = (),
+        provisional: bool = False,
+    ) -> None:
+        """Stores a copy of `data` on a peer; its SHA-256 is computed if not given.
+
+        `guard`: the network's manifest, if its owner says who may fetch its states. `holders`: who
+        has a copy already; the peer gets it from them if it can. `provisional`: the network is yet
+        to be submitted; if it never is, the peer deletes the copy.
+
+        Raises:
+            UnreachableError: no connection, or timeout.
+            RefusedError: the peer cannot store it.
+        """
+        digest = digest or await asyncio.to_thread(sha256, data)
+        ref = common_pb2.BlobRef(digest=digest, size_bytes=len(data), holders=holders)
+        if not (holders and await self.has_blob(peer_id, ref, network_id=network_id, guard=guard)):
+            chunks = chunks_of(data, digest, network_id, guard, provisional=provisional)
+            await self._put_chunks(peer_id, chunks, timeout_s)
+
+    async def has_blob(
+        self,
+        peer_id: str,
+        ref: common_pb2.BlobRef,
+        *,
+        network_id: str,
+        guard: common_pb2.Signed | None = None,
+        provisional: bool = False,
+    ) -> bool:
+        """Whether a peer has a state, or gets it from its holders; it keeps it for this network.
+
+        A stream without bytes asks it. Older peers want it anew, as do those that guard the state.
+
+        Raises:
+            UnreachableError: no connection, or timeout.
+            RefusedError: it has no room.
+        """
+        asked = vnode_pb2.BlobChunk(
+            digest=ref.digest,
+            size_bytes=ref.size_bytes,
+            network_id=network_id,
+            guard=guard,
+            holders=ref.holders,
+            provisional=provisional,
+        )
+        try:
+            await self._put_chunks(peer_id, [asked], transfer_s(ref.size_bytes))
+        except RefusedError as error:
+            if error.code == NO_MEMORY:
+                raise
+            return False
+        return True
+
+    async def _put_chunks(
+        self, peer_id: str, chunks: Iterable[vnode_pb2.BlobChunk], timeout_s: float
+    ) -> None:
+        async with self._transfer(peer_id, "Blob/Put", vnode_pb2.BlobPutReply, timeout_s) as stream:
+            for chunk in chunks:
+                await stream.write(chunk)
+            await stream.done_writing()
+            reply = await stream.read(timeout_s=timeout_s)
+        if reply is None:
+            raise UnreachableError("the peer interrupted the transfer of a state")
+        if reply.HasField("refusal"):
+            raise RefusedError(reply.refusal.detail, code=reply.refusal.code)
+
+    async def get_blob(
+        self,
+        peer_id: str,
+        digest: bytes,
+        *,
+        timeout_s: float,
+        network_id: str = "",
+    ) -> bytes:
+        """Fetches a blob by its SHA-256; hosts say for which network.
+
+        Raises:
+            UnreachableError: no connection, or timeout.
+            RefusedError: the peer does not have it (code STATE_LOST), is busy, or its owner does
+                not let this caller have it (code NO_ACCESS).
+            ForgedError: it sent other bytes.
+        """
+        data = bytearray()
+        async with self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s) as stream:
+            request = vnode_pb2.BlobGetRequest(digest=digest, network_id=network_id, unpacks=True)
+            await stream.write(request)
+            await stream.done_writing()
+            while (chunk := await stream.read(timeout_s=timeout_s)) is not None:
+                if chunk.HasField("refusal"):
+                    raise RefusedError(clip(chunk.refusal.detail), code=chunk.refusal.code)
+                data += _data_of(chunk)
+                if len(data) > BLOB_BYTES_MAX:
+                    raise ForgedError(
+                        f"a peer sent a state of over {BLOB_BYTES_MAX} bytes, the limit"
+                    )
+        whole, sent = await asyncio.to_thread(finished, data)
+        if sent != digest:
+            raise ForgedError("a peer sent a state that does not match its digest")
+        return whole

@@ -1,0 +1,1 @@
+"""Hosting VNodes: admission, claims, memory reservations and loading."""

@@ -1,0 +1,247 @@
+"""Validates allocation requests: signatures, grants, and whether their parts match. No I/O.
+
+`Tenancy` then checks that the claim is in the log and is the newest one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+from p2pnet.base import keys
+from p2pnet.base.keys import sha256, short
+from p2pnet.base.units import format_size
+from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
+from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.shards import Copies, Lineup, copies_of
+from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.log.entries import parse_entry, placement_of, standbys_of
+from p2pnet.log.history import History, manifest_grants
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms, open_terms
+from p2pnet.records.manifest import grants, network_id_of, open_manifest
+from p2pnet.records.service import Serves, anything
+from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, records_pb2
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+
+LEASE_S_MAX = 3600
+_MISFIT = "the allocation's graph or VNodes do not match the network's manifest"
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """What a host lends, and to whom.
+
+    `state_url` is the one given with --state; empty: states are stored on peers. `neighbours`
+    returns the other systems (hivemind) that its gateways reach now.
+    """
+
+    me: str  # peer id
+    memory_bytes: int
+    hosts: bool = True
+    state_url: str = ""
+    serves: Serves = anything
+    neighbours: Callable[[], tuple[str, ...]] = tuple
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """A valid allocation, and what this host would run for it."""
+
+    network_id: str
+    manifest: common_pb2.Signed
+    opened: records_pb2.Manifest
+    graph: CompiledGraph
+    sizes: Mapping[str, int]  # VNode -> bytes of memory, with the largest batch
+    following: Mapping[str, int]  # likewise, for VNodes whose standby it would be
+    slot: int  # of its claim; 0: no claim yet
+    epoch: int
+    claimant: str  # peer id
+    claim: bytes  # SHA-256 of the claim's payload
+    copies: Copies  # of the whole network
+    terms: TrainingTerms = NO_TERMS
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory for all of it."""
+        return sum(self.sizes.values()) + sum(self.following.values())
+
+    def network(self, base_step: int) -> HostedNetwork:
+        """The network while it is hosted, from the state after a step on."""
+        lineup = Lineup(self.graph.lanes, self.copies)
+        return HostedNetwork(
+            network_id=self.network_id,
+            graph=self.graph,
+            manifest=self.manifest,
+            epoch=self.epoch,
+            claimant=self.claimant,
+            base_step=base_step,
+            state_url=self.opened.state_url,
+            lineup=lineup,
+            locations=dict(lineup.placement),
+            terms=self.terms,
+        )
+
+
+def examine(request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wall_ms: int) -> Offer:
+    """Checks an Allocate request by `caller`; raises RemoteError if it is not acceptable."""
+    offer = examine_manifest(request, caller, limits, wall_ms)
+    if not 0 < request.lease_s <= LEASE_S_MAX:
+        raise _bad(f"a lease of {request.lease_s} s is not allowed; use 1 to {LEASE_S_MAX} s")
+    try:
+        entry = parse_entry(request.claim)
+        signer = keys.verify(keys.LOG_ENTRY, request.claim)
+        placed, followed = placement_of(entry.claim), standbys_of(entry.claim)
+    except RemoteError as error:
+        raise _bad(f"the allocation's claim is invalid: {error}") from None
+    if entry.WhichOneof("what") != "claim":
+        raise _bad("the allocation's log entry is not a claim")
+    try:
+        terms = open_terms(request.terms or _only(request), request.network_id)
+    except RemoteError as error:  # perhaps newer than this host: it must not train by others
+        raise _bad(f"the allocation's terms for training are invalid: {error}") from None
+    _check_claim(request, entry, signer, caller)
+    if sorted(request.vnodes) != [vnode for vnode in placed if placed[vnode] == limits.me]:
+        raise _bad("the allocation and its claim name different VNodes for this peer")
+    if sorted(request.standbys) != [vnode for vnode in followed if limits.me in followed[vnode]]:
+        raise _bad("the allocation and its claim name different copies for this peer")
+    hosts_max = offer.opened.limits.hosts_max
+    if hosts_max and len(entry.claim.hosts) > hosts_max:
+        raise _no(f"the owner of {offer.opened.name} allows only {hosts_max} hosts")
+    return replace(
+        offer,
+        slot=entry.slot,
+        epoch=request.epoch,
+        claim=sha256(request.claim.payload),
+        copies=copies_of(placed, followed),
+        terms=terms,
+    )
+
+
+def examine_manifest(
+    request: pnode_pb2.AllocateRequest | pnode_pb2.ReadyRequest,
+    caller: str,
+    limits: Limits,
+    wall_ms: int,
+) -> Offer:
+    """The part of `examine` that needs no claim: checks manifest, grant, graph and service."""
+    if not limits.hosts:
+        raise _no("this peer hosts no VNodes")
+    manifest = open_manifest(request.manifest)
+    following = request.standbys if isinstance(request, pnode_pb2.AllocateRequest) else ()
+    wanted = dict.fromkeys((*request.vnodes, *following))
+    if (
+        network_id_of(request.manifest) != request.network_id
+        or sha256(request.graph) != manifest.spec_digest
+        or not 0 < len(wanted) == len(request.vnodes) + len(following)
+    ):
+        raise _bad(_MISFIT)
+    name = manifest.name
+    if not grants(manifest, caller):
+        raise _no(f"the owner of {name} does not let {short(caller)} orchestrate it")
+    if manifest.state_url not in ("", limits.state_url):
+        # Only this machine's user decides which of its directories are written.
+        raise _no(f"this peer was not started with --state {manifest.state_url}")
+    expires_at_ms = manifest.limits.expires_at_ms
+    if expires_at_ms and wall_ms > expires_at_ms:
+        raise _no(f"{name} has expired: its owner limited its lifetime")
+    if why := limits.serves(request.network_id, manifest.owner):
+        raise RefusedError(why, code=NOT_IN_SERVICE)
+    # Last, since it is the slowest check: 0.1 ms per VNode.
+    graph = CompiledGraph.from_json(request.graph)
+    known = dict.fromkeys(graph.vnodes())
+    if any(vnode not in known for vnode in wanted):
+        raise _bad(_MISFIT)
+    reached = limits.neighbours()
+    for vnode in wanted:
+        neighbour = neighbour_of(graph.node(vnode).type)
+        if neighbour and neighbour not in reached:
+            raise _no(f"{vnode} {needs_gateway(neighbour)}: this one has none")
+    return Offer(
+        network_id=request.network_id,
+        manifest=request.manifest,
+        opened=manifest,
+        graph=graph,
+        sizes={vnode: graph.memory_bytes(vnode) for vnode in request.vnodes},
+        following={vnode: graph.memory_bytes(vnode) for vnode in following},
+        slot=0,
+        epoch=0,
+        claimant=caller,
+        claim=b"",
+        copies={},
+    )
+
+
+def examine_log(history: History, limits: Limits, wall_ms: int) -> Offer:
+    """The checks of any allocation for a whole network, as its log has it.
+
+    Raises:
+        RemoteError: this host does not lend itself to it.
+    """
+    assert history.genesis is not None
+    asked = pnode_pb2.ReadyRequest(
+        network_id=history.network_id,
+        manifest=history.manifest,
+        graph=history.genesis.graph,
+        vnodes=history.placement,
+    )
+    offer = examine_manifest(asked, history.orchestrator, limits, wall_ms)
+    return replace(offer, epoch=history.epoch, terms=history.terms)
+
+
+def reserve_or_refuse(
+    memory: Reservations, use: Use, network_id: str, size_bytes: int, evict: Callable[[], None]
+) -> None:
+    """Reserves memory to serve a whole network or train it in rounds; raises RefusedError."""
+    if not memory.reserve(use, network_id, size_bytes, evict):
+        raise RefusedError(
+            f"this peer has no memory to {'serve' if use is Use.SERVED else 'train'} it: "
+            f"{format_size(size_bytes)} are needed, and "
+            f"{format_size(memory.room_bytes(use, network_id))} free",
+            code=NO_MEMORY,
+        )
+
+
+def claim_in(signed: common_pb2.Signed, network_id: str, caller: str) -> log_pb2.Claim:
+    """Checks that a signed log entry is `caller`'s claim of that network, and returns it.
+
+    Raises:
+        MalformedError: it is not a claim of that network.
+        ForgedError: somebody else made it, or the owner does not allow it.
+    """
+    entry = parse_entry(signed)
+    if entry.WhichOneof("what") != "claim" or entry.network_id != network_id:
+        raise MalformedError("the log entry is not a claim of that network")
+    if keys.verify(keys.LOG_ENTRY, signed) != caller or entry.claim.orchestrator != caller:
+        raise ForgedError("the claim was made by somebody other than the caller")
+    if not manifest_grants(network_id, entry.claim.manifest, caller):
+        raise ForgedError(f"the network's owner does not let {short(caller)} orchestrate it")
+    return entry.claim
+
+
+def _only(request: pnode_pb2.AllocateRequest) -> list[common_pb2.Signed]:
+    """The terms as an older orchestrator names them."""
+    return [request.job] if request.HasField("job") else []
+
+
+def _check_claim(
+    request: pnode_pb2.AllocateRequest, entry: log_pb2.LogEntry, signer: str, caller: str
+) -> None:
+    """Refuses a claim that does not belong to this request by this caller."""
+    if signer != caller or entry.claim.orchestrator != caller:
+        raise _bad(f"the claim was made by {short(signer)}, not by the caller")
+    if entry.network_id != request.network_id:
+        raise _bad("the claim is for another network")
+    if network_id_of(entry.claim.manifest) != request.network_id:
+        raise _bad("the claim carries another network's manifest")
+    if entry.claim.epoch != request.epoch:
+        raise _bad(f"the claim has number {entry.claim.epoch}, the allocation {request.epoch}")
+
+
+def _bad(detail: str) -> RefusedError:
+    return RefusedError(detail, code=BAD_REQUEST)
+
+
+def _no(detail: str) -> RefusedError:
+    return RefusedError(detail, code=NOT_GRANTED)

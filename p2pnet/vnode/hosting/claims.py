@@ -1,0 +1,404 @@
+"""What a host knows of each network's log, and the refusals that follow from it. No I/O (D6).
+
+A host keeps no log entries. It keeps where the verified log ended and what the newest claim says;
+entries that it reads later are checked by the log's own rules from there.
+
+At most one read per network is in progress. Calls that arrive meanwhile wait for it, and for one
+more if their claim may have been decided after it began. Reading a long log may take longer than
+a caller's timeout: the caller is told to retry, and the read continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields
+
+from p2pnet.base import versioned_files
+from p2pnet.base.keys import sha256, short
+from p2pnet.errors import LocalError, MalformedError, RefusedError
+from p2pnet.hops import refusals
+from p2pnet.log.entries import parse_entry, placement_of
+from p2pnet.log.history import History
+from p2pnet.records.manifest import check_network_id, open_manifest
+from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2
+from p2pnet.vnode.hosting import tenancy_events as m
+from p2pnet.vnode.hosting.admission import Offer
+
+_KIND, _VERSION = b"host", 1
+NEWEST_BYTES_MAX = 256 << 10
+RECORD_BYTES_MAX = NEWEST_BYTES_MAX + (16 << 10)
+
+
+@dataclass(frozen=True, slots=True)
+class LogPosition:
+    """A summary of a log, verified up to `slot`; 0: nothing is known.
+
+    `previous` is the SHA-256 of the payload in `slot`, and `keepers` are those of the next slot.
+    `epoch`, `claimant` (peer id) and `claim` (SHA-256 of its payload) are of the newest valid
+    claim.
+    """
+
+    network_id: str
+    slot: int = 0
+    previous: bytes = b""
+    keepers: tuple[str, ...] = ()
+    epoch: int = 0
+    claimant: str = ""
+    claim: bytes = b""
+    committed_step: int = 0
+    before_step: int = 0  # of the previous commit
+    closed: bool = False
+
+    def seal(self, newest: common_pb2.Signed | None = None) -> bytes:
+        """Encodes it for the disk, with the newest claim's entry if known and not too large."""
+        if newest is not None and newest.ByteSize() > NEWEST_BYTES_MAX:
+            newest = None
+        kept = kept_pb2.KeptStanding(**asdict(self), newest=newest)
+        return versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
+
+
+def unseal_position(
+    network_id: str, data: bytes
+) -> tuple[LogPosition, tuple[common_pb2.Signed, log_pb2.Claim] | None]:
+    """Decodes what `LogPosition.seal` encoded; returns the newest claim's entry and claim too.
+
+    Raises:
+        LocalError: it is damaged; the message says how.
+    """
+    kept = versioned_files.unseal_message(
+        kept_pb2.KeptStanding, _KIND, _VERSION, data, RECORD_BYTES_MAX
+    )
+    try:
+        check_network_id(network_id)
+    except MalformedError as error:
+        raise LocalError(str(error)) from None
+    if kept.network_id != network_id:
+        raise LocalError("its content belongs to another network than its file name says")
+    found = {it.name: getattr(kept, it.name) for it in fields(LogPosition)}
+    position = LogPosition(**{**found, "keepers": tuple(kept.keepers)})
+    if not kept.HasField("newest"):
+        return position, None
+    try:
+        claim = parse_entry(kept.newest).claim
+    except MalformedError as error:
+        raise LocalError(str(error)) from None
+    if sha256(kept.newest.payload) != position.claim:
+        raise LocalError("its claim does not match its digest")
+    return position, (kept.newest, claim)
+
+
+class _Tail(History):
+    """A history that starts after a known position, without the entries up to there."""
+
+    def __init__(self, position: LogPosition, manifest: common_pb2.Signed) -> None:
+        super().__init__(position.network_id)
+        self._last = position.slot
+        self.previous = position.previous
+        self.keepers = position.keepers
+        self.is_whole = not position.slot
+        if position.epoch:
+            self.epoch = position.epoch
+            self.orchestrator = position.claimant
+            self.manifest = manifest
+        for step in (position.before_step, position.committed_step):
+            if step:
+                self.commits = self.commits.committed(log_pb2.Commit(step=step))
+        if position.closed:
+            self.closing = log_pb2.Cancellation(network_id=position.network_id)
+
+
+def follow(
+    position: LogPosition, manifest: common_pb2.Signed, entries: Sequence[common_pb2.Signed]
+) -> tuple[LogPosition, common_pb2.Signed | None]:
+    """Applies the log's next decided entries; returns the new position and the newest claim.
+
+    Entries up to `position.slot` are ignored.
+
+    Raises:
+        MalformedError, ForgedError: these are not the log's next entries.
+    """
+    tail = _Tail(position, manifest)
+    for signed in entries:
+        if parse_entry(signed).slot > position.slot:
+            tail.add(signed)
+    newest = tail.entry(tail.claims[-1][0]) if tail.claims else None
+    claim = position.claim if newest is None else sha256(newest.payload)
+    if claim == position.claim:
+        newest = None  # a checkpoint has told it again
+    after = LogPosition(
+        network_id=position.network_id,
+        slot=tail.next_slot - 1,
+        previous=tail.previous,
+        keepers=tail.keepers,
+        epoch=tail.epoch,
+        claimant=tail.orchestrator,
+        claim=claim,
+        committed_step=tail.commit.step if tail.commit else 0,
+        before_step=tail.before.step if tail.before else 0,
+        closed=tail.closing is not None,
+    )
+    return after, newest
+
+
+WAITING_MAX = 16  # calls per network
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A call that may have to wait until a log is read."""
+
+    asked: m.Asked
+    until: float
+    offer: Offer | None = None  # of a checked Allocate or Ready
+
+    @property
+    def claim(self) -> common_pb2.Signed | None:
+        """The claim that came with the call."""
+        request = self.asked.request
+        if isinstance(request, pnode_pb2.AllocateRequest | m.ClaimShown):
+            return request.claim
+        return None
+
+
+class LogFollower:
+    """What a host knows of one network's log, and the calls that wait for it.
+
+    Attributes:
+        position: how far the log has been followed.
+        manifest: the network's; None after a restart, until a caller sends it.
+        claim: the newest claim; None after a restart if it was too large to keep.
+        placement: VNode -> peer id, by that claim.
+        is_read: a read is in progress.
+        is_behind: the last read ended before the log's end, so there may be newer claims.
+    """
+
+    def __init__(self, position: LogPosition) -> None:
+        self.position = position
+        self.manifest: common_pb2.Signed | None = None
+        self.claim: common_pb2.Signed | None = None
+        self.placement: Mapping[str, str] = {}
+        self.is_read = False
+        self.is_behind = False
+        self._waiting: list[Call] = []
+        self._queued: list[Call] = []  # arrived after the read began
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert self.is_read or not (self._waiting or self._queued)
+        assert len(self._waiting) + len(self._queued) <= WAITING_MAX
+        assert self.manifest is not None or not self.is_read
+
+    # Reading
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no more calls may wait."""
+        return len(self._waiting) + len(self._queued) >= WAITING_MAX
+
+    def start_read(self, call: Call | None = None) -> m.ReadLog:
+        """Starts a read, for `call` if given; requires a manifest and no other read."""
+        assert self.manifest is not None
+        assert not self.is_read
+        self.is_read = True
+        if call is not None:
+            self._waiting.append(call)
+        position = self.position
+        first = tuple(open_manifest(self.manifest).keepers)
+        return m.ReadLog(
+            position.network_id,
+            self.manifest,
+            position.slot + 1,
+            position.keepers if position.slot else first,
+            None if call is None else call.claim,
+        )
+
+    def queue(self, call: Call) -> None:
+        """Lets a call wait for the current read and try again after it."""
+        self._queued.append(call)
+
+    def entries_read(self, entries: Sequence[common_pb2.Signed]) -> bool:
+        """Applies new entries; returns whether they end the previous claim.
+
+        Raises:
+            MalformedError, ForgedError: these are not the log's next entries.
+        """
+        assert self.manifest is not None
+        self.position, newest = follow(self.position, self.manifest, entries)
+        if newest is not None:
+            self.claim, self.placement = newest, placement_of(parse_entry(newest).claim)
+        return newest is not None or self.position.closed
+
+    def end_read(self) -> tuple[list[Call], list[Call]]:
+        """Ends a read; returns the calls that waited for it, and those that came later."""
+        asked, queued = self._waiting, self._queued
+        self._waiting, self._queued, self.is_read = [], [], False
+        return asked, queued
+
+    def overdue(self, now: float) -> list[Call]:
+        """Removes and returns the calls that have timed out."""
+        late = [call for call in (*self._waiting, *self._queued) if now >= call.until]
+        self._waiting = [call for call in self._waiting if now < call.until]
+        self._queued = [call for call in self._queued if now < call.until]
+        return late
+
+    def deadline(self) -> float | None:
+        """When the next waiting call times out."""
+        return min((call.until for call in (*self._waiting, *self._queued)), default=None)
+
+    # Refusals
+
+    def closed(self) -> RefusedError:
+        """The refusal for a cancelled network."""
+        return RefusedError(
+            "the network's owner has closed it", code=refusals.CLOSED, epoch=self.position.epoch
+        )
+
+    def stale(self, host: str = "") -> RefusedError:
+        """The refusal of an older claim; `host` is the VNode's present host, if known."""
+        return RefusedError(
+            f"the network is at claim {self.position.epoch}, by {short(self.position.claimant)}",
+            code=refusals.STALE_EPOCH,
+            epoch=self.position.epoch,
+            host=host,
+        )
+
+    def unknown(self, epoch: int) -> RefusedError:
+        """The refusal of a claim that is not in the log."""
+        newest = self.position.epoch
+        has = f"its newest is claim {newest}" if newest else "it has no claims"
+        return RefusedError(
+            f"as far as this peer knows, the network's log has no claim {epoch}: {has}",
+            code=refusals.UNKNOWN_EPOCH,
+            epoch=newest,
+        )
+
+
+# Deciding about calls and claims
+
+NETWORKS_MAX = 256  # hosted
+VNODES_MAX = 10_000
+
+
+@dataclass(slots=True)
+class Known:
+    """What this host knows of a network: its log, and which VNodes are here."""
+
+    log: LogFollower
+    kept: LogPosition | None = None  # what is on disk
+    spent: int = 0  # the newest epoch whose VNodes this host has dropped
+    was_here: bool = False  # hosted before a restart, and no newer claim is known
+    tenant: Offer | None = None  # what is hosted
+    lease_until: float = 0.0
+    look_at: float = 0.0  # when to check in the log whether the tenant's claim is still the newest
+
+    @property
+    def position(self) -> LogPosition:
+        """The verified part of the log."""
+        return self.log.position
+
+
+def check_call(net: Known | None, epoch: int, vnode: str, now: float, *, me: str) -> None:
+    """See `Tenancy.check_call`; `me` is this host's peer id."""
+    if net is None or not net.position.epoch:
+        raise RefusedError(f"this peer does not host {vnode[:80]}", code=refusals.NOT_HOSTED)
+    host = net.log.placement.get(vnode, "")
+    if net.position.closed:
+        raise net.log.closed()
+    if epoch < net.position.epoch:
+        raise net.log.stale(host)
+    tenant = net.tenant
+    if tenant is None or not (vnode in tenant.sizes or vnode in tenant.following):
+        raise RefusedError(
+            f"this peer does not host {vnode[:80]}",
+            code=refusals.NOT_HOSTED,
+            epoch=net.position.epoch,
+            host="" if host == me else host,
+        )
+    if epoch > net.position.epoch:
+        raise net.log.unknown(epoch)
+    if now > net.lease_until:
+        raise RefusedError(
+            f"this peer's lease for {tenant.opened.name} has expired: its orchestrator did not "
+            "renew it",
+            code=refusals.LEASE_EXPIRED,
+        )
+
+
+def check_caller(net: Known | None, caller: str, epoch: int | None) -> None:
+    """See `Tenancy.check_caller`."""
+    if net is None or not net.position.epoch:
+        raise RefusedError(
+            "this peer hosts no VNodes of that network", code=refusals.UNKNOWN_NETWORK
+        )
+    if net.position.closed:
+        raise net.log.closed()
+    if epoch is not None and epoch > net.position.epoch:
+        raise net.log.unknown(epoch)
+    if caller != net.position.claimant or epoch not in (None, net.position.epoch):
+        raise net.log.stale()
+    if net.tenant is None:
+        raise RefusedError(
+            "this peer no longer hosts VNodes of that network",
+            code=refusals.NOT_HOSTED,
+            epoch=net.position.epoch,
+        )
+
+
+def check_newest(net: Known, offer: Offer) -> None:
+    """Refuses an offer whose claim the known part of the log rules out."""
+    position = net.position
+    if position.closed:
+        raise net.log.closed()
+    if offer.epoch < position.epoch or (
+        offer.epoch == position.epoch and offer.claim != position.claim
+    ):
+        raise net.log.stale()
+    gone = offer.epoch == position.epoch and (
+        offer.epoch == net.spent
+        or (net.tenant and net.tenant.sizes != offer.sizes)
+        or (net.tenant and net.tenant.following != offer.following)
+    )
+    if gone:
+        raise RefusedError(
+            f"this peer has dropped its VNodes of claim {offer.epoch}: claim the network again",
+            code=refusals.FAILED,
+            epoch=position.epoch,
+        )
+    if offer.epoch > position.epoch and offer.slot <= position.slot:
+        raise net.log.unknown(offer.epoch)  # the log has another entry in that slot
+
+
+def check_capacity(free_bytes: int, others: Iterable[Known], offer: Offer) -> None:
+    """Refuses an offer that does not fit beside the other networks."""
+    tenants = [net.tenant for net in others if net.tenant is not None]
+    hosted = sum(len(it.sizes) + len(it.following) for it in tenants)
+    if (
+        offer.size_bytes > free_bytes
+        or hosted + len(offer.sizes) + len(offer.following) > VNODES_MAX
+        or len(tenants) >= NETWORKS_MAX
+    ):
+        raise RefusedError(
+            f"this peer has no capacity: {offer.size_bytes} bytes are needed, "
+            f"{free_bytes} are free, and it hosts {hosted} VNodes",
+            code=refusals.NO_MEMORY,
+        )
+
+
+def cannot_go_on(live_step: int, offer: Offer) -> RefusedError:
+    """The refusal to continue from a step in memory, which earlier versions did after a failure."""
+    return RefusedError(
+        f"this peer cannot continue from step {live_step} of {offer.opened.name}, only from a cut",
+        code=refusals.FAILED,
+        epoch=offer.epoch,
+    )
+
+
+def leaving() -> RefusedError:
+    """The refusal of a host that is draining."""
+    return RefusedError("this peer is leaving and accepts no new VNodes", code=refusals.DRAINING)
+
+
+def busy(call: Call, why: str) -> m.Reply:
+    """The reply if an answer would take too long."""
+    detail = f"{why}: retry in a moment"
+    return m.Reply(call.asked.ask, RefusedError(detail, code=refusals.BUSY))

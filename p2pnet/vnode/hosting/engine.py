@@ -1,0 +1,211 @@
+"""Starts hosted VNodes, and serves requests for single parts of a network.
+
+This module needs numpy, so a host imports it only with its first VNode.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from p2pnet.errors import RefusedError
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
+from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED
+from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
+from p2pnet.hops.traffic import Traffic
+from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork, raise_refusal
+from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
+from p2pnet.vnode.hosting.reservations import Reservations
+from p2pnet.vnode.inference.inference_shell import Inference
+from p2pnet.vnode.router import Courier
+from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, misfit, tensor_ref
+from p2pnet.vnode.training.step_shell import TrainingVNodes
+
+# Single parts of a network, for callers outside it
+#
+# A `PartRequest` computes a part's outputs or its inputs' gradients; nothing is kept and no weight
+# changes. A `PartsRequest` trains parts in a step of the network, in which all other VNodes rest.
+
+
+def part_bytes_max(graph: CompiledGraph, request: vnode_pb2.PartRequest) -> int:
+    """The largest payload of a request; raises KeyError if the part does not exist."""
+    taken = graph.parts[request.part].taken(backward=request.backward)
+    return sum(bytes_max(graph, ref) for ref in taken)
+
+
+def parts_bytes_max(graph: CompiledGraph, request: vnode_pb2.PartsRequest) -> int:
+    """Like `part_bytes_max`, for a step of parts."""
+    taken = (ref for it in request.parts for ref in graph.parts[it.part].taken(backward=True))
+    return sum(bytes_max(graph, ref) for ref in taken)
+
+
+async def answer_part(
+    compute: ComputeThread,
+    crew: LoadedVNodes,
+    request: vnode_pb2.PartRequest,
+    payload: Buffer | None,
+) -> tuple[vnode_pb2.HopReply, Buffer | None]:
+    """Runs a part; returns its outputs or gradients.
+
+    Raises:
+        RefusedError: the part is not for that.
+        MalformedError: invalid tensors, or tensors that the part does not support.
+    """
+    graph = crew.net.graph
+    part = graph.parts[request.part]
+    use = GRADIENTS if request.backward else FORWARD
+    _check_part(graph, part, use, request.tensors)
+    tensors = decode_all(request.tensors, payload)
+    hosted = await crew.ready()
+    compute.refuse_if_paused()
+    inputs, gradients = tensors[: len(part.inputs)], tensors[len(part.inputs) :]
+    if request.backward:
+        found = await compute.run(partial(hosted.do_part_backward, part, inputs, gradients))
+    else:
+        found = await compute.run(hosted.do_part, part, inputs)
+    heads, whole = encode_all(found)
+    return vnode_pb2.HopReply(tensors=heads), whole
+
+
+def parts_arrival(
+    crew: TrainingVNodes,
+    request: vnode_pb2.PartsRequest,
+    payload: Buffer | None,
+) -> PartsArrived:
+    """Decodes a step of parts for these VNodes.
+
+    Raises:
+        RefusedError: the network is not trained so, or not here.
+        MalformedError: invalid tensors.
+    """
+    graph = crew.net.graph
+    _check_granted(graph, TRAIN)
+    for batch in request.parts:
+        part = graph.parts.get(batch.part)
+        if part is None or graph.home(part.nodes[0]) not in crew.vnodes:
+            raise _bad(f"{graph.name} has no part {batch.part[:80]!r} here")
+        _check_part(graph, part, TRAIN, batch.tensors)
+    if len({batch.part for batch in request.parts}) < len(request.parts):
+        raise _bad("a step trains each part with one batch only")
+    tensors = iter(decode_all([it for batch in request.parts for it in batch.tensors], payload))
+    found = tuple(
+        (graph.parts[batch.part], [next(tensors) for _ in batch.tensors]) for batch in request.parts
+    )
+    step = request.id
+    return PartsArrived(step.epoch, step.step, found, request.decided_step, tuple(request.norms))
+
+
+async def answer_gradient(
+    crew: TrainingVNodes, request: vnode_pb2.GradientRequest
+) -> tuple[vnode_pb2.HopReply, Buffer | None]:
+    """Returns a step's gradients of a network input or part; raises RefusedError if dropped."""
+    found = await crew.input_gradients(request.id.step, request.input, request.part)
+    if request.part:
+        heads, whole = encode_all(found)
+        return vnode_pb2.HopReply(tensors=heads), whole
+    head, payload = encode(found[0])
+    return vnode_pb2.HopReply(tensor=head), payload
+
+
+def _check_granted(graph: CompiledGraph, use: str) -> None:
+    if not allows(graph, use):
+        raise RefusedError(
+            f"the owner of {graph.name} does not allow calls to its parts for {use}: "
+            f"its spec says experts: {graph.experts}",
+            code=NOT_GRANTED,
+        )
+
+
+def _check_part(
+    graph: CompiledGraph, part: GraphPart, use: str, tensors: Sequence[common_pb2.Tensor]
+) -> None:
+    _check_granted(graph, use)
+    refs = part.taken(backward=use != FORWARD)
+    if len(tensors) != len(refs):
+        wanted = f"{len(refs)} tensors ({', '.join(refs[:16])})"
+        raise _bad(f"{part.name} takes {wanted}, not {len(tensors)}")
+    for ref, tensor in zip(refs, tensors, strict=True):
+        raise_refusal(misfit(graph, ref, part.name, tensor))
+        if tensor.codec != RAW:
+            raise _bad("the tensors of a part must be sent raw")
+        if tensor.shape[0] != tensors[0].shape[0]:
+            raise _bad(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
+
+
+def _bad(detail: str) -> RefusedError:
+    return RefusedError(detail, code=BAD_REQUEST)
+
+
+HEADER_BYTES = 64 << 10  # of a safetensors file
+
+
+class Engine:
+    """Creates VNodes and runs inference. Lives on the gRPC thread.
+
+    Args:
+        fetch: returns the state that a VNode starts with.
+        forward: passes an inference request to a VNode on this host.
+        neighbours: gateways to other systems, which compute for some VNodes here.
+        traffic: counts what goes to other hosts.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        compute: ComputeThread,
+        faults: Breakpoints,
+        memory: Reservations,
+        *,
+        fetch: FetchState,
+        forward: Callable[
+            [vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]
+        ],
+        neighbours: AttachedGateways,
+        traffic: Traffic,
+    ) -> None:
+        courier = Courier(swarm, traffic)
+        self.inference = Inference(swarm.keypair.peer_id, compute, courier, memory, forward)
+        self._around = HostContext(swarm, compute, courier, faults, fetch, memory, neighbours)
+
+    def begin(
+        self,
+        net: HostedNetwork,
+        vnodes: Sequence[str],
+    ) -> TrainingVNodes:
+        """Hosts copies of VNodes of a network in its current epoch."""
+        return TrainingVNodes(net, vnodes, self._around)
+
+    def load(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
+        """A whole network that only answers inference, with the states from `fetch`."""
+        return LoadedVNodes(net, net.graph.vnodes(), replace(self._around, fetch=fetch))
+
+
+def payload_bytes_max(
+    graph: CompiledGraph,
+    request: vnode_pb2.TrainRequest
+    | vnode_pb2.ForwardRequest
+    | vnode_pb2.FollowRequest
+    | vnode_pb2.PartRequest
+    | vnode_pb2.PartsRequest,
+) -> int:
+    """The largest payload of a request; raises KeyError if it names an unknown node or part."""
+    if isinstance(request, vnode_pb2.PartRequest):
+        return part_bytes_max(graph, request)
+    if isinstance(request, vnode_pb2.PartsRequest):
+        return parts_bytes_max(graph, request)
+    if isinstance(request, vnode_pb2.FollowRequest):
+        return graph.node(request.vnode).state_bytes + HEADER_BYTES
+    if isinstance(request, vnode_pb2.TrainRequest):
+        ref = tensor_ref(request)
+    elif request.source:
+        ref = request.source
+    else:
+        return 0  # it reports a failure, without a tensor
+    return packed_bytes(bytes_max(graph, ref), request.tensor.codec)

@@ -1,0 +1,245 @@
+"""Answers the requests of VNodes, feeders and callers that come over streams: the hot path.
+
+It uses only the gRPC thread and the compute thread. Each request is checked here: its epoch and
+lease, and its sender against the claim.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.errors import RefusedError
+from p2pnet.graph.draft import TARGET, TRAIN
+from p2pnet.hops.frames import Request
+from p2pnet.hops.hops_shell import ServedAnswer
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY
+from p2pnet.log.tickets import ticketed
+from p2pnet.net.rpc.server import Caller
+from p2pnet.records import access
+from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH, HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_vnodes import Hosting
+from p2pnet.vnode.inference.serving import Serving
+
+if TYPE_CHECKING:
+    from p2pnet.hops.tensors import Buffer
+    from p2pnet.vnode.hosting.engine import Engine
+    from p2pnet.vnode.hosting.loading import LoadedVNodes
+    from p2pnet.vnode.training.step_shell import TrainingVNodes
+
+
+class HopAnswers:
+    """The hops of all networks on this host. Lives on the gRPC thread.
+
+    Args:
+        engine: returns what computes, which is imported at its first use.
+    """
+
+    def __init__(
+        self,
+        hosted: Hosting,
+        serving: Serving,
+        compute: ComputeThread,
+        engine: Callable[[], Engine],
+    ) -> None:
+        self._hosted = hosted
+        self._serving = serving
+        self._compute = compute
+        self._engine = engine
+
+    def hop(
+        self, request: Request, payload: memoryview | None, caller: Caller
+    ) -> ServedAnswer | Coroutine[Any, Any, ServedAnswer]:
+        """Handles a request from another VNode, a feeder or an inference client.
+
+        Most training messages are answered at once: a task would cost more than handling them.
+        """
+        if isinstance(request, vnode_pb2.TrainRequest):
+            with suppress(RefusedError):  # its task waits for room, or says where the VNode is now
+                crew = self._trained(request, caller)
+                crew.receive_now(request, payload)
+                return answer(), None
+        return self._hop(request, payload, caller)
+
+    async def _hop(
+        self, request: Request, payload: memoryview | None, caller: Caller
+    ) -> ServedAnswer:
+        """Raises RefusedError, like all that follows, if the request is refused."""
+        match request:
+            case vnode_pb2.TrainRequest():
+                async with self._pointing(request.id.network_id, request.vnode):
+                    crew = self._trained(request, caller)
+                await crew.receive(request, payload)
+                return answer(), None
+            case vnode_pb2.DecidedRequest():
+                crew = self._hosted.find_present(request.network_id, request.epoch)
+                _check_use(crew.net, access.TRAIN, caller)
+                crew.decided(request.step, request.norms)
+                return answer(), None
+            case vnode_pb2.FollowRequest():
+                crew = self._find(request.id, request.vnode)
+                crew.net.check_sender(request.vnode, caller.peer_id)
+                crew.sum_received(request, payload, caller.peer_id)
+                return answer(), None
+            case vnode_pb2.PartsRequest():
+                await self._parts(request, payload, caller)
+                return answer(), None
+            case vnode_pb2.PartRequest():
+                return await self._part(request, payload, caller)
+            case vnode_pb2.GradientRequest():
+                from p2pnet.vnode.hosting.engine import answer_gradient
+
+                async with self._pointing(request.id.network_id, request.vnode):
+                    crew = self._find(request.id, request.vnode)
+                _check_use(crew.net, access.TRAIN, caller)
+                return await answer_gradient(crew, request)
+            case vnode_pb2.StatedRequest():
+                return self._stated(request, caller.peer_id)
+            case _:
+                return await self._infer(request, payload, caller)
+
+    def _find(self, step: vnode_pb2.StepId, vnode: str) -> TrainingVNodes:
+        return self._hosted.find(step.network_id, step.epoch, vnode)
+
+    @asynccontextmanager
+    async def _pointing(self, network_id: str, node: str) -> AsyncIterator[None]:
+        """Adds to a refusal where the VNode has gone, if that is known."""
+        try:
+            yield
+        except RefusedError as error:
+            await self._hosted.add_new_host(error, network_id, node)
+            raise
+
+    def bytes_max(self, request: Request) -> int | None:
+        """The largest payload accepted with a request; None if its network is not hosted (yet)."""
+        if isinstance(
+            request,
+            vnode_pb2.DecidedRequest
+            | vnode_pb2.CollectRequest
+            | vnode_pb2.GradientRequest
+            | vnode_pb2.StatedRequest,
+        ):
+            return 0
+        net = self._hosted.graph_of(
+            request.network_id
+            if isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest)
+            else request.id.network_id
+        )
+        if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_EPOCH:
+            net = self._serving.graph_of(request.network_id)
+        if net is None:
+            return None
+        from p2pnet.vnode.hosting.engine import payload_bytes_max
+
+        try:
+            return payload_bytes_max(net.graph, request)
+        except KeyError:
+            return None
+
+    def _trained(self, request: vnode_pb2.TrainRequest, caller: Caller) -> TrainingVNodes:
+        """The VNodes that a training message is for."""
+        crew = self._find(request.id, request.vnode)
+        _check_input(crew.net, access.TRAIN, request.source, caller)
+        return crew
+
+    async def _infer(
+        self,
+        request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest,
+        payload: Buffer | None,
+        caller: Caller,
+    ) -> ServedAnswer:
+        if request.epoch == SERVED_EPOCH:
+            crew = self._find_for_inference(request)
+        else:
+            async with self._pointing(request.network_id, request.vnode):
+                crew = self._find_for_inference(request)
+        if crew.net.access.infer != access.ANYONE:
+            source = getattr(request, "source", TARGET)  # to collect an output is to ask, too
+            _check_input(crew.net, access.INFER, source, caller)
+        inference = self._engine().inference
+        if isinstance(request, vnode_pb2.CollectRequest):
+            return await inference.collect(crew.net, request.request_id, caller.timeout_s)
+        await _settle(crew, request.after_step)
+        return await inference.forward(crew.net, crew, request, payload, caller.timeout_s)
+
+    def _find_for_inference(
+        self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest
+    ) -> LoadedVNodes:
+        if request.epoch == SERVED_EPOCH:
+            return self._serving.find(request.network_id, request.vnode)
+        return self._hosted.find(request.network_id, request.epoch, request.vnode)
+
+    async def _part(
+        self, request: vnode_pb2.PartRequest, payload: Buffer | None, caller: Caller
+    ) -> ServedAnswer:
+        from p2pnet.vnode.hosting.engine import answer_part
+
+        node, here = request.part, self._hosted.graph_of(request.network_id)
+        if here is not None:
+            if request.part not in here.graph.parts:
+                raise RefusedError(
+                    f"{here.graph.name} has no part {request.part[:80]!r}", code=BAD_REQUEST
+                )
+            node = here.graph.parts[request.part].nodes[0]
+        async with self._pointing(request.network_id, node):
+            crew = self._hosted.find(request.network_id, request.epoch, node)
+        _check_use(crew.net, access.INFER, caller)
+        await _settle(crew, request.after_step)
+        return await answer_part(self._compute, crew, request, payload)
+
+    async def _parts(
+        self, request: vnode_pb2.PartsRequest, payload: Buffer | None, caller: Caller
+    ) -> None:
+        from p2pnet.vnode.hosting.engine import parts_arrival
+
+        crew = self._hosted.find_present(request.id.network_id, request.id.epoch)
+        _check_use(crew.net, access.TRAIN, caller)
+        await crew.receive_parts(parts_arrival(crew, request, payload))
+
+    def _stated(self, request: vnode_pb2.StatedRequest, caller: str) -> ServedAnswer:
+        """Shows another copy what this host has computed."""
+        from p2pnet.hops.tensors import encode
+
+        crew = self._find(request.id, request.vnode)
+        crew.net.check_sender(request.vnode, caller)
+        head, payload = encode(crew.stated(request.id.attempt, request.id.step, request.name))
+        return vnode_pb2.HopReply(tensor=head), payload
+
+    async def deliver_forward(
+        self, request: vnode_pb2.ForwardRequest, payload: Buffer | None
+    ) -> common_pb2.Refusal | None:
+        """Passes an inference request from one VNode on this host to another."""
+        crew = self._find_for_inference(request)
+        return self._engine().inference.take(crew.net, crew, request, payload)
+
+
+def _check_use(net: HostedNetwork, use: str, caller: Caller) -> None:
+    net.check_use(use, caller.peer_ids, _ticketed(net, caller))
+
+
+def _check_input(net: HostedNetwork, use: str, source: str, caller: Caller) -> None:
+    net.check_input(use, source, caller.peer_ids, _ticketed(net, caller))
+
+
+def _ticketed(net: HostedNetwork, caller: Caller) -> Mapping[str, str]:
+    if not caller.tickets:  # as most hops
+        return {}
+    owner = net.manifest.public_key
+    tickets, proven, revoked = caller.tickets, caller.peer_ids, net.access.revoked
+    return ticketed(tickets, net.network_id, owner, proven, wall_ms(), revoked)
+
+
+async def _settle(crew: LoadedVNodes, after_step: int) -> None:
+    """Refuses a request if this host has not applied `after_step` yet: the caller retries.
+
+    So callers that train a network see the effect of their own steps.
+    """
+    if crew.net.graph.experts == TRAIN and not await crew.settled(after_step):
+        raise RefusedError(
+            f"{crew.net.graph.name} has not applied step {after_step} here yet: try again",
+            code=BUSY,
+        )

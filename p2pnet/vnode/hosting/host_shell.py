@@ -1,0 +1,479 @@
+"""The gRPC services PNode and VNode, through which a node hosts VNodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from p2pnet.base.driver import TaskSet
+from p2pnet.base.keys import ACCEPTANCE
+from p2pnet.errors import P2PNetError, RefusedError, ResourceError
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.hops.hops_shell import HopsServer
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NO_MEMORY, STATE_LOST
+from p2pnet.hops.traffic import Traffic
+from p2pnet.log.entries import HOLDERS_MAX
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.records.keyspace import vnode_key
+from p2pnet.records.manifest import open_manifest
+from p2pnet.records.service import Serves, anything
+from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobKeeper
+from p2pnet.v1 import common_pb2, control_pb2, pnode_pb2, records_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.admission import Limits
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.claims import leaving
+from p2pnet.vnode.hosting.hop_handlers import HopAnswers
+from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork, refused
+from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
+from p2pnet.vnode.hosting.reservations import Use
+from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
+from p2pnet.vnode.inference.serving import Serving
+
+if TYPE_CHECKING:
+    from p2pnet.features.diloco.worker import Trainer
+    from p2pnet.vnode.hosting.engine import Engine
+    from p2pnet.vnode.hosting.loading import LoadedVNodes
+    from p2pnet.vnode.training.step_shell import TrainingVNodes
+
+logger = logging.getLogger(__name__)
+
+WARM_AFTER_S = 1.0
+MOVED_S = 0.5  # after which VNodes that were dropped have not come back
+READY_KEPT_S = 300.0  # how long prefetched states are kept if no VNode is placed here
+READYING_MAX = 4  # concurrent prefetches
+
+
+class Host:
+    """Every VNode on this PNode. Lives on the gRPC thread.
+
+    Attributes:
+        hop: handles a request that came over a stream; see `HopAnswers`.
+        claims, drain, drop_all, forget_locations: see `Hosting`.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        compute: ComputeThread,
+        blobs: BlobKeeper,
+        faults: Breakpoints,
+        *,
+        memory_bytes: int,
+        hosting: bool,
+        state_url: str,
+        directory: Path | TenancyFiles,
+        serves: Serves = anything,
+        service: Callable[[], str] = str,
+        neighbours: AttachedGateways | None = None,
+    ) -> None:
+        """Reads from `directory` what this host knew of networks before a restart.
+
+        Args:
+            hosting: whether this node hosts VNodes at all.
+            serves: decides which networks it serves; `service` returns the pinned service.
+            neighbours: gateways to other systems, which compute for some VNodes here.
+        """
+        self._state_url = state_url
+        self._service = service
+        self._swarm = swarm
+        self.compute = compute
+        self._blobs = blobs
+        self.faults = faults
+        self.traffic = Traffic()
+        self._engine: Engine | None = None
+        self._neighbours = neighbours or AttachedGateways()
+        limits = Limits(
+            swarm.keypair.peer_id,
+            memory_bytes,
+            hosting,
+            state_url,
+            serves,
+            self._neighbours.kinds,
+        )
+        files = TenancyFiles(directory) if isinstance(directory, Path) else directory
+        self._hosted = hosted = Hosting(swarm, self._start_network, limits, files, self._ended)
+        self.claims, self.forget_locations = hosted.claims, hosted.forget_locations
+        self.drain, self.drop_all = hosted.drain, hosted.drop_all
+        self._memory = hosted.memory
+        self._serving = Serving(swarm, blobs, limits, self._memory, self._load_whole, self._dropped)
+
+        def make_trainer() -> Trainer:
+            from p2pnet.features.diloco.worker import (
+                Trainer,  # and numpy, without which nodes are light
+            )
+
+            return Trainer(swarm, blobs, limits, compute, self._memory, faults)
+
+        self._make_trainer = make_trainer
+        self._trainer: Trainer | None = None  # once it trains in rounds
+        answers = HopAnswers(self._hosted, self._serving, compute, self._tensors)
+        self.hop, self._deliver = answers.hop, answers.deliver_forward
+        self._hops = HopsServer(answers.hop, answers.bytes_max)
+        blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
+        self._readying = 0
+        self._warming: asyncio.Task[None] | None = None
+        self._tasks = TaskSet("the host")
+
+    def services(self) -> dict[str, Mapping[str, Method]]:
+        """The methods by gRPC service."""
+        return {
+            "PNode": served(
+                self._register, self._describe, self._heartbeat, self._allocate, self._drop,
+                self._ready, self._serve, self._round,
+            ),
+            "VNode": {
+                "Hops": self._hops.method,
+                **served(self._health, self._save, self._load, self._compare),
+            },
+        }  # fmt: skip
+
+    async def close(self) -> None:
+        """Stops every VNode."""
+        await self._hops.close()
+        await self._tasks.close()
+        if self._engine is not None:
+            await self._engine.inference.close()
+        await self._serving.close()
+        if self._trainer is not None:
+            await self._trainer.close()
+        await self._hosted.close()
+
+    @property
+    def usage(self) -> Usage:
+        """How much is hosted; may be read from any thread."""
+        return self._hosted.usage
+
+    @property
+    def serving(self) -> tuple[str, ...]:
+        """The ids of the networks that it serves whole; may be read from any thread."""
+        return self._serving.networks
+
+    @property
+    def fingerprint(self) -> str:
+        """Of how this machine rounds; "" until it computes. May be read from any thread."""
+        return self.compute.fingerprint
+
+    def working_for(self) -> list[control_pb2.HostedHere]:
+        """The networks that this node computes for now."""
+        here = [
+            control_pb2.HostedHere(
+                network_id=it.net.network_id,
+                name=it.net.graph.name,
+                vnodes=it.vnodes,
+                step=it.step,
+            )
+            for it in self._hosted.present()
+        ]
+        return here + [
+            control_pb2.HostedHere(network_id=it.network_id, name=it.graph.name, step=it.base_step)
+            for it in self._serving.present()
+        ]
+
+    def claimants(self) -> list[str]:
+        """The peer ids of the orchestrators of networks here; may be called from any thread."""
+        return list(self._hosted.claimants)
+
+    def pause(self) -> None:
+        """Computes no more steps and answers until `accept_again`, but still stores states."""
+        self.compute.paused = True
+        self._serving.end_all("this peer has paused")
+        if self._trainer is not None:
+            self._trainer.end_all()
+
+    def accept_again(self) -> None:
+        """Accepts new VNodes again, after `drain` or `pause`."""
+        self.compute.paused = False
+        self._hosted.accept_again()
+
+    # PNode
+
+    async def _register(
+        self, request: pnode_pb2.RegisterRequest, caller: Caller
+    ) -> pnode_pb2.RegisterReply:
+        """First contact: passes the caller's advert to the membership, and returns ours."""
+        await self._swarm.introduce(caller.peer_id, request.advert)
+        return pnode_pb2.RegisterReply(advert=self._swarm.advert())
+
+    async def _describe(
+        self, request: pnode_pb2.DescribeRequest, caller: Caller
+    ) -> pnode_pb2.DescribeReply:
+        return pnode_pb2.DescribeReply(
+            advert=self._swarm.advert(),
+            vnodes=self._hosted.rows(""),
+            state_url=self._state_url,
+            service=self._service(),
+            room_bytes=self._memory.room_bytes(Use.HOSTED, request.network_id),
+        )
+
+    async def _heartbeat(
+        self, request: pnode_pb2.HeartbeatRequest, caller: Caller
+    ) -> pnode_pb2.HeartbeatReply:
+        await self._hosted.ask(request, caller.peer_id)
+        with suppress(RefusedError):  # it is starting, or was ended meanwhile
+            crew = self._for_orchestrator(request, caller)
+            if request.HasField("access"):
+                crew.net.access_changed(request.access)
+            if request.HasField("moved"):
+                crew.lanes_moved(request.moved)
+        rates = self.traffic.rates(request.network_id, self._swarm.now())
+        return pnode_pb2.HeartbeatReply(
+            vnodes=self._hosted.rows(request.network_id),
+            traffic=[
+                pnode_pb2.EdgeTraffic(source=source, vnode=vnode, bytes_per_s=rate)
+                for source, vnode, rate in rates
+            ],
+        )
+
+    async def _allocate(
+        self, request: pnode_pb2.AllocateRequest, caller: Caller
+    ) -> pnode_pb2.AllocateReply:
+        try:
+            net = await self._hosted.allocate(request, caller.peer_id)
+        except RefusedError as error:
+            self._swarm.emit(
+                "refused",
+                network_id=request.network_id,
+                epoch=request.epoch,
+                newer=error.epoch,
+                peer=caller.peer_id,
+                reason=str(error),
+            )
+            raise
+        if request.HasField("access"):
+            net.access_changed(request.access)
+        for vnode in request.vnodes:
+            self._tasks.spawn(self._provide(vnode_key(net.network_id, vnode)))
+        if self._warming is None:
+            self._warming = self._tasks.spawn(self._warm())
+        return pnode_pb2.AllocateReply(
+            acceptances=[self._accept(net, vnode, request.lease_s) for vnode in request.vnodes]
+        )
+
+    def _accept(self, net: HostedNetwork, vnode: str, lease_s: int) -> common_pb2.Signed:
+        me = self._swarm.keypair
+        addrs = next((m.addrs for m in self._swarm.members() if m.peer_id == me.peer_id), ())
+        allocation = records_pb2.Allocation(
+            network_id=net.network_id,
+            vnode=vnode,
+            host=me.peer_id,
+            addrs=addrs,
+            epoch=net.epoch,
+            claimant=net.claimant,
+            role="primary",
+            lease_s=lease_s,
+            manifest=net.manifest,
+            standbys=net.lineup.copies[vnode][1:],
+        )
+        return me.sign(ACCEPTANCE, allocation.SerializeToString(deterministic=True))
+
+    async def _drop(self, request: pnode_pb2.DropRequest, caller: Caller) -> pnode_pb2.DropReply:
+        await self._hosted.ask(request, caller.peer_id)
+        return pnode_pb2.DropReply()
+
+    async def _ready(self, request: pnode_pb2.ReadyRequest, caller: Caller) -> pnode_pb2.ReadyReply:
+        """Prefetches states for VNodes that may be placed here, and imports torch."""
+        await self._hosted.ask(request, caller.peer_id)
+        if not _are_blobs(request.states):
+            raise _bad("the request names an invalid state")
+        if self._readying >= READYING_MAX:
+            raise RefusedError(
+                "this peer is prefetching states for too many callers: try again later", code=BUSY
+            )
+        state_url = open_manifest(request.manifest).state_url
+        self._readying += 1
+        refs = [request.states[vnode] for vnode in request.vnodes if vnode in request.states]
+        try:
+            if not state_url:  # a shared store needs no prefetching
+                fetched = await self._blobs.prefetch(refs, request.manifest)
+                if fetched:
+                    self._tasks.spawn(self._release(request.network_id, fetched))
+            await self.compute.warm()
+        except P2PNetError as error:
+            lost = getattr(error, "code", 0) == STATE_LOST
+            raise RefusedError(
+                f"this peer could not prefetch states: {error}", code=STATE_LOST if lost else FAILED
+            ) from None
+        finally:
+            self._readying -= 1
+        return pnode_pb2.ReadyReply()
+
+    async def _serve(self, request: pnode_pb2.ServeRequest, caller: Caller) -> pnode_pb2.ServeReply:
+        if request.lease_s and self._hosted.draining:
+            raise leaving()
+        return await self._serving.serve(request, caller.peer_id)
+
+    async def _round(self, request: pnode_pb2.RoundRequest, caller: Caller) -> pnode_pb2.RoundReply:
+        if self._hosted.draining:
+            raise leaving()
+        if self._trainer is None:
+            self._trainer = self._make_trainer()
+        return await self._trainer.round(request, caller.peer_id)
+
+    # VNode: requests from the orchestrator
+
+    async def _health(
+        self, request: vnode_pb2.HealthRequest, caller: Caller
+    ) -> vnode_pb2.HealthReply:
+        return vnode_pb2.HealthReply(vnodes=self._hosted.rows(request.network_id))
+
+    async def _save(self, request: vnode_pb2.SaveRequest, caller: Caller) -> vnode_pb2.SaveReply:
+        """Stores the states after a decided step, here and on peers."""
+        crew = self._for_orchestrator(request, caller)
+        if any(vnode not in crew.vnodes for vnode in request.vnodes):
+            raise _bad("this peer does not host all of the VNodes to save")
+        net, asked = crew.net, dict.fromkeys(request.vnodes)
+        where = (net.network_id, request.copy_to, net.state_url, net.guard)
+        # What never changes was stored when the network began, or by the first cut.
+        unchanged = {
+            vnode: ref
+            for vnode in asked
+            if net.graph.is_frozen(vnode)
+            and (ref := self._hosted.state_of(net.network_id, vnode)) is not None
+        }
+        changed = [vnode for vnode in asked if vnode not in unchanged]
+        try:
+            states = await crew.save(request.step, request.norms, changed)
+            refs = await asyncio.gather(
+                *(
+                    self._blobs.keep_copies(unchanged[vnode], *where)
+                    if vnode in unchanged
+                    else self._blobs.store(states[vnode], *where)
+                    for vnode in asked
+                )
+            )
+        except ResourceError as error:
+            raise RefusedError(str(error), code=NO_MEMORY) from None
+        except (P2PNetError, TimeoutError) as error:
+            raise refused(error) from None
+        stored = dict(zip(asked, refs, strict=True))
+        for vnode in filter(net.graph.is_frozen, asked):
+            self._hosted.set_state(net.network_id, vnode, stored[vnode])
+        return vnode_pb2.SaveReply(states=stored)
+
+    async def _load(self, request: vnode_pb2.LoadRequest, caller: Caller) -> vnode_pb2.LoadReply:
+        """Loads the components now instead of at first use."""
+        crew = self._for_orchestrator(request, caller)
+        net = crew.net
+        if net.graph.rounds:  # they are loaded once somebody asks
+            if any(vnode not in request.states for vnode in crew.vnodes):
+                raise _bad("the request lacks states of VNodes here")
+            self._hosted.restart_from(net.network_id, request.step, request.states)
+            return vnode_pb2.LoadReply()
+        try:
+            for vnode in sorted(request.states):
+                self._hosted.set_state(net.network_id, vnode, request.states[vnode])
+            await crew.ready()
+        except P2PNetError as error:
+            raise refused(error) from None
+        return vnode_pb2.LoadReply()
+
+    async def _compare(
+        self, request: vnode_pb2.CompareRequest, caller: Caller
+    ) -> vnode_pb2.CompareReply:
+        """Repeats what another copy has computed."""
+        crew = self._for_orchestrator(request, caller)
+        if any(part.vnode not in crew.vnodes for part in request.parts):
+            raise _bad("this peer has no copy of all VNodes to compare")
+        try:
+            return vnode_pb2.CompareReply(wrong=await crew.compare(request))
+        except P2PNetError as error:
+            raise RefusedError(f"it cannot be compared: {error}", code=FAILED) from None
+
+    # Helpers
+
+    def _for_orchestrator(
+        self,
+        request: pnode_pb2.HeartbeatRequest
+        | vnode_pb2.SaveRequest
+        | vnode_pb2.LoadRequest
+        | vnode_pb2.CompareRequest,
+        caller: Caller,
+    ) -> TrainingVNodes:
+        """The VNodes that an orchestrator has asked something of; raises RefusedError."""
+        return self._hosted.for_orchestrator(request.network_id, caller.peer_id, request.epoch)
+
+    async def _release(self, network_id: str, fetched: tuple[bytes, ...]) -> None:
+        """Deletes prefetched states later if the network was placed elsewhere."""
+        await asyncio.sleep(READY_KEPT_S)
+        if not self._hosted.rows(network_id):
+            await self._blobs.release(fetched, network_id)
+
+    async def _provide(self, key: bytes) -> None:
+        try:
+            await self._swarm.provide(key)
+        except P2PNetError as error:  # only a hint for other libp2p tools: allocations matter
+            logger.info("could not announce this peer as a provider in the DHT: %s", error)
+
+    async def _warm(self) -> None:
+        """Imports torch, which takes seconds, before the first step.
+
+        It waits a moment, so that the orchestrator can first publish the new allocations.
+        """
+        await asyncio.sleep(WARM_AFTER_S)
+        if self.usage.vnodes:
+            await self.compute.warm()
+        else:
+            self._warming = None
+
+    async def _fetch(self, net: HostedNetwork, vnode: str) -> bytes | None:
+        ref = self._hosted.state_of(net.network_id, vnode)
+        if ref is None:
+            return None
+        return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
+
+    def _start_network(self, net: HostedNetwork, vnodes: Sequence[str]) -> TrainingVNodes:
+        return self._tensors().begin(net, vnodes)
+
+    def _dropped(self, net: HostedNetwork) -> None:
+        if self._engine is not None:
+            self._engine.inference.dropped(net)
+
+    def _ended(self, net: HostedNetwork) -> None:
+        """The VNodes here were dropped, if only to begin again in a newer epoch."""
+        self._dropped(net)
+
+        def look() -> None:
+            output = net.graph.output and net.graph.home(net.graph.output)
+            here = [row.vnode for row in self._hosted.rows(net.network_id)]
+            if self._engine is not None and output not in here:
+                self._engine.inference.output_moved(net.network_id)
+
+        asyncio.get_running_loop().call_later(MOVED_S, look)
+
+    def _load_whole(self, net: HostedNetwork, fetch: FetchState) -> LoadedVNodes:
+        return self._tensors().load(net, fetch)
+
+    def _tensors(self) -> Engine:
+        if self._engine is None:
+            from p2pnet.vnode.hosting.engine import Engine
+
+            self._engine = Engine(
+                self._swarm,
+                self.compute,
+                self.faults,
+                self._memory,
+                fetch=self._fetch,
+                forward=self._deliver,
+                neighbours=self._neighbours,
+                traffic=self.traffic,
+            )
+        return self._engine
+
+
+def _bad(detail: str) -> RefusedError:
+    return RefusedError(detail, code=BAD_REQUEST)
+
+
+def _are_blobs(states: Mapping[str, common_pb2.BlobRef]) -> bool:
+    return all(
+        len(ref.digest) == 32
+        and ref.size_bytes <= BLOB_BYTES_MAX
+        and len(ref.holders) <= HOLDERS_MAX
+        for ref in states.values()
+    )

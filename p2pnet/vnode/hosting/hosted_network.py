@@ -1,0 +1,147 @@
+"""What a host knows of a network while it hosts VNodes of it; helpers for refusals."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Container, Sequence
+from dataclasses import dataclass, field
+
+from p2pnet.errors import RefusedError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TARGET
+from p2pnet.graph.shards import Lineup
+from p2pnet.hops.refusals import FAILED, NO_ACCESS, NOT_GRANTED
+from p2pnet.log.entries import REASON_CHARS_MAX, open_access
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.records.access import ANYONE, TRAIN, Access
+from p2pnet.v1 import common_pb2, vnode_pb2
+
+LOOKUP_TIMEOUT_S = 3.0  # for asking the DHT where a VNode lives
+SERVED_EPOCH = 0  # of inference requests to peers that serve a whole network; claims count from 1
+
+
+@dataclass(slots=True)
+class HostedNetwork:
+    """One network in one epoch.
+
+    `lineup` says which copy computes what, `access` who may use the network.
+    `locations` caches where VNodes were last found; it may be emptied at any time, since the DHT
+    knows.
+    """
+
+    network_id: str
+    graph: CompiledGraph
+    manifest: common_pb2.Signed
+    epoch: int
+    claimant: str  # the orchestrator's peer id
+    base_step: int  # the cut that the epoch starts from
+    state_url: str
+    lineup: Lineup
+    locations: dict[str, str] = field(default_factory=dict)
+    terms: TrainingTerms = NO_TERMS
+    access: Access = field(init=False)
+    _allowed_at_ms: int = field(init=False, default=-1)
+
+    def __post_init__(self) -> None:
+        self.access = self.graph.access
+
+    def access_changed(self, terms: common_pb2.Signed) -> None:
+        """Takes the owner's terms for users from the log, unless it knows newer ones.
+
+        Raises:
+            MalformedError, ForgedError: they are not the owner's.
+        """
+        at_ms, access = open_access(terms, self.network_id, self.manifest.public_key)
+        if at_ms > self._allowed_at_ms:
+            self.access, self._allowed_at_ms = access, at_ms
+
+    @property
+    def guard(self) -> common_pb2.Signed | None:
+        """The manifest, if not everybody may have the network's states."""
+        return None if self.access.export == ANYONE else self.manifest
+
+    def lineup_changed(self, lineup: Lineup) -> None:
+        """Hosts have failed since the claim."""
+        self.lineup = lineup
+        self.locations.update(lineup.placement)
+
+    def lane(self, micro_batch: int) -> int:
+        """The lane of a micro-batch."""
+        return micro_batch * self.graph.lanes // self.graph.micro_batches
+
+    def check_use(self, use: str, proven: Sequence[str], ticketed: Container[str] = ()) -> None:
+        """Refuses a caller, by its peer ids, whom the owner does not let train the network, or ask.
+
+        `use`: one of those in `p2pnet.records.access`; `ticketed`: for which it has tickets. The
+        orchestrator feeds the network's jobs, and asks how they do on other data.
+
+        Raises:
+            RefusedError: it may not.
+        """
+        name = self.graph.name
+        why = self.graph.why_frozen(name) if use == TRAIN else ""
+        if not why and self.claimant not in proven:
+            why = self.access.refuse(use, name, self.manifest.public_key, proven, ticketed)
+            why = why or (self.access.refuse_data(name) if use == TRAIN else "")
+        if why:
+            raise RefusedError(why, code=NO_ACCESS)
+
+    def check_dataset(self, dataset_id: str) -> None:
+        """Refuses a job's dataset if the network's charter lists only others."""
+        if why := self.access.refuse_data(self.graph.name, dataset_id):
+            raise RefusedError(why, code=NO_ACCESS)
+
+    def check_input(
+        self, use: str, source: str, proven: Sequence[str], ticketed: Container[str] = ()
+    ) -> None:
+        """Refuses a tensor from a caller who may not send it, like `check_use`.
+
+        Network inputs come from whom the owner allows that use, outputs of nodes from their hosts.
+        """
+        if source in self.graph.inputs or source == TARGET:
+            self.check_use(use, proven, ticketed)
+        else:
+            self.check_sender(source, proven[0])
+
+    def check_sender(self, source: str, caller: str) -> None:
+        """Refuses the output of a node if `caller` does not host it in this epoch."""
+        try:
+            home = self.graph.home(source)
+        except KeyError:
+            return
+        if caller not in self.lineup.copies.get(home, (caller,)):
+            raise RefusedError(f"the sender does not host {source} by this claim", code=NOT_GRANTED)
+
+
+# Returns the state that a VNode starts with; None: initialise it from the seed.
+FetchState = Callable[[HostedNetwork, str], Awaitable[bytes | None]]
+
+
+def answer(no: common_pb2.Refusal | None = None) -> vnode_pb2.HopReply:
+    """The reply to a request that brings a tensor, unless there is another one to return."""
+    return vnode_pb2.HopReply(refusal=no, reads_also=True)
+
+
+def raise_refusal(no: common_pb2.Refusal | None) -> None:
+    """Refuses a call if there is a reason: the server answers with that."""
+    if no is not None:
+        raise RefusedError(no.detail, code=no.code, epoch=no.epoch, host=no.host)
+
+
+def refused(error: Exception) -> RefusedError:
+    """Tells a caller why something has failed here; what says more than that stays as it is."""
+    if isinstance(error, RefusedError) and error.code:
+        return error
+    detail = str(error) or "it was not done in time"
+    return RefusedError(clip(detail), code=FAILED)
+
+
+def clip(reason: str) -> str:
+    """Shortens a reason before it is passed on: it may quote a peer or a spec."""
+    return reason[:REASON_CHARS_MAX]
+
+
+def refusal(
+    code: common_pb2.RefusalCode | str, detail: str, *, epoch: int = 0, host: str = ""
+) -> common_pb2.Refusal:
+    """Makes a refusal for a reply; `code` may also be the name of a code."""
+    return common_pb2.Refusal(code=code, detail=detail, epoch=epoch, host=host)

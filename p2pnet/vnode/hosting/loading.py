@@ -1,0 +1,261 @@
+"""Loads VNodes into memory, and reports steps.
+
+Components are created, or their states fetched, at first use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from p2pnet.base.keys import STEP
+from p2pnet.base.units import CPU, format_size
+from p2pnet.errors import ForgedError, P2PNetError
+from p2pnet.features.hivemind.gateway_calls import AttachedGateways
+from p2pnet.features.hivemind.remote_stages import RemoteStages
+from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
+from p2pnet.graph.draft import OFF
+from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
+from p2pnet.graph.stages import inference_stages_of
+from p2pnet.hops.peers import Peers
+from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH, FetchState, HostedNetwork, clip
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.router import Courier
+from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.training.step_events import Report, keeps_states
+
+logger = logging.getLogger(__name__)
+
+REPORT_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class HostContext:
+    """What all networks on a host share. `fetch` returns the state that a VNode starts with."""
+
+    swarm: Peers
+    compute: ComputeThread
+    courier: Courier
+    faults: Breakpoints
+    fetch: FetchState
+    memory: Reservations
+    neighbours: AttachedGateways = field(default_factory=AttachedGateways)
+
+
+class LoadedVNodes:
+    """VNodes of one network in one epoch. Lives on the gRPC thread.
+
+    Attributes:
+        net: their network.
+        errors: VNode -> why it cannot continue.
+        inference_stages: the stages for inference.
+        elsewhere: stages that other systems compute.
+        session_bytes: the memory that is set aside for sessions here.
+    """
+
+    def __init__(
+        self,
+        net: HostedNetwork,
+        vnodes: Sequence[str],
+        around: HostContext,
+    ) -> None:
+        self.vnodes = tuple(vnodes)
+        self.errors: dict[str, str] = {}
+        self.inference_stages = inference_stages_of(net.graph, vnodes)
+        self.session_bytes = sum(map(net.graph.session_bytes, vnodes))
+        self.net = net
+        self._around = around
+        make = around.compute.make_runner or around.faults.make_runner or StageRunner
+        self._hosted: StageRunner = make(net.graph, vnodes, around.compute.device)
+        self._hosted.terms = net.terms
+        self._hosted.kernels = self._reserve_kernels()
+        self.elsewhere = RemoteStages(
+            net.graph, self._hosted.stages, around.compute, around.neighbours
+        )
+        self._made = False
+        self._released = False
+        self._loading = asyncio.Lock()
+
+    @property
+    def hosted(self) -> StageRunner | None:
+        """The components; None until they are in memory."""
+        return self._hosted if self._made else None
+
+    async def ready(self) -> StageRunner:
+        """Loads the components with their states at first use; raises P2PNetError."""
+        if self._made:
+            return self._hosted
+        async with self._loading:
+            if not self._made:
+                if self.net.graph.checked != OFF:
+                    await self._around.compute.know_rounding()
+                for vnode in self.vnodes:
+                    try:
+                        await self._make(vnode)
+                    except P2PNetError as error:
+                        self.errors[vnode] = clip(str(error))
+                        raise
+                self._hosted.step = self.net.base_step  # also if all VNodes here are frozen
+                self._made = True
+        return self._hosted
+
+    async def settled(self, step: int) -> bool:
+        """Waits briefly until `step`, and all known decisions, are applied; False: not in time."""
+        return True
+
+    @contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Lets the computation within capture graphs, as far as there is free memory."""
+        memory, runner, use = self._around.memory, self._hosted, Use.CAPTURED_GRAPHS
+        runner.captured_bytes_max = memory.room_bytes(use, self)
+        try:
+            yield
+        finally:
+            # An empty reservation would keep these VNodes in memory after a newer commit's.
+            size_bytes = 0 if self._released else runner.captured_bytes
+            if not (size_bytes and memory.reserve(use, self, size_bytes, runner.drop_captured)):
+                memory.release(use, self)
+                if runner.captured_bytes:
+                    runner.drop_captured()
+
+    def release(self) -> None:
+        """Gives back what these VNodes have reserved while they answered: they are dropped."""
+        self._released = True
+        self._around.memory.release(Use.CAPTURED_GRAPHS, self)
+
+    def _reserve_kernels(self) -> bool:
+        """Whether these VNodes compute with `p2pnet.features.language.kernels`, whose memory is
+        then reserved.
+        """
+        memory, graph = self._around.memory, self.net.graph
+        if self._around.compute.device != CPU or not uses_kernels(graph):
+            return False
+        if memory.size_bytes(Use.KERNELS):
+            return True
+        # For a served network they evict only what it could evict itself.
+        priority = Use.SERVED if self.net.epoch == SERVED_EPOCH else Use.KERNELS
+        room_bytes = memory.room_bytes(priority)
+        if room_bytes >= KERNEL_BYTES:
+            return memory.reserve(Use.KERNELS, "", KERNEL_BYTES)
+        logger.warning(
+            "this node has no memory left for its compiled kernels, so it computes %s with torch, "
+            "many times slower: lend %s more with --memory",
+            graph.name,
+            format_size(KERNEL_BYTES - room_bytes),
+        )
+        return False
+
+    async def _make(self, vnode: str) -> None:
+        expected = 0 if self.net.graph.is_frozen(vnode) else self.net.base_step
+        state = await self._around.fetch(self.net, vnode)
+        step = await self._around.compute.run(self._hosted.do_make, vnode, state)
+        if step != expected:
+            raise ForgedError(f"received the state of {vnode} after step {step}, not {expected}")
+
+
+class Reporter:
+    """Reports the steps of a network's VNodes on this host, in one epoch."""
+
+    def __init__(
+        self,
+        net: HostedNetwork,
+        vnodes: Sequence[str],
+        hosted: StageRunner,
+        around: HostContext,
+        statements: Statements | None,
+    ) -> None:
+        self._statements = statements
+        self._net = net
+        self._vnodes = tuple(vnodes)
+        self._hosted, self._keeps_states = hosted, keeps_states(net.graph)
+        self._swarm, self._compute = around.swarm, around.compute
+
+    async def report_held(self, effect: Report, late: Mapping[str, float]) -> None:
+        """Reports that all VNodes here hold a step's gradients, and how late other copies were."""
+        step, graph = effect.step, self._net.graph
+        held, vnodes = orchestrator_pb2.Held(keeps_states=self._keeps_states), self._vnodes
+        if self._net.lineup.copied:
+            # Every copy holds all of it; the first of each VNode answers for its norm.
+            lineup, me = self._net.lineup, self._swarm.keypair.peer_id
+            vnodes = tuple(vnode for vnode in vnodes if lineup.living(vnode)[:1] == (me,))
+        if graph.lanes > 1:
+            held.late.extend(
+                orchestrator_pb2.Lateness(host=host, seconds=seconds)
+                for host, seconds in late.items()
+            )
+            held.lanes.extend(
+                orchestrator_pb2.LaneResult(
+                    lane=lane, loss=found.loss, correct=found.correct, samples=found.samples
+                )
+                for lane, found in effect.lanes
+            )
+        elif effect.metrics is not None:
+            held.loss = effect.metrics.loss
+            held.correct = effect.metrics.correct
+            held.samples = effect.metrics.samples
+        if self._statements is not None:
+            held.statement.CopyFrom(await self._signed_statement(self._statements, effect))
+        elif graph.clip_norm:
+            held.squares.extend(await self._compute.run(self._hosted.do_squares, step, vnodes))
+        id = self._id(step)
+        id.attempt = effect.attempt
+        await self._send(
+            orchestrator_pb2.ReportRequest(id=id, vnode=self._vnodes[0], held=held, vnodes=vnodes)
+        )
+
+    async def _signed_statement(self, statements: Statements, effect: Report) -> common_pb2.Signed:
+        """The signed statement of a step, which others may check."""
+        net, step, repeats = self._net, effect.step, self._net.lineup.repeats
+        got, made = await asyncio.to_thread(statements.of, repeats, step)
+        if net.graph.clip_norm:
+            for vnode in self._vnodes:
+                squares = await self._compute.run(self._hosted.do_squares, step, (vnode,))
+                made[norms_name(vnode)] = pack_norms(squares)
+        results = effect.lanes or ([] if effect.metrics is None else [(0, effect.metrics)])
+        for lane, found in results:
+            made[result_name(lane)] = pack_result(found.loss, found.correct, found.samples)
+        said = orchestrator_pb2.StepStatement(
+            network_id=net.network_id, epoch=net.epoch, step=step, repeats=repeats,
+            got=got, made=made, fingerprint=self._compute.fingerprint,
+        )  # fmt: skip
+        payload = said.SerializeToString(deterministic=True)
+        return self._swarm.keypair.sign(STEP, payload)
+
+    async def report_trouble(
+        self,
+        step: int,
+        vnode: str,
+        reason: str,
+        *,
+        host: str = "",
+        bad_input: bool = False,
+        state_lost: bool = False,
+        repeatable: bool = False,
+    ) -> None:
+        """Reports what blocks a step; `host` is the peer that could not be reached, if any."""
+        trouble = orchestrator_pb2.Trouble(
+            host=host,
+            reason=clip(reason),
+            bad_input=bad_input,
+            state_lost=state_lost,
+            repeatable=repeatable,
+        )
+        await self._send(
+            orchestrator_pb2.ReportRequest(id=self._id(step), vnode=vnode, trouble=trouble)
+        )
+
+    async def _send(self, report: orchestrator_pb2.ReportRequest) -> None:
+        try:
+            await self._swarm.call(self._net.claimant, report, timeout_s=REPORT_TIMEOUT_S)
+        except P2PNetError as error:  # it notices a stalled step by itself
+            logger.info("%s could not report to its orchestrator: %s", report.vnode, error)
+
+    def _id(self, step: int) -> vnode_pb2.StepId:
+        return vnode_pb2.StepId(network_id=self._net.network_id, epoch=self._net.epoch, step=step)

@@ -1,0 +1,470 @@
+"""Decides which networks a PNode hosts, and under which claim. No I/O (DESIGN D6).
+
+A claim counts if it is in the network's log, and only the newest one does. What a host knows of a
+log is written to disk (`Persist`) before it sends an answer based on it (`Reply`). So after a
+restart it still refuses older claims. VNodes are not restored: the orchestrator notices, and
+places them under a new claim.
+
+`LogFollower` (`claims.py`) has what is known of each log, and the calls that wait for it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Self
+
+from p2pnet.base.core import Tick
+from p2pnet.errors import LocalError, RefusedError, RemoteError
+from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.log.entries import parse_entry, placement_of
+from p2pnet.v1 import common_pb2
+from p2pnet.v1.pnode_pb2 import AllocateRequest, DropRequest, HeartbeatRequest, ReadyRequest
+from p2pnet.vnode.hosting import tenancy_events as m
+from p2pnet.vnode.hosting.admission import (
+    LEASE_S_MAX,
+    Limits,
+    Offer,
+    claim_in,
+    examine,
+    examine_manifest,
+)
+from p2pnet.vnode.hosting.claims import (
+    NETWORKS_MAX,
+    Call,
+    Known,
+    LogFollower,
+    LogPosition,
+    busy,
+    cannot_go_on,
+    check_call,
+    check_caller,
+    check_capacity,
+    check_newest,
+    leaving,
+    unseal_position,
+)
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+
+logger = logging.getLogger(__name__)
+
+KNOWN_MAX = 1024  # networks hosted now or earlier, whose logs' positions are kept on disk
+HEARD_MAX = 32  # other networks whose log was asked for recently
+READS_MAX = 32  # concurrent reads of logs
+WAITS_S = 3.0  # for a log; shorter than callers' timeouts
+READY_WAITS_S = 15.0
+# Without so many heartbeats, and for so long, a host checks in the log whether it was replaced.
+QUIET_BEATS = 3
+QUIET_S = 3.0
+LOOK_AGAIN_S = 10.0
+ORPHANED_S = 600.0  # how long VNodes are kept after their lease, in case the orchestrator returns
+
+
+class Tenancy:
+    """The networks that this PNode hosts, or has hosted, by network id.
+
+    Attributes:
+        memory: the node's reservation table, in which it keeps the networks' VNodes.
+    """
+
+    def __init__(self, limits: Limits) -> None:
+        self.memory = Reservations(limits.memory_bytes)
+        self._limits = limits
+        self._networks: dict[str, Known] = {}  # least recently changed first
+        self._draining = False
+        self._wakes_at: float | None = None  # the next deadline, or earlier
+        self._is_postponed = False  # nothing but later deadlines since then
+
+    # The core
+
+    def handle(self, event: m.Event, now: float) -> list[m.Effect]:
+        """Processes an event; returns effects, to be carried out in order."""
+        is_heartbeat = isinstance(event, m.Asked) and isinstance(event.request, HeartbeatRequest)
+        self._is_postponed = self._is_postponed and is_heartbeat
+        match event:
+            case m.Asked():
+                return self._asked(event, now)
+            case m.LogRead():
+                return self._read(event, now)
+            case m.LogSilent():
+                return self._read_ended(event.network_id, event.reason, now)
+            case m.NotPersisted():
+                return self._not_persisted(event.network_id)
+            case m.Draining(is_so):
+                self._draining = is_so
+                return []
+            case m.DropAll():
+                return [effect for net in self._networks.values() for effect in self._end(net)]
+            case Tick():
+                return self._tick(now)
+
+    def deadline(self) -> float | None:
+        """When the next timeout expires: of a waiting call, a lease, or VNodes kept in memory.
+
+        Without heartbeats the log is checked. So a host that was suspended for a while learns that
+        it was replaced. Heartbeats come every second for each network, and only postpone deadlines;
+        so the next one is not looked for after them.
+        """
+        if not self._is_postponed:
+            self._wakes_at, self._is_postponed = self._next_deadline(), True
+        return self._wakes_at
+
+    def _next_deadline(self) -> float | None:
+        times = [
+            net.lease_until + ORPHANED_S if net.log.is_read else net.look_at
+            for net in self._networks.values()
+            if net.tenant is not None
+        ]
+        waits = (net.log.deadline() for net in self._networks.values() if net.log.is_read)
+        return min((*times, *(at for at in waits if at is not None)), default=None)
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        tenants = self.tenants()
+        assert len(tenants) <= NETWORKS_MAX
+        self.memory.check()
+        for network_id, net in self._networks.items():
+            reserved_bytes = self.memory.size_bytes(Use.HOSTED, network_id)
+            assert reserved_bytes == (net.tenant.size_bytes if net.tenant else 0)
+            assert net.position.network_id == network_id
+            net.log.check()
+            assert net.spent <= net.position.epoch
+            if net.tenant is not None:
+                assert net.kept is not None
+                assert net.kept.epoch >= net.tenant.epoch
+                assert net.tenant.sizes or net.tenant.following
+                assert not any(vnode in net.tenant.sizes for vnode in net.tenant.following)
+                assert not net.position.closed
+                assert net.tenant.epoch == net.position.epoch > net.spent
+                assert net.tenant.claimant == net.position.claimant
+
+    def dump(self) -> dict[str, bytes]:
+        """The records on disk, by network id."""
+        return {
+            id_: net.kept.seal(net.log.claim) for id_, net in self._networks.items() if net.kept
+        }
+
+    @classmethod
+    def load(cls, limits: Limits, records: Mapping[str, bytes]) -> Self:
+        """Loads the records after a restart. Damaged ones are ignored, since logs can be reread."""
+        self = cls(limits)
+        for network_id in sorted(records)[:KNOWN_MAX]:
+            try:
+                position, newest = unseal_position(network_id, records[network_id])
+            except LocalError as error:
+                logger.warning("ignoring what is stored of network %s: %s", network_id, error)
+                continue
+            log = LogFollower(position)
+            net = Known(log, kept=position, spent=position.epoch)
+            if newest is not None:
+                log.claim, log.placement = newest[0], placement_of(newest[1])
+                net.was_here = limits.me in log.placement.values()
+            self._networks[network_id] = net
+        return self
+
+    # Queries
+
+    @property
+    def draining(self) -> bool:
+        """Whether this host accepts no new VNodes."""
+        return self._draining
+
+    def tenants(self) -> list[Offer]:
+        """All hosted networks, ordered by network id."""
+        nets = (self._networks[network_id] for network_id in sorted(self._networks))
+        return [net.tenant for net in nets if net.tenant is not None]
+
+    def tenant(self, network_id: str) -> Offer | None:
+        """The VNodes of a network here, or None."""
+        net = self._networks.get(network_id)
+        return None if net is None else net.tenant
+
+    def claims(self) -> list[tuple[common_pb2.Signed, bool]]:
+        """The newest known claim of each network, and whether the network is closed.
+
+        Includes networks that are hosted, or were when this node restarted or they were closed.
+        """
+        nets = (self._networks[network_id] for network_id in sorted(self._networks))
+        return [
+            (net.log.claim, net.position.closed)
+            for net in nets
+            if net.log.claim is not None
+            and (net.tenant or net.was_here or (net.position.closed and net.kept))
+        ]
+
+    def position(self, network_id: str) -> LogPosition | None:
+        """The known position in a network's log, or None."""
+        net = self._networks.get(network_id)
+        return None if net is None else net.position
+
+    def check_call(self, network_id: str, epoch: int, vnode: str, now: float) -> None:
+        """Refuses a call for a VNode if its epoch is wrong or no copy of the VNode is here."""
+        check_call(self._networks.get(network_id), epoch, vnode, now, me=self._limits.me)
+
+    def check_caller(self, network_id: str, caller: str, epoch: int | None = None) -> None:
+        """Refuses a call that only the network's orchestrator may make, if `caller` is not it."""
+        check_caller(self._networks.get(network_id), caller, epoch)
+
+    # Deciding: what a call refuses, raises RefusedError
+
+    def _asked(self, event: m.Asked, now: float) -> list[m.Effect]:
+        waits_s, offer = WAITS_S, None
+        by = event.caller, self._limits, event.wall_ms
+        try:
+            match event.request:
+                case HeartbeatRequest():
+                    return self._renew(event, event.request, now)
+                case AllocateRequest():
+                    offer = examine(event.request, *by)
+                case ReadyRequest():
+                    offer, waits_s = examine_manifest(event.request, *by), READY_WAITS_S
+        except RefusedError as no:
+            return [m.Reply(event.ask, no)]
+        except RemoteError as error:
+            return [m.Reply(event.ask, RefusedError(str(error), code=BAD_REQUEST))]
+        return self._try(Call(event, now + waits_s, offer), now, final=False)
+
+    def _try(self, call: Call, now: float, *, final: bool) -> list[m.Effect]:
+        """Answers a call if possible; otherwise reads the log first, unless `final`."""
+        try:
+            match call.asked.request:
+                case AllocateRequest() as request:
+                    return self._allocate(call, request, now, final)
+                case DropRequest() as request:
+                    return self._drop(call, request, final)
+                case m.ClaimShown() as request:
+                    return self._check_claimant(call, request, final)
+                case _:
+                    return self._prepare(call, final)
+        except RefusedError as no:
+            return [m.Reply(call.asked.ask, no)]
+
+    def _allocate(
+        self, call: Call, request: AllocateRequest, now: float, final: bool
+    ) -> list[m.Effect]:
+        ask, offer = call.asked.ask, call.offer
+        assert offer is not None
+        net = self._networks.get(offer.network_id)
+        if net is not None:
+            check_newest(net, offer)
+        self._check_capacity(offer)
+        if (
+            net is None
+            or offer.epoch > net.position.epoch
+            or net.log.is_behind
+            or (net.tenant is None and not final)  # there may be a newer claim
+        ):
+            return self._ask_log(call, offer.network_id, offer.manifest, final)
+        if net.tenant is not None:  # a retry: our answer was lost
+            net.lease_until = max(net.lease_until, now + request.lease_s)
+            net.look_at = now + QUIET_S
+            return [m.Reply(ask)]
+        if request.live_step:
+            raise cannot_go_on(request.live_step, offer)
+        self._set_tenant(net, offer)
+        net.lease_until = now + request.lease_s
+        net.look_at = now + QUIET_S
+        begin = m.Begin(offer, request)
+        return [*self._persist(net), begin, m.Reply(ask)]
+
+    def _check_capacity(self, offer: Offer) -> None:
+        if self._draining and self.tenant(offer.network_id) is None:
+            raise leaving()
+        others = [net for key, net in self._networks.items() if key != offer.network_id]
+        check_capacity(self.memory.room_bytes(Use.HOSTED, offer.network_id), others, offer)
+
+    def _prepare(self, call: Call, final: bool) -> list[m.Effect]:
+        """Checks capacity, after reading the log, so that a later claim need not wait for that."""
+        ask, offer = call.asked.ask, call.offer
+        assert offer is not None
+        net = self._networks.get(offer.network_id)
+        if net is not None and net.position.closed:
+            raise net.log.closed()
+        if self._draining:
+            raise leaving()
+        self._check_capacity(offer)
+        if final or self.tenant(offer.network_id) is not None:
+            return [m.Reply(ask)]
+        return self._ask_log(call, offer.network_id, offer.manifest, final)
+
+    def _renew(self, event: m.Asked, request: HeartbeatRequest, now: float) -> list[m.Effect]:
+        self.check_caller(request.network_id, event.caller, request.epoch)
+        net = self._networks[request.network_id]
+        if net.tenant is not None and (
+            why := self._limits.serves(request.network_id, net.tenant.manifest.public_key)
+        ):  # a newer list of the service no longer has it
+            no = RefusedError(why, code=NOT_IN_SERVICE)
+            return [*self._end(net), m.Reply(event.ask, no)]
+        lease_s = min(request.lease_s, LEASE_S_MAX)
+        net.lease_until = max(net.lease_until, now + lease_s)
+        net.look_at = now + max(QUIET_S, min(QUIET_BEATS * request.every_s, lease_s))
+        return [m.Reply(event.ask)]
+
+    def _drop(self, call: Call, request: DropRequest, final: bool) -> list[m.Effect]:
+        ask, caller = call.asked.ask, call.asked.caller
+        net = self._networks.get(request.network_id)
+        if net is None or net.tenant is None:
+            return [m.Reply(ask)]
+        if caller == net.position.claimant:
+            if request.epoch < net.position.epoch:  # for an older allocation
+                return [m.Reply(ask)]
+            return [*self._end(net, tuple(request.vnodes)), m.Reply(ask)]
+        if request.epoch < net.position.epoch:
+            raise net.log.stale()
+        return self._ask_log(call, request.network_id, net.tenant.manifest, final)
+
+    def _check_claimant(self, call: Call, event: m.ClaimShown, final: bool) -> list[m.Effect]:
+        ask, caller = call.asked.ask, call.asked.caller
+        net = self._networks.get(event.network_id)
+        if net is not None and net.log.is_behind:
+            net = None  # there may be a newer claim
+        is_newest = net is not None and caller == net.position.claimant
+        if is_newest and (final or self.tenant(event.network_id) is not None):
+            return [m.Reply(ask)]  # if not hosted, only a fresh read shows newer claims
+        try:
+            shown = claim_in(event.claim, event.network_id, caller)
+        except RemoteError as error:
+            raise RefusedError(str(error), code=NOT_GRANTED) from None
+        if net is not None and not is_newest and shown.epoch <= net.position.epoch:
+            raise net.log.stale()
+        return self._ask_log(call, event.network_id, shown.manifest, final)
+
+    # The log
+
+    def _ask_log(
+        self, call: Call, network_id: str, manifest: common_pb2.Signed, final: bool
+    ) -> list[m.Effect]:
+        net = self._networks.get(network_id)
+        if final:  # the log was read
+            assert net is not None
+            if call.claim is None:
+                raise net.log.stale()
+            raise net.log.unknown(parse_entry(call.claim).claim.epoch)
+        is_read = net is not None and net.log.is_read
+        if (net is not None and net.log.is_full) or (not is_read and self._reads() >= READS_MAX):
+            return [busy(call, "this peer is reading too many logs")]
+        if net is None:
+            net = self._networks[network_id] = Known(LogFollower(LogPosition(network_id)))
+        if is_read:
+            net.log.queue(call)
+            return []
+        net.log.manifest = net.log.manifest or manifest
+        return [net.log.start_read(call)]
+
+    def _reads(self) -> int:
+        return sum(1 for net in self._networks.values() if net.log.is_read)
+
+    def _read(self, event: m.LogRead, now: float) -> list[m.Effect]:
+        net = self._networks.get(event.network_id)
+        if net is None or not net.log.is_read:
+            return []
+        effects: list[m.Effect] = []
+        try:
+            if net.log.entries_read(event.entries):
+                net.was_here = False
+                effects += self._end(net)
+                if net.kept is not None:
+                    effects += self._persist(net)
+        except RemoteError as error:
+            silent = f"it has an invalid entry: {error}"
+            return self._read_ended(event.network_id, silent, now)
+        net.log.is_behind = event.more
+        return effects if event.more else effects + self._read_ended(event.network_id, "", now)
+
+    def _read_ended(self, network_id: str, silent: str, now: float) -> list[m.Effect]:
+        """Retries the calls that waited for a log; `silent`: why it could not be read, or ""."""
+        net = self._networks.get(network_id)
+        if net is None or not net.log.is_read:
+            return []
+        self._networks[network_id] = self._networks.pop(network_id)  # now the last to be forgotten
+        asked, queued = net.log.end_read()
+        net.look_at = max(net.look_at, now + LOOK_AGAIN_S)
+        effects: list[m.Effect] = []
+        for call in asked:
+            if silent and not isinstance(call.asked.request, ReadyRequest):
+                effects.append(busy(call, f"the network's log cannot be read: {silent}"[:200]))
+            else:
+                effects += self._try(call, now, final=True)
+        for call in queued:
+            effects += self._try(call, now, final=False)
+        return [*effects, *self._forget()]
+
+    def _answer_overdue(self, net: Known, now: float) -> list[m.Effect]:
+        """Answers calls that timed out while a log is read; the read continues."""
+        effects: list[m.Effect] = []
+        for call in net.log.overdue(now):
+            if isinstance(call.asked.request, ReadyRequest):  # it needs capacity, not the log
+                effects += self._try(call, now, final=True)
+            else:
+                effects.append(busy(call, "this peer is still reading the network's log"))
+        return effects
+
+    # Helpers
+
+    def _set_tenant(self, net: Known, tenant: Offer | None) -> None:
+        """Changes what is hosted of a network, and its reservation; the capacity is checked."""
+        net.tenant = tenant
+        if tenant is None:
+            self.memory.release(Use.HOSTED, net.position.network_id)
+        else:
+            self.memory.reserve(Use.HOSTED, tenant.network_id, tenant.size_bytes)
+
+    def _persist(self, net: Known) -> list[m.Effect]:
+        if net.kept == net.position:
+            return []
+        net.kept = net.position
+        return [m.Persist(net.position.network_id, net.position.seal(net.log.claim))]
+
+    def _not_persisted(self, network_id: str) -> list[m.Effect]:
+        net = self._networks.get(network_id)
+        if net is None:
+            return []
+        ended = self._end(net)
+        net.kept = None
+        return [*ended, *self._forget()]
+
+    def _end(self, net: Known, vnodes: tuple[str, ...] = ()) -> list[m.Effect]:
+        """Ends hosting of VNodes and standbys of a network; of all if none are named."""
+        tenant = net.tenant
+        if tenant is None:
+            return []
+        here = (*tenant.sizes, *tenant.following)
+        gone = dict.fromkeys(vnode for vnode in here if not vnodes or vnode in vnodes)
+        left, followed = (
+            {vnode: size for vnode, size in sizes.items() if vnode not in gone}
+            for sizes in (tenant.sizes, tenant.following)
+        )
+        some = left or followed
+        self._set_tenant(net, replace(tenant, sizes=left, following=followed) if some else None)
+        if not some:
+            net.spent = tenant.epoch
+        return [m.End(tenant.network_id, tuple(gone))] if gone else []
+
+    def _tick(self, now: float) -> list[m.Effect]:
+        effects: list[m.Effect] = []
+        for net in self._networks.values():
+            effects += self._answer_overdue(net, now)
+            if net.tenant is None:
+                continue
+            if now >= net.lease_until + ORPHANED_S:
+                effects += self._end(net)
+            elif now >= net.look_at and not net.log.is_read:
+                net.look_at = now + LOOK_AGAIN_S
+                if self._reads() < READS_MAX:
+                    effects.append(net.log.start_read())
+        return effects
+
+    def _forget(self) -> list[m.Effect]:
+        """Forgets networks over KNOWN_MAX and HEARD_MAX, least recently used first."""
+        idle = [
+            network_id
+            for network_id, net in self._networks.items()
+            if net.tenant is None and not net.log.is_read
+        ]
+        kept = [network_id for network_id in idle if self._networks[network_id].kept]
+        heard = [network_id for network_id in idle if not self._networks[network_id].kept]
+        over = kept[: max(0, len(kept) - KNOWN_MAX)]
+        for network_id in (*over, *heard[: max(0, len(heard) - HEARD_MAX)]):
+            del self._networks[network_id]
+        return [m.Persist(network_id, None) for network_id in over]

@@ -1,0 +1,237 @@
+"""The shell of `Tenancy`: writes its records, reads logs, and answers calls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.datadir import finished_files, read_whole, write_private
+from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BUSY, FAILED
+from p2pnet.log.entries import parse_entry
+from p2pnet.log.frozen import States, frozen_states
+from p2pnet.log.network_log import Log, open_log
+from p2pnet.v1 import common_pb2
+from p2pnet.vnode.hosting import tenancy_events as m
+from p2pnet.vnode.hosting.admission import Limits
+from p2pnet.vnode.hosting.claims import RECORD_BYTES_MAX
+from p2pnet.vnode.hosting.tenancy import Tenancy
+
+logger = logging.getLogger(__name__)
+
+LOGS_MAX = 32  # open, without those being read
+BYTES_MAX = 256 << 20  # of their entries
+READ_TIMEOUT_S = 60.0
+
+
+class Logs:
+    """The logs that a host reads. Lives on the gRPC thread.
+
+    A log on peers must be read from its first slot, and after days of training it has thousands.
+    So entries are kept for the next read, also after a timeout, within limits. Callers must not
+    read the same log twice at once.
+    """
+
+    def __init__(self, swarm: Peers) -> None:
+        self._swarm = swarm
+        self._idle: dict[str, Log] = {}  # by network id, least recently read first
+        self._frozen: dict[str, States] = {}  # by network id
+
+    def frozen_states(self, network_id: str) -> States:
+        """The states that a known network never changes, once its log has been read."""
+        return self._frozen.get(network_id, {})
+
+    async def read(self, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
+        """Reads a log from a slot on.
+
+        Raises:
+            UnreachableError: it cannot be read, or not in time; then the next read continues from
+                there.
+            ForgedError, MalformedError, UsageError: see `open_log` and `Log.read`.
+        """
+        log = self._idle.pop(wanted.network_id, None) or open_log(
+            self._swarm, wanted.network_id, wanted.manifest, keepers=wanted.keepers
+        )
+        before = log.size_bytes
+        is_of_use = False
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                entries = await _read(log, wanted)
+            is_of_use = True
+            if log.genesis is not None and wanted.network_id not in self._frozen:
+                self._frozen[wanted.network_id] = frozen_states(log.genesis)
+            return entries
+        except TimeoutError:
+            raise UnreachableError(
+                f"reading it takes over {READ_TIMEOUT_S:g} s and continues: try again later"
+            ) from None
+        finally:
+            if is_of_use or log.size_bytes > before:  # else opening it again may find other keepers
+                self._idle[wanted.network_id] = log
+
+    def tidy(self, is_known: Callable[[str], bool]) -> None:
+        """Forgets logs of unknown networks, and the least recently read ones over the limits."""
+        self._frozen = {key: states for key, states in self._frozen.items() if is_known(key)}
+        room_bytes = BYTES_MAX
+        for number, network_id in enumerate(reversed(list(self._idle)), start=1):
+            room_bytes -= self._idle[network_id].size_bytes
+            if number > LOGS_MAX or room_bytes < 0 or not is_known(network_id):
+                del self._idle[network_id]
+
+
+async def _read(log: Log, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:
+    entries = await log.read(wanted.from_slot)
+    last = parse_entry(entries[-1]).slot if entries else wanted.from_slot - 1
+    if wanted.claim is None or last >= wanted.at_least:
+        return entries
+    # The proposer tells us and the keepers at the same time, so they may learn it a little later.
+    try:
+        history = await log.confirm(wanted.claim)
+    except P2PNetError as error:
+        logger.debug("cannot find a claim in its log: %s", error)
+        return entries
+    return history.since(wanted.from_slot)
+
+
+ASKS_MAX = 1024  # calls waiting for an answer
+PART_ENTRIES = 16  # of a log; checking a signature takes a millisecond on a busy machine
+
+
+class TenancyFiles:
+    """What a host has to remember of networks: one file each, under a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def read_all(self) -> dict[str, bytes]:
+        """All that is stored, by network id; what cannot be read is left out."""
+        records: dict[str, bytes] = {}
+        for path in finished_files(self._directory):
+            try:
+                records[path.name] = read_whole(path, RECORD_BYTES_MAX) or b""
+            except ResourceError as error:
+                logger.warning("it is not used: %s", error)
+        return records
+
+    def write(self, effect: m.Persist) -> None:
+        """Writes a network's file, or deletes it; raises ResourceError."""
+        path = self._directory / effect.network_id
+        if effect.data is not None:
+            write_private(path, effect.data)
+            return
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            raise ResourceError(f"{path} cannot be deleted: {error.strerror}") from error
+
+
+class TenancyShell:
+    """Drives a `Tenancy`. Lives on the gRPC thread.
+
+    Decisions of the core count at once; effects are carried out one by one, in order.
+
+    Args:
+        carry_out: starts or stops VNodes, without waiting for them.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        limits: Limits,
+        files: TenancyFiles,
+        carry_out: Callable[[m.Begin | m.End], None],
+    ) -> None:
+        self._swarm = swarm
+        self._files = files
+        self._carry_out = carry_out
+        self.core = Tenancy.load(limits, files.read_all())
+        self._logs = Logs(swarm)
+        self.frozen_states = self._logs.frozen_states
+        self._decided: list[m.Effect] = []  # by the current event
+        self._batches: asyncio.Queue[Sequence[m.Effect]] = asyncio.Queue()
+        self._driver = Driver[m.Event, m.Effect, RefusedError | None](
+            self.core, self._decided.append, swarm.now, handled=self._queue_decided
+        )
+        self._worker: asyncio.Task[None] | None = None
+        self._tasks = TaskSet("the table of hosted networks")
+
+    async def close(self) -> None:
+        """Stops all background work."""
+        self._driver.close()
+        await self._tasks.close()
+
+    async def ask(self, request: m.Request, caller: str) -> None:
+        """Passes a call to the core and waits for its answer; raises RefusedError if it is no."""
+        if self._driver.asking >= ASKS_MAX:
+            raise RefusedError("this peer has too many pending calls: try again later", code=BUSY)
+        asked = partial(m.Asked, caller=caller, request=request, wall_ms=wall_ms())
+        if (no := await self._driver.ask(asked)) is not None:
+            raise no
+
+    def feed(self, event: m.Event) -> None:
+        """Passes an event to the core."""
+        self._driver.feed(event)
+
+    def _queue_decided(self) -> None:
+        """Queues the effects of an event: no answer may leave before its record is on disk."""
+        if self._decided:
+            self._batches.put_nowait(tuple(self._decided))
+            self._decided.clear()
+            if self._worker is None:
+                self._worker = self._tasks.spawn(self._work())
+
+    async def _work(self) -> None:
+        while True:
+            effects = await self._batches.get()
+            lost: dict[str, str] = {}  # networks that cannot be hosted, and why
+            for effect in effects:
+                try:
+                    await self._perform(effect, lost)
+                except Exception as error:
+                    logger.exception("this host could not carry out a decision")
+                    if isinstance(effect, m.Begin):
+                        lost[effect.offer.network_id] = f"this peer failed: {error}"[:200]
+            for network_id in lost:
+                self.feed(m.NotPersisted(network_id))
+
+    async def _perform(self, effect: m.Effect, lost: dict[str, str]) -> None:
+        if isinstance(effect, m.Persist):
+            try:
+                await asyncio.to_thread(self._files.write, effect)
+            except ResourceError as error:
+                logger.error("cannot save what is known of a network's log: %s", error)
+                why = f"this peer cannot save what it knows of the network's log: {error}"
+                lost[effect.network_id] = why
+        elif isinstance(effect, m.ReadLog):
+            self._tasks.spawn(self._read_log(effect))
+        elif isinstance(effect, m.Reply):
+            no = effect.refused
+            if no is None and lost:
+                no = RefusedError(next(iter(lost.values())), code=FAILED)
+            self._driver.answer(effect.ask, no)
+        elif not (isinstance(effect, m.Begin) and effect.offer.network_id in lost):
+            self._carry_out(effect)
+
+    async def _read_log(self, effect: m.ReadLog) -> None:
+        network_id = effect.network_id
+        try:
+            entries = await self._logs.read(effect)
+        except P2PNetError as error:
+            self.feed(m.LogSilent(network_id, str(error)))
+        except Exception:
+            logger.exception("cannot read the log of network %s", network_id)
+            self.feed(m.LogSilent(network_id, "an internal error occurred while reading it"))
+        else:
+            for at in range(PART_ENTRIES, len(entries), PART_ENTRIES):
+                part = tuple(entries[at - PART_ENTRIES : at])
+                self.feed(m.LogRead(network_id, part, more=True))
+                await asyncio.sleep(0)  # lets other tasks run
+            rest = max(0, len(entries) - 1) // PART_ENTRIES * PART_ENTRIES
+            self.feed(m.LogRead(network_id, tuple(entries[rest:])))
+        self._logs.tidy(lambda network_id: self.core.position(network_id) is not None)

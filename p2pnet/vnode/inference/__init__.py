@@ -1,0 +1,1 @@
+"""Inference on a host: request batching, sessions and serving."""

@@ -1,0 +1,468 @@
+"""Batches inference requests, and keeps session caches. No I/O.
+
+A request waits for all inputs of a stage, then for the compute thread. When that is free, the
+request that has been complete longest runs, together with others for the same stage, up to the
+largest batch. No other request is delayed for the sake of batching: batches form only while
+the compute thread is busy (as Orca schedules a language model's iterations: Yu et al., OSDI 2022).
+A part of a session uses its session's own cache. It runs alone, unless the caller allows that it
+is computed together with parts of the same length. These come again and again: each text's next
+token follows soon after the last. So who is there first waits for the others, as long as one comes
+soon after another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.core import Tick
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+
+REQUESTS_MAX = 1024  # waiting
+INPUT_BYTES_MAX = 256 << 20  # of the waiting requests
+TOGETHER_S = 0.1  # the longest wait for another's next token
+WAIT_MAX_S = 60.0  # for the inputs, and for the compute thread
+
+
+@dataclass(frozen=True, slots=True)
+class InputArrived:
+    """An input of a stage for one request.
+
+    Args:
+        stage: the stage to run; `place` is the index of this input among its `places`.
+        where: opaque; returned with the effects.
+        tensor: opaque.
+        together_max: the largest batch, in samples.
+        session: the session's id, or empty.
+        shared: the length of the session's part, if it may run with others of that length.
+        crew: whose stage it is, see `Dropped`.
+    """
+
+    stage: Hashable
+    request: bytes
+    place: int
+    places: int
+    samples: int
+    size_bytes: int
+    tensor: object
+    where: object
+    together_max: int
+    session: bytes = b""
+    shared: int = 0
+    crew: Hashable = None
+
+
+@dataclass(frozen=True, slots=True)
+class Dropped:
+    """The VNodes of a crew are gone: further inputs for them arrive elsewhere."""
+
+    crew: Hashable
+
+
+@dataclass(frozen=True, slots=True)
+class Freed:
+    """The compute thread has finished a `Run`, in which it computed the stage so many `times`."""
+
+    times: int = 1
+
+
+Event = InputArrived | Dropped | Freed | Tick
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One request in a batch; `tensors` are ordered by place."""
+
+    request: bytes
+    samples: int
+    tensors: tuple[object, ...]
+    where: object
+    session: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """Run a stage on all parts as one batch, then send `Freed`."""
+
+    stage: Hashable
+    parts: tuple[Part, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """A request was dropped: too many are waiting, or it timed out."""
+
+    request: bytes
+    where: object
+    reason: str
+
+
+Effect = Run | GiveUp
+
+
+@dataclass(slots=True)
+class _Waiting:
+    first: InputArrived  # all inputs say the same of their request
+    since: float
+    tensors: dict[int, object] = field(default_factory=dict)
+    size_bytes: int = 0
+
+    @property
+    def complete(self) -> bool:
+        return len(self.tensors) == self.first.places
+
+
+@dataclass(slots=True)
+class _Expected:
+    """Parts that probably come again soon: how many, how long each is waited for, until when."""
+
+    count: int
+    patience_s: float
+    until: float
+
+
+class Gathering:
+    """The waiting inference requests of one host."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[tuple[Hashable, bytes], _Waiting] = {}  # the oldest first
+        self._complete: dict[tuple[Hashable, bytes], None] = {}  # ... complete longest first
+        self._size_bytes = 0
+        self._busy = False
+        self._running: tuple[Hashable, int, float] = (None, 0, 0.0)  # stage, shared parts, since
+        self._expected: dict[Hashable, _Expected] = {}  # by stage
+
+    def handle(self, event: Event, now: float) -> Sequence[Effect]:
+        """Processes an event; returns what to run and which requests were dropped."""
+        effects: list[Effect] = []
+        match event:
+            case InputArrived():
+                effects += self._arrived(event, now)
+            case Dropped(crew):
+                cut = [key for key, it in self._waiting.items() if it.first.crew == crew]
+                why = "its VNode has moved: ask again"
+                effects += [self._give_up(key, why) for key in cut if key not in self._complete]
+            case Freed(times):
+                self._busy = False
+                self._expect_again(now, times)
+            case Tick():
+                effects += self._expired(now)
+        if not self._busy and (first := self._first(now)):
+            effects.append(self._next(first, now))
+        return effects
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a request waits for the compute thread; that thread may ask."""
+        return bool(self._complete)
+
+    def deadline(self) -> float | None:
+        """When the oldest request times out."""
+        oldest = next(iter(self._waiting.values()), None)
+        if oldest is None:
+            return None
+        held = [] if self._busy else [it.until for it in self._expected.values()]
+        return min([oldest.since + WAIT_MAX_S, *held])
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold."""
+        assert self._size_bytes == sum(one.size_bytes for one in self._waiting.values())
+        assert len(self._waiting) <= REQUESTS_MAX
+        assert self._size_bytes <= INPUT_BYTES_MAX or len(self._waiting) == 1
+        assert all(self._waiting[key].complete for key in self._complete)
+        assert len(self._complete) == sum(one.complete for one in self._waiting.values())
+
+    def _arrived(self, event: InputArrived, now: float) -> list[Effect]:
+        key = (event.stage, event.request)
+        waiting = self._waiting.get(key)
+        if waiting is None:
+            waiting = self._waiting[key] = _Waiting(event, now)
+        elif event.place in waiting.tensors or waiting.first.samples != event.samples:
+            return []  # a duplicate, or another request with the same id: the first counts
+        waiting.tensors[event.place] = event.tensor
+        waiting.size_bytes += event.size_bytes
+        self._size_bytes += event.size_bytes
+        if waiting.complete:
+            self._complete[key] = None
+            if event.shared and (others := self._expected.get(event.stage)):
+                others.until = now + others.patience_s
+        return self._give_way()
+
+    def _give_way(self) -> list[Effect]:
+        """Drops the oldest requests over the limits, incomplete ones first."""
+        effects: list[Effect] = []
+        while len(self._waiting) > REQUESTS_MAX or (
+            self._size_bytes > INPUT_BYTES_MAX and len(self._waiting) > 1
+        ):
+            keys = (key for key in self._waiting if key not in self._complete)
+            effects.append(
+                self._give_up(
+                    next(keys, next(iter(self._waiting))),
+                    "too many requests are waiting on this host",
+                )
+            )
+        return effects
+
+    def _expired(self, now: float) -> list[Effect]:
+        late = [key for key, one in self._waiting.items() if one.since + WAIT_MAX_S <= now]
+        return [self._give_up(key, f"it timed out after {WAIT_MAX_S:g} s") for key in late]
+
+    def _give_up(self, key: tuple[Hashable, bytes], reason: str) -> GiveUp:
+        return GiveUp(key[1], self._remove(key).first.where, reason)
+
+    def _first(self, now: float) -> tuple[Hashable, bytes] | None:
+        """The request that has been complete longest, and does not wait for others."""
+        late = [stage for stage, others in self._expected.items() if others.until <= now]
+        for stage in late:
+            del self._expected[stage]
+        for key in self._complete:
+            others = self._expected.get(key[0])
+            if (
+                not (others and self._waiting[key].first.shared)
+                or self._shared(key[0]) >= others.count
+            ):
+                return key
+        return None
+
+    def _shared(self, stage: Hashable) -> int:
+        return sum(
+            key[0] == stage and self._waiting[key].first.shared > 0 for key in self._complete
+        )
+
+    def _expect_again(self, now: float, times: int) -> None:
+        """Expects the next tokens of those that were just computed, beside those that wait."""
+        stage, shared, since = self._running
+        waiting = self._shared(stage)
+        if shared and shared + waiting > 1:
+            patience_s = min(TOGETHER_S, (now - since) / times / 2)
+            # While nobody waits, it costs nothing to expect them for longer.
+            until = now + (patience_s if waiting else TOGETHER_S)
+            self._expected[stage] = _Expected(shared + waiting, patience_s, until)
+
+    def _next(self, first: tuple[Hashable, bytes], now: float) -> Run:
+        self._busy = True
+        self._expected.pop(first[0], None)
+        oldest = self._waiting[first].first
+        chosen, samples = [first], oldest.samples
+        if not oldest.session or oldest.shared:
+            for key in self._complete:
+                waiting = self._waiting[key].first
+                fits = samples + waiting.samples <= waiting.together_max
+                alike = (bool(waiting.session), waiting.shared) == (
+                    bool(oldest.session), oldest.shared,
+                )  # fmt: skip
+                if key != first and key[0] == first[0] and fits and alike:
+                    chosen.append(key)
+                    samples += waiting.samples
+        self._running = first[0], len(chosen) if oldest.shared else 0, now
+        return Run(first[0], tuple(self._part(key) for key in chosen))
+
+    def _part(self, key: tuple[Hashable, bytes]) -> Part:
+        waiting = self._remove(key)
+        first = waiting.first
+        tensors = tuple(waiting.tensors[place] for place in range(first.places))
+        return Part(key[1], first.samples, tensors, first.where, first.session)
+
+    def _remove(self, key: tuple[Hashable, bytes]) -> _Waiting:
+        waiting = self._waiting.pop(key)
+        self._complete.pop(key, None)
+        self._size_bytes -= waiting.size_bytes
+        return waiting
+
+
+# Sessions
+#
+# A session has a cache in every stage: the keys and values of its tokens so far, in the stage's
+# attention VNodes. A part that begins before the end of the cache replaces what follows; a part at
+# position 0 starts a new cache. A host may evict a cache at any time: the client is told so at the
+# next part, and resends all tokens.
+
+SESSIONS_MAX = 64
+NETWORKS_MAX = 64
+SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
+IDLE_S = 120.0
+EVICTED = "the session was evicted"  # clients know the failure by these words
+
+
+@dataclass(slots=True)
+class Session:
+    """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
+
+    Its next part begins at `earliest` or later, and at `tokens` at most.
+
+    Attributes:
+        id: the same in all stages.
+        owner: the VNodes that it runs on, a network in one epoch.
+        reserved_bytes: what the owner's reservation includes for all of its sessions.
+    """
+
+    caches: Mapping[str, Any] | None = None
+    tokens: int = 0
+    earliest: int = 0
+    size_bytes: int = 0
+    used_at: float = 0.0
+    id: Hashable = None
+    owner: Hashable = None
+    reserved_bytes: int = 0
+
+
+class Sessions:
+    """The sessions of one host, least recently used first.
+
+    A network's own reservation covers one sequence of the greatest length, so its latest session
+    is never evicted for memory. Further ones share that reservation, and use free memory.
+    """
+
+    def __init__(self, memory: Reservations) -> None:
+        self._memory = memory
+        self._sessions: dict[Hashable, Session] = {}
+
+    def take(self, key: Hashable, position: int, now: float) -> Session | None:
+        """Removes and returns the session for a part at `position`; None: it must start again.
+
+        It is put back after the part is computed. So a part that fails, or that arrives while
+        another is computed, ends the session.
+        """
+        self.expire(now)
+        session = self._sessions.pop(key, None)
+        if position == 0:
+            return Session(used_at=now)
+        fits = session is not None and session.earliest <= position <= session.tokens
+        return session if fits else None
+
+    def put(self, key: Hashable, session: Session, now: float) -> None:
+        """Stores a session as the most recently used; may evict others."""
+        self._sessions.pop(key, None)
+        session.used_at = now
+        self._sessions[key] = session
+        if len(self._sessions) > SESSIONS_MAX:
+            del self._sessions[next(iter(self._sessions))]
+        self._fit()
+
+    def expire(self, now: float) -> None:
+        """Drops sessions that were idle for IDLE_S."""
+        self._drop(lambda session: session.used_at + IDLE_S <= now)
+
+    def drop_all_of(self, owner: Hashable) -> None:
+        """Drops the sessions of VNodes that are gone."""
+        self._drop(lambda session: session.owner == owner)
+
+    def _drop(self, unwanted: Callable[[Session], bool]) -> None:
+        if keys := [key for key, session in self._sessions.items() if unwanted(session)]:
+            for key in keys:
+                del self._sessions[key]
+            self._fit()
+
+    def _fit(self) -> None:
+        """Reserves what exceeds the owners' reservations; evicts sessions until there is room."""
+        room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
+        while sum((excess := self._excess()).values()) > room_bytes:
+            latest = self._latest()
+            del self._sessions[
+                next(
+                    key
+                    for key, session in self._sessions.items()
+                    if excess[session.owner] and session.id != latest[session.owner]
+                )
+            ]
+        self._memory.reserve(Use.KV_CACHES, "", sum(excess.values()), self._fit)
+
+    def _latest(self) -> dict[Hashable, Hashable]:
+        """The id of each owner's most recently used session."""
+        return {session.owner: session.id for session in self._sessions.values()}
+
+    def _excess(self) -> dict[Hashable, int]:
+        """By owner, the size of its sessions beyond what its own reservation covers."""
+        latest, reserved = self._latest(), dict[Hashable, int]()
+        total, of_latest = Counter[Hashable](), Counter[Hashable]()
+        for session in self._sessions.values():
+            reserved[session.owner] = session.reserved_bytes
+            total[session.owner] += session.size_bytes
+            if session.id == latest[session.owner]:
+                of_latest[session.owner] += session.size_bytes
+        return {
+            owner: max(0, size_bytes - max(reserved[owner], of_latest[owner]))
+            for owner, size_bytes in total.items()
+        }
+
+    def deadline(self) -> float | None:
+        """When the next session expires."""
+        oldest = next(iter(self._sessions.values()), None)
+        return None if oldest is None else oldest.used_at + IDLE_S
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all caches."""
+        return sum(session.size_bytes for session in self._sessions.values())
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+
+# What a session's part wants of the network's output
+
+LEFT_OUT = -1e9  # instead of values that were not wanted
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """Which of the output's values are wanted; the others need no room on the wire.
+
+    Attributes:
+        best: so many of the largest ones; 0: all.
+        likeliest: the same, but of the logarithms of probabilities, for softmax of the values.
+        next: of these also that of the token that follows each one of the part.
+    """
+
+    best: int = 0
+    likeliest: int = 0
+    next: tuple[int, ...] = ()
+
+    def of(self, values: Array) -> Array:
+        """These, for an output [samples, tokens, values] or [samples, values]."""
+        if self.likeliest:
+            values = log_shares(values)
+        count = self.likeliest or self.best
+        if not 0 < count < values.shape[-1]:
+            return values
+        rows = values.reshape(-1, values.shape[-1])
+        places = np.stack([largest(row, count) for row in rows]).reshape(*values.shape[:-1], -1)
+        if self.next and len(self.next) == values.shape[-2]:
+            following = np.clip(np.array(self.next), 0, values.shape[-1] - 1)
+            following = np.broadcast_to(following[:, None], (*values.shape[:-1], 1))
+            places = np.concatenate([places, following], -1)
+        found = np.full_like(values, LEFT_OUT)
+        np.put_along_axis(found, places, np.take_along_axis(values, places, -1), -1)
+        return found
+
+
+ALL = Choice()
+
+
+def largest(values: Array, count: int) -> Array:
+    """The places of so many largest values, in no order.
+
+    To look at all of a vocabulary takes several times as long as at those above a bound: that so
+    many groups of values reach.
+    """
+    if count == 1:
+        return np.array([values.argmax()])
+    groups = min(len(values), 4 * count)
+    bests = values[: len(values) // groups * groups].reshape(-1, groups).max(axis=0)
+    places = np.flatnonzero(~(values < np.partition(bests, -count)[-count]))  # or NaN
+    found: Array = places[np.argpartition(values[places], -count)[-count:]]
+    return found
+
+
+def log_shares(values: Array) -> Array:
+    """The logarithms of softmax of the last dimension; unchanged, if they are chosen from these."""
+    top = values.max(-1, keepdims=True)
+    total = np.exp(values - top).sum(-1, keepdims=True, dtype=np.float64)
+    chosen = (values <= LEFT_OUT).any(-1, keepdims=True)
+    found: Array = np.where(chosen, values, values - top - np.log(total)).astype(np.float32)
+    return found

@@ -1,0 +1,433 @@
+"""Inference on a host: runs batched forward passes and keeps outputs for callers.
+
+`Gathering` (`batching.py`) decides what runs when. This module runs it and sends the outputs to
+the next hosts. The network's output waits for its caller. If a pass fails, the host of the
+output is told why, and tells the caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from p2pnet.base.core import keep_latest
+from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
+from p2pnet.data.fitting import reads_tokens
+from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
+from p2pnet.features.language.generation.sampling import Sampler
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.stages import Stage, inference_stages_of
+from p2pnet.hops import tensors
+from p2pnet.hops.spans import Fields, Place, Tracing, named
+from p2pnet.hops.tensors import Array, Buffer, codec_of
+from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer, clip, refusal
+from p2pnet.vnode.hosting.reservations import Reservations
+from p2pnet.vnode.inference.batch_runner import (
+    Answer,
+    No,
+    Result,
+    Turn,
+    do_continue,
+    do_run,
+    evicted,
+)
+from p2pnet.vnode.inference.batching import (
+    NETWORKS_MAX,
+    SESSIONS_MAX,
+    Choice,
+    Dropped,
+    Effect,
+    Event,
+    Freed,
+    Gathering,
+    GiveUp,
+    InputArrived,
+    Part,
+    Run,
+    Sessions,
+)
+from p2pnet.vnode.inference.outputs import Outputs
+from p2pnet.vnode.inference.request_validation import answering, head_of, is_whole, wanted
+from p2pnet.vnode.router import Courier, EpochOver, HopFailed
+
+if TYPE_CHECKING:
+    from p2pnet.vnode.hosting.loading import LoadedVNodes
+    from p2pnet.vnode.training.stage_runner import StageRunner
+
+
+logger = logging.getLogger(__name__)
+
+LOADING_MAX = 16  # runs that wait for VNodes to be loaded
+ASKING_MAX = 16  # runs that wait for another system, while others compute here
+WRITING_S = 1.0  # after which tokens that this host has chosen are sent at the latest
+REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the output is late
+
+Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Pass:
+    """A request with the stage that runs it here."""
+
+    net: HostedNetwork
+    crew: LoadedVNodes
+    stage: Stage
+    asked: vnode_pb2.ForwardRequest  # what is asked of all stages: see `_ONE_HOP`
+    tokens: int  # in this part of a session; 0: no session
+    choice: Choice
+    answer: Answer | None
+
+
+# What a request says to one stage alone.
+_ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
+
+
+class Inference:
+    """The inference requests on this host. Lives on the gRPC thread.
+
+    Args:
+        me: this host's peer id.
+        deliver: passes a request to a VNode on this host.
+    """
+
+    def __init__(
+        self,
+        me: str,
+        compute: ComputeThread,
+        courier: Courier,
+        memory: Reservations,
+        deliver: Deliver,
+    ) -> None:
+        self._me = me
+        self._compute = compute
+        self._courier = courier
+        self._deliver = deliver
+        self._gathering = Gathering()
+        self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
+        self._sessions = Sessions(memory)
+        self._sessions_alarm = Alarm(self._expire_sessions)
+        self._outputs = Outputs()
+        self._loading = 0
+        self._asking = 0
+        self._standing_in: dict[tuple[str, int, int, int], tuple[Stage, ...]] = {}
+        self._tasks = TaskSet("forward passes")
+
+    async def close(self) -> None:
+        """Cancels all requests."""
+        self._driver.close()
+        self._sessions_alarm.stop()
+        await self._tasks.close()
+
+    async def forward(
+        self,
+        net: HostedNetwork,
+        crew: LoadedVNodes,
+        request: vnode_pb2.ForwardRequest,
+        payload: Buffer | None,
+        timeout_s: float,
+    ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
+        """Takes one input of a request; replies with the output if that is asked for.
+
+        Raises:
+            MalformedError: invalid tensor.
+        """
+        if no := self.take(net, crew, request, payload):
+            return answer(no), None
+        if request.collect and answering(net.graph, crew.inference_stages):
+            return await self.collect(net, request.request_id, timeout_s)
+        return answer(), None
+
+    def dropped(self, net: HostedNetwork) -> None:
+        """Fails requests of which only some inputs had reached VNodes that are gone."""
+        self._sessions.drop_all_of((net.network_id, net.epoch))
+        self._driver.feed(Dropped((net.network_id, net.epoch)))
+
+    def output_moved(self, network_id: str) -> None:
+        """Fails the calls that wait here for a network's outputs: its last VNode has moved."""
+        self._outputs.fail_all(
+            lambda key: isinstance(key, tuple) and key[0] == network_id,
+            ResourceError("the VNode of the output has moved: ask again"),
+        )
+
+    async def collect(
+        self, net: HostedNetwork, request_id: bytes, timeout_s: float
+    ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
+        """Waits for the output of a request; replies with it, or refuses after a timeout."""
+        try:
+            patience_s = max(0.0, timeout_s - REPLY_S)
+            output = await self._outputs.wait((net.network_id, request_id), patience_s)
+        except MalformedError as error:
+            no = refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
+            return vnode_pb2.HopReply(refusal=no), None
+        except (TimeoutError, ResourceError) as error:
+            detail = str(error) or "the output was not ready in time"
+            no = refusal(common_pb2.REFUSAL_CODE_FAILED, detail)
+            return vnode_pb2.HopReply(refusal=no), None
+        codec = tensors.AUTO if net.graph.context else tensors.RAW
+        head, payload = tensors.encode(output, codec)
+        return vnode_pb2.HopReply(tensor=head), payload
+
+    def take(
+        self,
+        net: HostedNetwork,
+        crew: LoadedVNodes,
+        request: vnode_pb2.ForwardRequest,
+        payload: Buffer | None,
+    ) -> common_pb2.Refusal | None:
+        """Takes one input of a request, or the news that it failed; returns a refusal or None.
+
+        Raises:
+            MalformedError: invalid tensor.
+        """
+        if request.failed:
+            if request.vnode == net.graph.output:
+                key = (net.network_id, request.request_id)
+                kind = MalformedError if request.bad_input else ResourceError
+                self._outputs.fail(key, kind(clip(request.failed)))
+            return None
+        head = head_of(net.graph, self._stages(net, crew, request.replica), request)
+        if isinstance(head, common_pb2.Refusal):
+            return head
+        tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
+        asked = vnode_pb2.ForwardRequest()
+        asked.CopyFrom(request)
+        for field in _ONE_HOP:
+            asked.ClearField(field)
+        choice = Choice(request.best, request.likeliest, tuple(request.next))
+        alone = len(tensor) > 1 or not request.together or request.hidden
+        whole = len(tensor) == 1 and is_whole(net.graph, head.places[0][0])
+        try:
+            written = _answer(net.graph, request, head.tokens) if whole else None
+        except UsageError as error:
+            return refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
+        for stage, place in head.places:
+            self._driver.feed(
+                InputArrived(
+                    stage=(net.network_id, net.epoch, request.replica, stage.nodes[0]),
+                    request=request.request_id,
+                    place=place,
+                    places=len(stage.inputs),
+                    samples=len(tensor),
+                    size_bytes=tensor.nbytes,
+                    tensor=tensor,
+                    where=_Pass(net, crew, stage, asked, head.tokens, choice, written),
+                    together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
+                    session=request.session,
+                    shared=0 if alone or head.tokens > 1 else head.tokens,
+                    crew=(net.network_id, net.epoch),
+                )
+            )
+        return None
+
+    def _stages(self, net: HostedNetwork, crew: LoadedVNodes, replica: int) -> Sequence[Stage]:
+        """The stages here, of VNodes whose copy number `replica` this is."""
+        if not net.lineup.copied:
+            return crew.inference_stages
+        key = (net.network_id, net.epoch, net.lineup.number, replica)
+        if key not in self._standing_in:
+            here = [v for v in crew.vnodes if net.lineup.copy(v, replica) == self._me]
+            found = inference_stages_of(net.graph, here)
+            keep_latest(self._standing_in, key, found, NETWORKS_MAX)
+        return self._standing_in[key]
+
+    def _carry_out(self, effect: Effect) -> None:
+        match effect:
+            case GiveUp():
+                at = _pass_of(effect)
+                self._fail(at, No(f"{at.stage.nodes[0]}: {effect.reason}"))
+            case Run():
+                self._tasks.spawn(self._run(effect))
+
+    # Running
+
+    async def _run(self, run: Run) -> None:
+        first, began_ns = _pass_of(run.parts[0]), time.time_ns()
+        try:
+            if first.crew.hosted is None:
+                await self._load(first.crew)
+            results = await self._compute_all(run, first)
+        except P2PNetError as error:
+            results = [No(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
+        except Exception as error:
+            logger.exception("%s of network %s failed", first.stage.nodes[0], first.net.graph.name)
+            results = [No(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
+        finally:
+            written = len(first.answer.tokens) if first.answer else 0
+            self._driver.feed(Freed(max(1, written)))
+        for part, result in zip(run.parts, results, strict=True):
+            if (place := _place(_pass_of(part))) is not None:
+                problem = result.reason if isinstance(result, No) else ""
+                name = named("forward", first.stage.nodes)
+                fields: Fields = {"network": first.net.graph.name, "requests": len(run.parts)}
+                place.ended(name, began_ns, fields, peer=self._me, failed=problem)
+            if isinstance(result, No):
+                self._fail(_pass_of(part), result)
+            else:
+                self._pass_on(_pass_of(part), result)
+
+    async def _load(self, crew: LoadedVNodes) -> None:
+        """Loads VNodes while others compute: fetching a state may take long."""
+        if self._loading >= LOADING_MAX:
+            raise ResourceError(
+                "too many requests wait for VNodes that this host is loading: try again later"
+            )
+        self._loading += 1
+        try:
+            self._driver.feed(Freed())
+            await crew.ready()
+        finally:
+            self._loading -= 1
+
+    async def _compute_all(self, run: Run, first: _Pass) -> list[Result]:
+        self._compute.refuse_if_paused()
+        hosted, nodes = first.crew.hosted, wanted(first.net.graph, first.stage)
+        if hosted is None:
+            raise ResourceError("the VNodes are no longer in memory")
+        if first.stage.elsewhere:
+            return await self._ask(run, first)
+        if not first.asked.session:
+            return await self._compute.run(do_run, hosted, first.stage, nodes, run.parts)
+        return await self._continue(run, hosted, nodes)
+
+    async def _continue(self, run: Run, hosted: StageRunner, nodes: Sequence[str]) -> list[Result]:
+        """Computes the next parts of sessions, each with its cache."""
+        results: dict[bytes, Result] = {}
+        taken: list[Turn] = []
+        # Caches are together in the same order each time.
+        for part in sorted(run.parts, key=lambda it: it.session):
+            here = _pass_of(part)
+            position = here.asked.position
+            session = self._sessions.take((run.stage, part.session), position, loop_time())
+            if session is None:
+                results[part.request] = evicted(here.stage, position)
+            else:
+                session.id, session.owner = part.session, (here.net.network_id, here.net.epoch)
+                session.reserved_bytes = here.crew.session_bytes
+                taken.append(Turn(part, session, position, here.choice, here.answer))
+        first = _pass_of(run.parts[0])
+        if taken:
+            last = all(_pass_of(it.part).asked.last for it in taken)
+            now = asyncio.get_running_loop().time  # the compute thread has no loop
+            until = now() + WRITING_S
+
+            def has_time() -> bool:
+                others = self._gathering.is_wanted or self._compute.is_wanted
+                return not others and now() < until
+
+            hidden = first.asked.hidden
+            with first.crew.capturing():
+                found = await self._compute.run(
+                    do_continue, hosted, first.stage, nodes, taken, last, hidden, has_time
+                )
+            for turn, result in zip(taken, found, strict=True):
+                results[turn.part.request] = result
+                written = turn.answer.tokens[:-1] if turn.answer else ()
+                turn.session.tokens = turn.position + _pass_of(turn.part).tokens + len(written)
+                self._sessions.put((run.stage, turn.part.session), turn.session, loop_time())
+            self._sessions_alarm.by(self._expire_sessions())
+        return [results[part.request] for part in run.parts]
+
+    def _expire_sessions(self) -> float:
+        self._sessions.expire(loop_time())
+        deadline = self._sessions.deadline()
+        return math.inf if deadline is None else deadline
+
+    async def _ask(self, run: Run, first: _Pass) -> list[Result]:
+        """Asks another system while others compute; beyond ASKING_MAX, later runs wait."""
+        if self._asking < ASKING_MAX:
+            self._driver.feed(Freed())
+        self._asking += 1
+        try:
+            return await first.crew.elsewhere.infer(first.stage, run.parts)
+        finally:
+            self._asking -= 1
+
+    # Passing on
+
+    def _pass_on(self, done: _Pass, outputs: Mapping[str, Array]) -> None:
+        net, replica = done.net, done.asked.replica
+        if net.graph.output in done.stage.nodes:
+            key = (net.network_id, done.asked.request_id)
+            self._outputs.settle(key, outputs[net.graph.output])
+        hops: dict[
+            tuple[str, str], vnode_pb2.ForwardRequest
+        ] = {}  # by tensor and host, or receiver
+        for edge in done.stage.outputs:
+            home = net.graph.home(edge.consumer)
+            host = net.lineup.copy(home, replica) if replica else net.locations.get(home)
+            where = edge.node, host or edge.consumer
+            if where in hops:
+                hops[where].also.add(vnode=edge.consumer, slot=edge.slot)
+                continue
+            hop = hops[where] = vnode_pb2.ForwardRequest(
+                epoch=net.epoch, vnode=edge.consumer, source=edge.node, slot=edge.slot
+            )
+            hop.MergeFrom(done.asked)
+        for hop in hops.values():
+            self._tasks.spawn(self._hop(done, hop, outputs[hop.source]))
+
+    def _fail(self, done: _Pass, no: No) -> None:
+        """Tells the host of the output, and so the caller, that a request failed."""
+        graph = done.net.graph
+        hop = vnode_pb2.ForwardRequest(
+            network_id=done.net.network_id,
+            epoch=done.net.epoch,
+            request_id=done.asked.request_id,
+            vnode=graph.output,
+            failed=clip(no.reason),
+            bad_input=no.bad_input,
+            replica=done.asked.replica,
+        )
+        self._tasks.spawn(self._hop(done, hop, None))
+
+    async def _hop(self, done: _Pass, hop: vnode_pb2.ForwardRequest, output: Array | None) -> None:
+        net, began_ns, place = done.net, time.time_ns(), _place(done)
+        try:
+            payload = None
+            if output is not None:
+                codec = codec_of(net.graph.codec_of(hop.source))
+                head, payload = await self._courier.encode(net, hop.vnode, output, codec)
+                hop.tensor.CopyFrom(head)
+            host = await self._courier.send(net, hop, payload, lambda: self._deliver(hop, payload))
+            if place is not None and host != self._me:
+                way = place.below(hop.vnode, hop.source, hop.slot)
+                size = {"bytes": 0 if payload is None else len(payload)}
+                way.ended(f"hop to {hop.vnode}", began_ns, size, peer=self._me)
+        except EpochOver:
+            pass
+        except (HopFailed, P2PNetError) as error:
+            logger.info("an inference request of network %s failed: %s", net.graph.name, error)
+            if not hop.failed:
+                self._fail(done, No(f"{hop.vnode} cannot be reached: {error}"))
+
+
+def _answer(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int) -> Answer | None:
+    """What the whole network shall write after a part of so many tokens; raises UsageError."""
+    if not request.HasField("writing"):
+        return None
+    output = graph.tensor(graph.output).shape
+    if not (reads_tokens(graph) and len(output) == 2 and tokens) or request.hidden:
+        raise UsageError("only a language model writes, in a session")
+    room = graph.context_tokens - request.position - tokens + 1
+    told = request.writing
+    return Answer(Sampler.of(told, output[-1]), min(told.tokens, room), frozenset(told.ends))
+
+
+def _place(done: _Pass) -> Place | None:
+    """Where in its answer's trace a stage is computed; None: it is not traced."""
+    if Tracing.spans is None:
+        return None
+    answer = Tracing.spans.answer(done.net.network_id, done.asked.request_id)
+    return None if answer is None else answer.below("forward", done.stage.nodes[0])
+
+
+def _pass_of(item: Part | GiveUp) -> _Pass:
+    assert isinstance(item.where, _Pass)
+    return item.where

@@ -1,0 +1,94 @@
+"""Checks an inference request before its tensor is decoded, and finds its stages. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from p2pnet.errors import SpecError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.stages import Stage
+from p2pnet.v1 import common_pb2, vnode_pb2
+from p2pnet.vnode.hosting.hosted_network import refusal
+from p2pnet.vnode.training.step_events import misfit
+
+ID_BYTES_MAX = 64
+BAD_REQUEST = common_pb2.REFUSAL_CODE_BAD_REQUEST
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """Which inputs of which stages a request is for, and what is known of its tensor."""
+
+    places: tuple[tuple[Stage, int], ...]
+    tokens: int  # of a part of a session; 0: no session
+    bytes_max: int  # of its tensor
+
+
+def head_of(
+    graph: CompiledGraph, stages: Sequence[Stage], request: vnode_pb2.ForwardRequest
+) -> Head | common_pb2.Refusal:
+    """Finds the stage inputs that a request is for; returns a refusal if it is invalid."""
+    if max(len(request.request_id), len(request.session)) > ID_BYTES_MAX:
+        return refusal(BAD_REQUEST, f"a request or session id is longer than {ID_BYTES_MAX} bytes")
+    found = []
+    for vnode, slot in (
+        (request.vnode, request.slot),
+        *((receiver.vnode, receiver.slot) for receiver in request.also),
+    ):
+        if (place := _place_of(stages, vnode, slot, request.source)) is None:
+            detail = f"{request.source} is not input {slot} of {vnode}, or both live on this host"
+            return refusal(BAD_REQUEST, detail)
+        found.append(place)
+    tokens = 0
+    if request.session:
+        shape = request.tensor.shape  # samples first, then tokens
+        tokens = int(shape[1]) if len(shape) > 1 else 0
+        try:
+            graph = _at_length(graph, request.position, tokens)
+        except SpecError as error:
+            return refusal(BAD_REQUEST, str(error))
+    if no := misfit(graph, request.source, request.vnode, request.tensor):
+        return no
+    bytes_max = graph.batch_max * graph.tensor(request.source).size_bytes
+    return Head(tuple(found), tokens, bytes_max)
+
+
+def answering(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
+    """Whether one of these stages computes the network's output."""
+    return any(graph.output in stage.nodes for stage in stages)
+
+
+def is_whole(graph: CompiledGraph, stage: Stage) -> bool:
+    """Whether a stage makes the network's output of its inputs, and needs no other for that."""
+    alone = all(edge.source in graph.inputs for edge in stage.inputs) and not stage.outputs
+    return alone and graph.output in stage.nodes
+
+
+def wanted(graph: CompiledGraph, stage: Stage) -> tuple[str, ...]:
+    """The nodes of a stage whose outputs are used outside it."""
+    found = dict.fromkeys(edge.node for edge in stage.outputs)
+    if graph.output in stage.nodes:
+        found[graph.output] = None
+    return tuple(found)
+
+
+def _place_of(
+    stages: Sequence[Stage], vnode: str, slot: int, source: str
+) -> tuple[Stage, int] | None:
+    for stage in stages:
+        for place, edge in enumerate(stage.inputs):
+            if (edge.node, edge.slot, edge.source) == (vnode, slot, source):
+                return stage, place
+    return None
+
+
+def _at_length(graph: CompiledGraph, position: int, tokens: int) -> CompiledGraph:
+    """The graph for `tokens` tokens; raises SpecError if the sequence becomes too long."""
+    longest = graph.context_tokens
+    if not 0 < tokens <= longest - position:
+        raise SpecError(
+            f"network {graph.name} takes sequences of up to {longest} tokens, but this part has "
+            f"{tokens} after the first {position}"
+        )
+    return graph.at_length(tokens)

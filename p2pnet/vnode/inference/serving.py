@@ -1,0 +1,276 @@
+"""Answers inference with whole networks, as of their last commits (DESIGN D13).
+
+Callers ask for a network again and again, and each time for a while. This host reads the
+network's log itself, so callers decide which networks it serves, but not with which weights. The
+last commit answers until the next one is loaded beside it. Only memory that VNodes and rounds
+leave is used: if they need it, the network goes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.driver import Alarm, TaskSet, loop_time
+from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
+from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED
+from p2pnet.log.network_log import Log, open_log
+from p2pnet.records.manifest import network_id_of
+from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.v1 import common_pb2, pnode_pb2
+from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
+from p2pnet.vnode.hosting.hosted_network import (
+    SERVED_EPOCH,
+    FetchState,
+    HostedNetwork,
+    clip,
+    refused,
+)
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+
+if TYPE_CHECKING:
+    from p2pnet.vnode.hosting.loading import LoadedVNodes
+
+logger = logging.getLogger(__name__)
+
+SERVED_MAX = 16  # networks
+CALLERS_MAX = 16  # of one network
+LEASE_S_MAX = 60
+WAITS_S = 3.0  # for a commit to be loaded; after that it goes on while the caller asks again
+
+
+class Leases:
+    """Who wants which networks served, and until when. Pure."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, dict[str, float]] = {}  # by network id and caller
+
+    def renew(self, network_id: str, caller: str, until: float) -> bool:
+        """Notes a caller's wish; returns False if there are too many networks, or callers."""
+        if network_id not in self._until and len(self._until) >= SERVED_MAX:
+            return False
+        callers = self._until.setdefault(network_id, {})
+        if caller not in callers and len(callers) >= CALLERS_MAX:
+            return False
+        callers[caller] = until
+        return True
+
+    def end(self, network_id: str, caller: str) -> None:
+        """A caller no longer wants the network."""
+        self._until.get(network_id, {}).pop(caller, None)
+
+    def forget(self, network_id: str) -> None:
+        """The network is no longer served, whoever wants it."""
+        self._until.pop(network_id, None)
+
+    def expire(self, now: float) -> list[str]:
+        """Removes and returns the networks that nobody wants any more."""
+        for callers in self._until.values():
+            for caller in [name for name, until in callers.items() if until <= now]:
+                del callers[caller]
+        over = [network_id for network_id, callers in self._until.items() if not callers]
+        for network_id in over:
+            del self._until[network_id]
+        return over
+
+    def deadline(self) -> float:
+        """When the next lease ends; infinity: never."""
+        ends = (until for callers in self._until.values() for until in callers.values())
+        return min(ends, default=math.inf)
+
+
+@dataclass(slots=True)
+class _Served:
+    log: Log
+    update: asyncio.Task[None] | None = None
+    running: LoadedVNodes | None = None  # what answers; None: nothing yet
+    commit: tuple[int, int] = (0, 0)  # its epoch and step
+    problem: RefusedError | None = None  # why it cannot be served
+
+
+class Serving:
+    """The networks that this host serves. Lives on the gRPC thread.
+
+    Args:
+        load: makes a network that only answers inference, from the states that are fetched.
+        dropped: is told of a network that has answered, and is no longer served.
+
+    Attributes:
+        networks: the ids of those that answer. Other threads read it, so it is replaced, never
+            modified.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        blobs: BlobKeeper,
+        limits: Limits,
+        memory: Reservations,
+        load: Callable[[HostedNetwork, FetchState], LoadedVNodes],
+        dropped: Callable[[HostedNetwork], None],
+    ) -> None:
+        self.networks: tuple[str, ...] = ()
+        self._swarm = swarm
+        self._blobs = blobs
+        self._limits = limits
+        self._memory = memory
+        self._load = load
+        self._dropped = dropped
+        self._leases = Leases()
+        self._served: dict[str, _Served] = {}
+        self._alarm = Alarm(self._expire)
+        self._tasks = TaskSet("networks served whole")
+
+    async def close(self) -> None:
+        """Stops serving."""
+        self._alarm.stop()
+        await self._tasks.close()
+
+    async def serve(self, request: pnode_pb2.ServeRequest, caller: str) -> pnode_pb2.ServeReply:
+        """Serves a network for a while, with its last commit; says whether it answers yet.
+
+        Raises:
+            MalformedError, ForgedError: the manifest is invalid.
+            RefusedError: it cannot be served here.
+        """
+        network_id = network_id_of(request.manifest)
+        if not request.lease_s:
+            self._leases.end(network_id, caller)
+            self._expire()
+            return pnode_pb2.ServeReply()
+        served = self._served.get(network_id)
+        if served is None:
+            served = _Served(
+                open_log(self._swarm, network_id, request.manifest, keepers=request.keepers[:16])
+            )
+        until = loop_time() + min(request.lease_s, LEASE_S_MAX)
+        if not self._leases.renew(network_id, caller, until):
+            raise RefusedError("this peer serves as many networks and callers as it may", code=BUSY)
+        self._served[network_id] = served
+        self._alarm.by(until)
+        if served.update is None or served.update.done():
+            served.update = self._tasks.spawn(self._update(network_id, served))
+        await asyncio.wait([served.update], timeout=WAITS_S)
+        if served.problem is not None:
+            raise served.problem
+        return pnode_pb2.ServeReply(ready=served.running is not None, step=served.commit[1])
+
+    def find(self, network_id: str, node: str) -> LoadedVNodes:
+        """The network, for an inference request to that node; raises RefusedError."""
+        served = self._served.get(network_id)
+        if served is not None and served.running is not None:
+            try:
+                served.running.net.graph.home(node)
+                return served.running
+            except KeyError:
+                pass
+        raise RefusedError(f"this peer does not serve {node[:80]} now", code=NOT_HOSTED)
+
+    def graph_of(self, network_id: str) -> HostedNetwork | None:
+        """A network that is served here, or None."""
+        served = self._served.get(network_id)
+        return None if served is None or served.running is None else served.running.net
+
+    def present(self) -> list[HostedNetwork]:
+        """The networks that answer, as of their `base_step`."""
+        return [served.running.net for served in self._served.values() if served.running]
+
+    def end_all(self, reason: str) -> None:
+        """Serves nothing any more, until it is asked to again."""
+        for network_id in list(self._served):
+            self._end(network_id, reason)
+
+    def _expire(self) -> float:
+        for network_id in self._leases.expire(loop_time()):
+            self._end(network_id, "nobody wants it any more")
+        return self._leases.deadline()
+
+    def _end(self, network_id: str, reason: str) -> None:
+        self._leases.forget(network_id)
+        self._memory.release(Use.SERVED, network_id)
+        served = self._served.pop(network_id, None)
+        if served is None:
+            return
+        if served.update is not None:
+            served.update.cancel()
+        if served.running is not None:
+            served.running.release()
+            self._dropped(served.running.net)
+            self._note()
+            self._swarm.emit(
+                "serving_over",
+                network=served.running.net.graph.name,
+                network_id=network_id,
+                reason=reason,
+            )
+
+    def _note(self) -> None:
+        answering = (it for it, served in self._served.items() if served.running is not None)
+        self.networks = tuple(sorted(answering))
+
+    # The last commit
+
+    async def _update(self, network_id: str, served: _Served) -> None:
+        """Loads the last commit, unless it answers already."""
+        try:
+            await self._load_last(network_id, served)
+        except P2PNetError as error:
+            served.problem = refused(error)
+            if served.running is not None and served.problem.code != CLOSED:
+                logger.info("network %s is served as before: %s", network_id, error)
+                served.problem = None
+                return
+            served.update = None  # it is this task
+            self._end(network_id, clip(str(error)))
+
+    async def _load_last(self, network_id: str, served: _Served) -> None:
+        history = await served.log.history()
+        if history.closing is not None:
+            raise RefusedError("the network's owner has closed it", code=CLOSED)
+        commit, genesis = history.commit, history.genesis
+        if genesis is None:
+            raise UnreachableError("the network has not been placed yet")
+        newest = (commit.epoch, commit.step) if commit else (0, 0)
+        if served.running is not None and served.commit == newest:
+            return
+        states = dict(history.states)
+        offer = examine_log(history, self._limits, wall_ms())
+        commits = 1 + offer.graph.trainable  # one more, while it takes over from the other
+        evict = partial(self._end, network_id, "VNodes need its memory")
+        reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)
+        me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
+        net = replace(offer, epoch=SERVED_EPOCH, copies=me).network(newest[1])
+        if history.access is not None:
+            net.access_changed(history.access)
+        served.running, served.commit = await self._loaded(net, states), newest
+        self._note()
+        self._swarm.emit(
+            "serving", network=net.graph.name, network_id=network_id, step=net.base_step
+        )
+
+    async def _loaded(
+        self, net: HostedNetwork, states: Mapping[str, common_pb2.BlobRef]
+    ) -> LoadedVNodes:
+        fetched: tuple[bytes, ...] = ()
+        if not net.state_url:
+            fetched = await self._blobs.prefetch(list(states.values()), net.manifest)
+
+        async def fetch(net: HostedNetwork, vnode: str) -> bytes | None:
+            ref = states.get(vnode)
+            if ref is None:
+                return None
+            return await self._blobs.fetch(ref, net.network_id, net.state_url, net.guard)
+
+        try:
+            crew = self._load(net, fetch)
+            await crew.ready()
+            return crew
+        finally:  # this host is not one of those that keep the commit
+            await self._blobs.release(fetched, net.network_id)

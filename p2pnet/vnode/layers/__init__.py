@@ -1,0 +1,1 @@
+"""The catalogue's layers, implemented in torch."""

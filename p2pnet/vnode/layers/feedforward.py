@@ -1,0 +1,90 @@
+"""The feed-forward layers of language models: one, or a few of many experts for each token."""
+
+from __future__ import annotations
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
+from p2pnet.vnode.layers.lora import Joinable, adapted, pairs
+
+
+class GatedMLP(Joinable):
+    """The feed-forward layer of Llama and its kin: down(activation(gate(x)) * up(x))."""
+
+    beside = ("gate_proj", "up_proj")
+
+    def __init__(self, in_features: int, hidden: int, activation: str, bias: bool) -> None:
+        super().__init__()
+        self.gate_proj = nn.Linear(in_features, hidden, bias=bias)
+        self.up_proj = nn.Linear(in_features, hidden, bias=bias)
+        self.down_proj = nn.Linear(hidden, in_features, bias=bias)
+        self.activation, self.hidden = activation, hidden
+        self._sizes = [(in_features, hidden), (in_features, hidden), (hidden, in_features)]
+
+    def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
+        *into, for_down = pairs(adapter, self._sizes)
+        gate, up = self.outputs(x, self._sizes[:-1], into)
+        if self.activation == "silu":
+            gate = F.silu(gate)
+        elif self.activation == "clamped":
+            gate = gate.clamp(max=GATE_LIMIT)
+            gate, up = (
+                gate * torch.sigmoid(GATE_STEEP * gate),
+                up.clamp(-GATE_LIMIT, GATE_LIMIT) + 1,
+            )
+        else:
+            gate = F.gelu(gate, approximate="tanh" if self.activation == "gelu_tanh" else "none")
+        return adapted(self.down_proj, gate * up, for_down)
+
+
+class Router(nn.Linear):
+    """Gives each token's share of its `top` experts, and 0 for the others."""
+
+    def __init__(
+        self, in_features: int, experts: int, top: int, normalised: bool, bias: bool
+    ) -> None:
+        super().__init__(in_features, experts, bias=bias)
+        self._top, self._normalised = top, normalised
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.shares(super().forward(x))
+
+    def shares(self, scores: Tensor) -> Tensor:
+        shares = F.softmax(scores, dim=-1)
+        largest, chosen = shares.topk(self._top, dim=-1)
+        if self._normalised:
+            largest = largest / largest.sum(dim=-1, keepdim=True)
+        return torch.zeros_like(shares).scatter(-1, chosen, largest)
+
+
+class Experts(nn.ModuleDict):
+    """Some experts of a layer: the sum of what they add to each token that is theirs.
+
+    As in Shazeer et al., "The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017.
+    """
+
+    def __init__(
+        self,
+        in_features: int,
+        hidden: int,
+        activation: str,
+        first: int,
+        count: int,
+        top: int,
+        bias: bool,
+    ) -> None:
+        numbers = range(first, first + count)
+        super().__init__(
+            {str(it): GatedMLP(in_features, hidden, activation, bias) for it in numbers}
+        )
+
+    def forward(self, x: Tensor, shares: Tensor) -> Tensor:
+        tokens, rows = x.flatten(0, -2), shares.flatten(0, -2)
+        output = torch.zeros_like(tokens)
+        for number, expert in self.items():
+            share = rows[:, int(number)]
+            if len(mine := share.nonzero()[:, 0]):
+                output = output.index_add(0, mine, expert(tokens[mine]) * share[mine, None])
+        return output.view_as(x)

@@ -1,0 +1,300 @@
+"""The exchange of gradients between copies of VNodes. No I/O (DESIGN D13).
+
+A VNode's gradients are one row of numbers, which is cut into parts. Each part has an owner among
+the copies. For every step::
+
+    each copy ── sums of its lanes ──► the owner adds all lanes ── the total ──► every copy
+
+The order of additions is fixed (`p2pnet.graph.shards`), so the total does not depend on who
+computed what. A VNode that rests in a step has no numbers at all. With a lossy codec, sums of
+lanes come rounded, and totals are rounded, too, whoever needs them; statistics never are.
+
+In a network that is checked, each copy adds all lanes itself, so that none has to trust another's
+addition. With two copies that sends as much.
+
+If a host fails, others own its parts and compute its lanes; whatever they had sent it is sent
+again. Duplicates are ignored, since they have the same bits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+
+import numpy as np
+
+from p2pnet.errors import MalformedError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import OFF
+from p2pnet.graph.shards import Lineup, Span, covers, fold, is_sum
+from p2pnet.hops.tensors import BLOCK, RAW, Array, codec_of, through
+from p2pnet.v1 import common_pb2
+
+PART_VALUES_MAX = 1 << 20  # 4 MiB: adding two of them delays the event loop by less than 1 ms
+PART_VALUES_MIN = 1 << 13  # smaller ones cost more to send than to add
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send other copies the sum over some lanes of a part of a VNode's gradients."""
+
+    to: str
+    step: int
+    vnode: str
+    part: int
+    span: Span
+    values: Array
+    codec: common_pb2.Codec
+
+
+@dataclass(slots=True)
+class _Step:
+    """One step's sums for the VNodes here."""
+
+    missing: dict[tuple[str, int], None]  # parts without a total
+    own: dict[str, dict[Span, Array]] = field(default_factory=dict)
+    sums: dict[tuple[str, int], dict[Span, Array]] = field(default_factory=dict)  # of owned parts
+    totals: dict[str, Array] = field(default_factory=dict)
+    # What others lack before the step is gathered: part of a VNode, lanes, to whom.
+    undelivered: dict[tuple[str, int, Span, str], None] = field(default_factory=dict)
+    taken: bool = False  # by `gathered`
+
+
+def rounded(
+    values: Array,
+    graph: CompiledGraph,
+    vnode: str,
+    step: int,
+    span: Span,
+    begin: int = 0,
+    grain: int = 1,
+) -> Array:
+    """The sum over some lanes as all copies have it, if the network rounds its gradients.
+
+    int8 rounds up or down at random, in proportion to what is nearer, so that errors cancel out
+    over many steps (Alistarh et al., "QSGD", 2017). The random numbers depend on the network's
+    seed and on what is rounded alone: any number of copies, and of parts, gives the same bits.
+
+    Args:
+        begin: where the values begin in the VNode's gradients, a multiple of `BLOCK`.
+        grain: see `through`.
+
+    Raises:
+        UsageError: there is a value that the codec cannot represent.
+    """
+    if graph.exchange != "int8":
+        return through(values, graph.exchange)
+    about = f"{graph.seed}\0{vnode}\0{step}\0{span[0]}\0{span[1]}"
+    key = int.from_bytes(hashlib.sha256(about.encode()).digest()[:16], "little")
+    # Each count of Philox gives 256 bits, for 16 values.
+    random = np.random.Philox(counter=begin // 16, key=key).random_raw(-(-len(values) // 4))
+    noise = random.astype("<u8", copy=False).view("<u2")[: len(values)].astype(np.float32)
+    noise -= np.float32(32767.5)
+    noise *= np.float32(2**-16)
+    return through(values, graph.exchange, noise, grain)
+
+
+class Exchange:
+    """The gradients of a network's VNodes that have a copy here and elsewhere, in one epoch."""
+
+    def __init__(self, graph: CompiledGraph, me: str, lineup: Lineup) -> None:
+        self.vnodes = tuple(
+            vnode
+            for vnode in graph.vnodes()
+            if me in lineup.copies[vnode]
+            and (len(lineup.copies[vnode]) > 1 or graph.is_rounded or graph.checked != OFF)
+            and graph.held_values(vnode)
+        )
+        self._me = me
+        self._lanes = graph.lanes
+        self._lineup = lineup
+        self._graph = graph
+        self._all_add = graph.checked != OFF
+        self._sizes = {vnode: graph.held_values(vnode) for vnode in self.vnodes}
+        self._gradients = {vnode: graph.gradient_values(vnode) for vnode in self.vnodes}
+        self._cuts = {vnode: self._cut(vnode) for vnode in self.vnodes}
+        # By which VNodes of one part take turns with their owners.
+        shared = (vnode for vnode in graph.vnodes() if graph.held_values(vnode))
+        self._first = {vnode: number for number, vnode in enumerate(shared)}
+        self._steps: dict[int, _Step] = {}
+        self._applied = 0
+
+    def computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> list[Send]:
+        """This host has the sums of its lanes; they must not change any more."""
+        state = self._step(step)
+        own = state.own.setdefault(vnode, {})
+        fresh = {span: values for span, values in sums.items() if not covers(own, span)}
+        own |= fresh
+        sends: list[Send] = []
+        for part in range(len(self._cuts[vnode]) - 1):
+            sends += self._send_sums(step, vnode, part, fresh)
+        return sends
+
+    def parts(self, vnode: str) -> list[tuple[int, int]]:
+        """Where the parts of a VNode's gradients begin and end; none if it has no gradients."""
+        return list(pairwise(self._cuts.get(vnode, ())))
+
+    def own(self, step: int, vnode: str) -> Iterator[tuple[int, Span, Array]]:
+        """This host's sums of a step, by part."""
+        for part in range(len(self._cuts[vnode]) - 1):
+            begin, end = self.range(vnode, part)
+            for span, values in self._step(step).own.get(vnode, {}).items():
+                yield part, span, values[begin:end]
+
+    def arrived(self, step: int, vnode: str, part: int, span: Span, values: Array) -> list[Send]:
+        """Another copy has sent a sum.
+
+        Raises:
+            MalformedError: it is not one that this host can use.
+        """
+        begin, end = self.range(vnode, part)
+        if len(values) not in (0, end - begin) or not is_sum(span, self._lanes):
+            raise MalformedError(f"a copy sent {len(values)} numbers of {vnode}, lanes {span}")
+        return [] if step <= self._applied else self._add(step, vnode, part, span, values)
+
+    def delivered(self, send: Send) -> None:
+        """The receiver has taken it."""
+        if (state := self._steps.get(send.step)) is not None:
+            state.undelivered.pop((send.vnode, send.part, send.span, send.to), None)
+
+    def lineup_changed(self, lineup: Lineup) -> list[Send]:
+        """Hosts have failed. Sends what their successors may lack."""
+        before, self._lineup = self._lineup, lineup
+        sends: list[Send] = []
+        for step, state in self._steps.items():
+            state.taken = False
+            for place in [place for place in state.undelivered if place[3] in lineup.gone]:
+                del state.undelivered[place]
+            for vnode in () if self._all_add else self.vnodes:
+                for part in range(len(self._cuts[vnode]) - 1):
+                    if self._owner(vnode, part, before) == self._owner(vnode, part):
+                        continue
+                    if (vnode, part) in state.missing:
+                        sends += self._send_sums(step, vnode, part, state.own.get(vnode, {}))
+                    else:
+                        sends += self._send_total(step, vnode, part)
+        return sends
+
+    def repeat(self, lineup: Lineup) -> None:
+        """Other copies compute steps again, to check them."""
+        self._lineup = lineup
+        for step in [step for step in self._steps if step >= lineup.from_step]:
+            del self._steps[step]
+
+    def gathered(self) -> list[int]:
+        """The steps whose totals have all become known here, and to others as far as ours."""
+        found = [
+            step
+            for step, state in sorted(self._steps.items())
+            if not state.taken and not state.missing and not state.undelivered
+        ]
+        for step in found:
+            self._steps[step].taken = True
+        return found
+
+    def totals(self, step: int) -> Mapping[str, Array]:
+        """The sums over all lanes, by VNode."""
+        return self._steps[step].totals
+
+    def applied(self, step: int) -> None:
+        """The step is applied: nobody needs its gradients any more."""
+        self._applied = step
+        for old in [old for old in self._steps if old <= step]:
+            del self._steps[old]
+
+    def range(self, vnode: str, part: int) -> tuple[int, int]:
+        """Where a part begins and ends; raises MalformedError if there is none."""
+        cuts = self._cuts.get(vnode, ())
+        if not 0 <= part < len(cuts) - 1:
+            raise MalformedError(f"a copy sent a sum of {vnode[:80]}, part {part}: there is none")
+        return cuts[part], cuts[part + 1]
+
+    def codec(self, vnode: str, part: int) -> common_pb2.Codec:
+        """How a part is sent."""
+        exact = self._cuts[vnode][part] >= self._gradients[vnode]
+        return RAW if exact else codec_of(self._graph.exchange)
+
+    def _cut(self, vnode: str) -> tuple[int, ...]:
+        """Cuts gradients into as many parts for each copy, or into one; statistics are another."""
+        size, copies = self._gradients[vnode], len(self._lineup.copies[vnode])
+        copies = 1 if self._all_add else copies
+        parts = copies * -(-size // (copies * PART_VALUES_MAX))
+        if size < copies * PART_VALUES_MIN:
+            parts = 1
+        cuts = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
+        return tuple(dict.fromkeys((*cuts, size, self._sizes[vnode])))
+
+    def _owner(self, vnode: str, part: int, lineup: Lineup | None = None) -> str:
+        number = self._first[vnode] + part
+        return (lineup or self._lineup).in_charge(vnode, number, number)
+
+    def _step(self, step: int) -> _Step:
+        if step not in self._steps:
+            missing = (
+                (vnode, part) for vnode in self.vnodes for part in range(len(self._cuts[vnode]) - 1)
+            )
+            self._steps[step] = _Step(dict.fromkeys(missing))
+        return self._steps[step]
+
+    def _send_sums(
+        self, step: int, vnode: str, part: int, sums: Mapping[Span, Array]
+    ) -> list[Send]:
+        """Gives own sums of a part to its owner."""
+        begin, end = self.range(vnode, part)
+        adds = self._lineup.living(vnode) if self._all_add else (self._owner(vnode, part),)
+        sends: list[Send] = []
+        for span, values in sums.items():
+            for peer in adds:
+                if peer == self._me:
+                    sends += self._add(step, vnode, part, span, values[begin:end])
+                    continue
+                sends.append(self._send(peer, step, vnode, part, span, values[begin:end]))
+                if self._all_add:
+                    self._step(step).undelivered[vnode, part, span, peer] = None
+        return sends
+
+    def _add(self, step: int, vnode: str, part: int, span: Span, values: Array) -> list[Send]:
+        state, place = self._step(step), (vnode, part)
+        if place not in state.missing:
+            return []
+        sums = state.sums.setdefault(place, {})
+        if not covers(sums, span):
+            for old in [old for old in sums if covers([span], old)]:
+                del sums[old]
+            sums[span] = values
+            fold(sums, self._lanes, np.add)
+        if (0, self._lanes) not in sums:
+            return []
+        del state.missing[place], state.sums[place]
+        total = sums[0, self._lanes]
+        begin, end = self.range(vnode, part)
+        if span != (0, self._lanes) and self.codec(vnode, part) != RAW:
+            try:
+                total = rounded(total, self._graph, vnode, step, (0, self._lanes), begin)
+            except UsageError:  # it is too large; whoever applies it says so
+                total = np.full_like(total, np.nan)
+        if vnode not in state.totals:
+            size = self._sizes[vnode] if len(total) else 0
+            state.totals[vnode] = np.empty(size, np.float32)
+        state.totals[vnode][begin:end] = total
+        if self._all_add or self._owner(vnode, part) != self._me:
+            return []
+        return self._send_total(step, vnode, part)
+
+    def _send_total(self, step: int, vnode: str, part: int) -> list[Send]:
+        """Gives a total to the other copies, or to its owner, who does that."""
+        owner, state = self._owner(vnode, part), self._steps[step]
+        others: Iterable[str] = (peer for peer in self._lineup.living(vnode) if peer != self._me)
+        if owner != self._me:
+            others = [owner]
+        begin, end = self.range(vnode, part)
+        values = state.totals[vnode][begin:end]
+        whole = (0, self._lanes)
+        sends = [self._send(peer, step, vnode, part, whole, values) for peer in others]
+        state.undelivered |= dict.fromkeys((vnode, part, whole, send.to) for send in sends)
+        return sends
+
+    def _send(self, to: str, step: int, vnode: str, part: int, span: Span, values: Array) -> Send:
+        return Send(to, step, vnode, part, span, values, self.codec(vnode, part))

@@ -1,0 +1,158 @@
+"""Carries sums of gradients between copies of VNodes; the shell of `Exchange`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from p2pnet.base.driver import TaskSet
+from p2pnet.graph.attestations import sum_name
+from p2pnet.hops.tensors import Array, Buffer, pack, unpack
+from p2pnet.v1 import vnode_pb2
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.hosting.loading import HostContext
+from p2pnet.vnode.router import EpochOver, HopFailed
+from p2pnet.vnode.training.all_reduce import Exchange, Send
+from p2pnet.vnode.training.attestations import Statements
+
+Decision = Callable[[], tuple[int, tuple[float, ...]]]
+Gathered = Callable[[int, int, Mapping[str, Array]], None]
+Trouble = Callable[[int, str, str, str], Coroutine[Any, Any, None]]
+NUMBERS = np.dtype("<f4")  # on the wire
+
+
+class ExchangeShell:
+    """The exchange for one network's VNodes here. Lives on the gRPC thread.
+
+    Args:
+        decision: returns the last decided step and norms, which go along.
+        gathered: takes a step, the lineup's number and the sums over all lanes, by VNode.
+        trouble: is told the step, the VNode, why, and which host cannot be reached.
+        statements: takes note of the sums, if the network is checked.
+    """
+
+    def __init__(
+        self,
+        net: HostedNetwork,
+        around: HostContext,
+        decision: Decision,
+        gathered: Gathered,
+        trouble: Trouble,
+        statements: Statements | None,
+    ) -> None:
+        self._me = around.swarm.keypair.peer_id
+        self._core = Exchange(net.graph, self._me, net.lineup)
+        self._net = net
+        self._now = around.swarm.now
+        self._courier = around.courier
+        self._decision = decision
+        self._gathered = gathered
+        self._trouble = trouble
+        self._statements = statements
+        self._repeats = net.lineup.repeats
+        self._came_at: dict[int, dict[str, float]] = {}  # the last own sum of a host, by step
+        self._tasks = TaskSet(f"gradients of network {net.graph.name}")
+
+    @property
+    def vnodes(self) -> tuple[str, ...]:
+        """The VNodes whose gradients are exchanged."""
+        return self._core.vnodes
+
+    def parts(self, vnode: str) -> list[tuple[int, int]]:
+        """See `Exchange`."""
+        return self._core.parts(vnode)
+
+    async def close(self) -> None:
+        """Stops sending."""
+        await self._tasks.close()
+
+    def computed(
+        self, repeats: int, step: int, vnode: str, sums: Mapping[tuple[int, int], Array]
+    ) -> None:
+        """See `Exchange`; `repeats` is that of the lineup in which the sums were computed."""
+        if repeats != self._repeats:
+            return
+        self._came_at.setdefault(step, {})[self._me] = self._now()
+        sends = self._core.computed(step, vnode, sums)
+        if self._statements is not None:  # also if there is no other copy: later ones compare it
+            for part, span, values in self._core.own(step, vnode):
+                self._statements.made(self._repeats, step, sum_name(vnode, part, span), values)
+        self._carry_out(sends)
+
+    def late(self, step: int) -> dict[str, float]:
+        """How many seconds after ours the sums of other copies came, by host; negative: before."""
+        times = dict(self._came_at.get(step, {}))
+        ours = times.pop(self._me, None)
+        return {} if ours is None else {host: at - ours for host, at in times.items()}
+
+    def arrived(
+        self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
+    ) -> None:
+        """Takes another copy's sum; raises MalformedError."""
+        span = request.first_lane, request.end_lane
+        if span != (0, self._net.graph.lanes):
+            self._came_at.setdefault(request.id.step, {})[caller] = self._now()
+        step, vnode, part = request.id.step, request.vnode, request.part
+        begin, end = self._core.range(vnode, part)
+        values = np.empty(0, NUMBERS)  # it rests
+        if payload:
+            codec = self._core.codec(vnode, part)
+            values = unpack(payload, codec, NUMBERS, (end - begin) * NUMBERS.itemsize)
+        if self._statements is not None:
+            name = sum_name(vnode, part, span)
+            self._statements.got(self._repeats, step, name, values)
+        self._carry_out(self._core.arrived(step, vnode, part, span, values))
+
+    def lineup_changed(self) -> None:
+        """The network's lineup has changed."""
+        lineup = self._net.lineup
+        if lineup.repeats == self._repeats:
+            self._carry_out(self._core.lineup_changed(lineup))
+            return
+        self._repeats = lineup.repeats
+        self._core.repeat(lineup)
+
+    def applied(self, step: int) -> None:
+        """See `Exchange`."""
+        self._core.applied(step)
+        self._came_at = {at: came for at, came in self._came_at.items() if at > step}
+
+    def _carry_out(self, sends: Iterable[Send]) -> None:
+        for send in sends:
+            self._tasks.spawn(self._send(send))
+        self._report_gathered()
+
+    def _report_gathered(self) -> None:
+        for step in self._core.gathered():
+            self._gathered(step, self._net.lineup.number, self._core.totals(step))
+
+    async def _send(self, send: Send) -> None:
+        decided, norms = self._decision()
+        request = vnode_pb2.FollowRequest(
+            id=vnode_pb2.StepId(
+                network_id=self._net.network_id,
+                epoch=self._net.epoch,
+                step=send.step,
+                attempt=self._repeats,
+            ),
+            vnode=send.vnode,
+            decided_step=decided,
+            norms=norms,
+            first_lane=send.span[0],
+            end_lane=send.span[1],
+            part=send.part,
+        )
+        try:
+            payload = pack(send.values.astype(NUMBERS, copy=False), send.codec)
+            await self._courier.send_to(send.to, self._net, request, payload)
+        except EpochOver:
+            return
+        except HopFailed as error:
+            if send.to not in self._net.lineup.gone:
+                why = f"its copy cannot be reached: {error}"
+                await self._trouble(send.step, send.vnode, why, error.host)
+            return
+        self._core.delivered(send)
+        self._report_gathered()

@@ -1,0 +1,107 @@
+"""Optimizers, with the same results as torch's to the bit.
+
+They call torch's functions. Its classes import its compiler at first use, which a node never needs
+(measured: 2.4 s of CPU and 72 MiB).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.adam import adam
+from torch.optim.adamw import adamw
+from torch.optim.rmsprop import rmsprop
+from torch.optim.sgd import sgd
+
+from p2pnet.graph.catalogue.components import find_optimizer
+from p2pnet.graph.catalogue.config import fill
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+
+# Torch's functions, with what they keep for a parameter in the order of their arguments.
+_ADAM = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "step")
+_KINDS: dict[str, tuple[Callable[..., None], Sequence[str]]] = {
+    "RMSprop": (rmsprop, ("square_avg", "grad_avg", "momentum_buffer", "step")),
+    "Adam": (adam, _ADAM),
+    "AdamW": (adamw, _ADAM),
+}
+
+
+class Optimizer:
+    """An optimizer for the parameters of one component.
+
+    Attributes:
+        state: its tensors by parameter and torch's key; empty before the first step.
+
+    Raises:
+        SpecError: an unknown type, or a config that it does not take.
+    """
+
+    def __init__(self, type: str, config: Mapping[str, object]) -> None:
+        self.type = type
+        # numbers and booleans, as in torch's signatures
+        self._config: dict[str, Any] = dict(fill("optimizer", find_optimizer(type).keys, config))
+        self.state: dict[str, dict[str, Tensor]] = {}
+
+    def kept(self, shape: Sequence[int]) -> dict[str, tuple[int, ...]]:
+        """The shapes of its float32 state for a parameter, from the first step on."""
+        config, all_of_it = self._config, tuple(shape)
+        match self.type:
+            case "SGD":
+                names = ["momentum_buffer"] if config["momentum"] else []
+            case "RMSprop":
+                names = ["square_avg", *(["momentum_buffer"] if config["momentum"] else [])]
+                names += ["grad_avg"] if config["centered"] else []
+            case _:
+                names = ["exp_avg", "exp_avg_sq"]
+        return dict.fromkeys(names, all_of_it) | ({} if self.type == "SGD" else {"step": ()})
+
+    @torch.no_grad()
+    def step(
+        self,
+        params: Mapping[str, Tensor],
+        gradients: Sequence[Tensor],
+        terms: TrainingTerms = NO_TERMS,
+        step: int = 0,
+    ) -> None:
+        """Changes the parameters in place, in a step of the network that has these terms.
+
+        Gradients are in the order of the parameters.
+        """
+        config = terms.optimizer(self._config, step)
+        states = [self.state.setdefault(name, {}) for name in params]
+        given = list(params.values()), list(gradients)
+        if self.type == "SGD":  # the first gradient becomes the momentum
+            momenta = [state.get("momentum_buffer") for state in states]
+            sgd(*given, momenta, foreach=False, maximize=False, **config)
+            for state, momentum in zip(states, momenta, strict=True):
+                state |= {} if momentum is None else {"momentum_buffer": momentum}
+            return
+        for param, state in zip(params.values(), states, strict=True):
+            for key in () if state else self.kept(param.shape):
+                state[key] = torch.zeros_like(param) if key != "step" else torch.tensor(0.0)
+        if self.type != "RMSprop":
+            config["beta1"], config["beta2"] = config.pop("betas")
+            config |= {"amsgrad": False, "maximize": False}
+        function, keys = _KINDS[self.type]
+        columns = [[state[key] for state in states if key in state] for key in keys]
+        function(*given, *columns, foreach=False, **config)
+
+
+def gradient_squares(gradients: Sequence[Tensor]) -> list[float]:
+    """The square of each gradient's norm, which torch computes in float32.
+
+    The root of their sum is the global norm of torch.nn.utils.clip_grad_norm_.
+    """
+    if not gradients:
+        return []
+    norms = torch.stack([torch.linalg.vector_norm(gradient) for gradient in gradients])
+    return [norm * norm for norm in norms.tolist()]
+
+
+def clip_scale(norm: float, clip_norm: float) -> float:
+    """The factor of torch.nn.utils.clip_grad_norm_, computed in float32 as there."""
+    total = torch.tensor(norm, dtype=torch.float32)
+    return float(torch.clamp(clip_norm / (total + 1e-6), max=1.0))

@@ -1,0 +1,134 @@
+"""How far each lane of a network is in each stage on this host, and what has arrived for it. Pure.
+
+Each stage processes a lane's micro-batches strictly in sequence, numbered through all steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from p2pnet.graph.stages import Stage
+from p2pnet.vnode.training import step_events as m
+
+
+@dataclass(slots=True)
+class Inbox:
+    """What arrived over an edge, by number. Digests are kept until the step is applied."""
+
+    payloads: dict[int, object] = field(default_factory=dict)
+    digests: dict[int, bytes] = field(default_factory=dict)
+
+    def put(self, number: int, payload: object, digest: bytes) -> bool:
+        """Stores a payload; a duplicate is ignored. Returns False if it differs from the first."""
+        if number in self.digests:
+            return digest in (b"", self.digests[number]) or not self.digests[number]
+        self.digests[number] = digest
+        self.payloads[number] = payload
+        return True
+
+
+@dataclass(slots=True)
+class Line:
+    """The progress of a lane through a stage: how many of its micro-batches are so far.
+
+    Each goes through these in order: forward begun, done, sent; backward begun, done.
+    """
+
+    lane: int
+    index: int  # of the stage
+    stage: Stage
+    into: Sequence[Inbox]  # one per input edge
+    back: Sequence[Inbox]  # one per output edge that returns a gradient
+    begun: int
+    forwarded: int
+    sent: int
+    turned: int  # backward begun
+    backwarded: int
+
+    @property
+    def inboxes(self) -> tuple[Inbox, ...]:
+        return *self.into, *self.back
+
+
+class Lines:
+    """All lines on this host, in the order of lanes and stages.
+
+    Attributes:
+        in_lane: the number of micro-batches per lane and step.
+        attempts: for each lane, how often it has started again.
+    """
+
+    def __init__(self, micro_batches: int, lanes: int) -> None:
+        self.in_lane = micro_batches // lanes
+        self.attempts = [0] * lanes
+        self._lines: dict[tuple[int, int], Line] = {}  # by lane and stage
+        # By lane, and kind, receiver, sender and slot of what arrives.
+        self._inboxes: dict[tuple[int, type[m.Arrival], str, str, int], tuple[Line, Inbox]] = {}
+
+    def __iter__(self) -> Iterator[Line]:
+        return iter(self._lines.values())
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def start(
+        self, lane: int, stages: Sequence[Stage], here: Iterable[int], after_step: int
+    ) -> None:
+        """Starts a lane after a step, with the stages that this host computes of it."""
+        self._lines = {at: line for at, line in self._lines.items() if at[0] != lane}
+        self._inboxes = {at: to for at, to in self._inboxes.items() if at[0] != lane}
+        for index in here:
+            stage, first = stages[index], after_step * self.in_lane
+            into, back = [Inbox() for _ in stage.inputs], [Inbox() for _ in stage.gets_back]
+            line = Line(lane, index, stage, into, back, *([first] * 5))
+            self._lines[lane, index] = line
+            for edge, inbox in zip(stage.inputs, into, strict=True):
+                place = lane, m.ActivationArrived, edge.node, edge.source, edge.slot
+                self._inboxes[place] = line, inbox
+            for out, inbox in zip(stage.gets_back, back, strict=True):
+                origin = lane, m.GradientArrived, out.node, out.consumer, out.slot
+                self._inboxes[origin] = line, inbox
+        self._lines = dict(sorted(self._lines.items()))
+
+    def skip_step(self) -> None:
+        """Counts a step in which no stage computes."""
+        for line in self:
+            line.begun += self.in_lane
+            line.forwarded += self.in_lane
+            line.sent += self.in_lane  # some of the previous step may still be in transit
+            line.turned += self.in_lane
+            line.backwarded += self.in_lane
+
+    def forget(self, step: int) -> None:
+        """Forgets the digests of an applied step."""
+        for line in self:
+            for inbox in line.inboxes:
+                for number in range((step - 1) * self.in_lane, step * self.in_lane):
+                    inbox.digests.pop(number, None)
+
+    def lane(self, micro_batch: int) -> int:
+        """The lane of a micro-batch."""
+        return micro_batch // self.in_lane
+
+    def started_again(self, of: m.Arrival | m.ForwardDone | m.BackwardDone | m.Sent) -> bool:
+        """Whether the lane has started again since an event."""
+        return of.attempt < self.attempts[self.lane(of.micro_batch)]
+
+    def line(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> Line:
+        """The line of a result."""
+        return self._lines[self.lane(event.micro_batch), event.stage]
+
+    def inbox(self, event: m.Arrival) -> tuple[Line, Inbox] | None:
+        """Where an arrival belongs; None if no stage here waits for such."""
+        lane = self.lane(event.micro_batch)
+        return self._inboxes.get((lane, type(event), event.node, event.sender, event.slot))
+
+    def number(self, event: m.Arrival | m.ForwardDone | m.BackwardDone) -> int:
+        """The number of an event's micro-batch in its lane."""
+        return (event.step - 1) * self.in_lane + event.micro_batch % self.in_lane
+
+    def where(self, line: Line, number: int) -> tuple[int, int]:
+        """The step and micro-batch of a number."""
+        step, place = divmod(number, self.in_lane)
+        return step + 1, line.lane * self.in_lane + place

@@ -1,0 +1,536 @@
+"""Runs the components of a network on this host, stage by stage, on numpy arrays.
+
+The `do_...` methods run in the compute thread, the only one that imports torch. Results do not
+depend on which VNodes share a stage, to the bit: each has its own forward and backward pass, and
+the gradients of an output are summed from the last consumer to the first, like in torch's
+autograd. Gradients are held until the step is applied.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Self
+
+import numpy as np
+
+from p2pnet.errors import LocalError, MalformedError, UsageError
+from p2pnet.features.language.kernels.quantization import plain
+from p2pnet.graph.attestations import gradient_name, output_name
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.draft import TRAIN
+from p2pnet.graph.shards import Span
+from p2pnet.graph.stages import Stage, stages_of
+from p2pnet.hops.tensors import Array
+from p2pnet.log.jobs import NO_TERMS
+from p2pnet.vnode.inference.runner import InferenceRunner, as_received, finite
+from p2pnet.vnode.stage_plan import Operation, Run
+from p2pnet.vnode.state import Held, decode_state, encode_state, flat, to_array, to_tensor
+from p2pnet.vnode.training.all_reduce import rounded
+from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.step_events import Metrics
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from p2pnet.graph.compiled import GraphPart
+    from p2pnet.vnode.layers.components import Component
+
+RESTS: Array = np.empty(0, np.float32)  # in the place of gradients: the VNode stays as it is
+_CLEARLY_FINITE = 1e37  # float32's maximum is 3.4e38
+
+
+class StageRunner(InferenceRunner):
+    """The VNodes of one network on this host, in one epoch. Lives in the compute thread.
+
+    It starts empty; `do_make` creates components.
+    """
+
+    def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
+        super().__init__(graph, vnodes, device)
+        self.step = 0  # of the states
+        self._base_step = 0  # of those that it began with
+        # Called with a step, a VNode and the sums of the lanes that are computed here, once they
+        # are complete; for the VNodes in `shared`, whose lanes those are.
+        self.on_sums: Callable[[int, str, Mapping[Span, Array]], object] | None = None
+        self.shared: Mapping[str, Collection[int]] = {}
+        # Takes note of what crosses hosts, if the network is checked; and of everything in a step
+        # that is computed again.
+        self.statements: Statements | None = None
+        self.repeats = 0  # see `Lineup`
+        self.lanes_apart = False  # give `on_sums` the sum of each lane by itself
+        self.terms = NO_TERMS  # by which steps are applied
+        self._again = 0  # the last step that was computed again
+        self._spoilt = False  # a step failed after it was applied to some VNodes
+        self._held: dict[int, dict[str, Held]] = {}
+        self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
+        self._apart: dict[str, Run] = {}  # parts that were trained alone
+
+    def beside(self, vnode: str, step: int) -> Self:
+        """Another runner for a VNode's component, which repeats a step and changes nothing here."""
+        other = type(self)(self.graph, (vnode,), self._device)
+        other._components, other._again = {vnode: self._components[vnode]}, step
+        return other
+
+    def share(self, vnode: str, other: StageRunner) -> None:
+        """Takes over another runner's component, which is not trained."""
+        self._components[vnode] = other._components[vnode]
+
+    def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
+        """The indexes of the stages for just those VNodes; adds them if they are new.
+
+        May be called outside the compute thread.
+        """
+        found = stages_of(self.graph, vnodes)
+        for stage in found:
+            if stage not in self.stages:
+                self._runs = (*self._runs, self._made.of_stage(stage))
+                self.stages = (*self.stages, stage)
+        return tuple(self.stages.index(stage) for stage in found)
+
+    # Components and their states
+
+    def do_make(self, vnode: str, state: bytes | None) -> int:
+        """Creates a component from a state or the seed; returns the state's step.
+
+        That of a frozen VNode is always 0, whatever the others' is.
+
+        Raises:
+            MalformedError: the state is invalid, or of another component.
+            SpecError, ResourceError: the component cannot be created.
+        """
+        frozen = self.graph.is_frozen(vnode)
+        empty = frozen and state is not None
+        component = make_component(
+            self.graph, vnode, self._device, empty=empty, kernels=self.kernels
+        )
+        step = 0
+        if state is not None:
+            tensors, step = decode_state(state)
+            if self.graph.trainable and frozen:  # packed, a backward pass would not be torch's
+                tensors = plain(tensors)
+            component.load(tensors, step, may_rest=self.graph.experts == TRAIN)
+        if self.graph.context and not self.graph.trainable:
+            component.make_lean()
+        self._components[vnode] = component
+        if not frozen:
+            self.step = self._base_step = step
+        return step
+
+    def do_save(self, step: int, vnodes: Collection[str] | None = None) -> dict[str, bytes]:
+        """The states after `step` by VNode, as safetensors; of `vnodes`, or of all here.
+
+        Raises:
+            LocalError: they are at another step.
+        """
+        if self._spoilt:
+            raise LocalError(f"step {self.step + 1} was applied only in part here")
+        if step != self.step:
+            raise LocalError(f"{self.graph.name} is at step {self.step} here, not {step}")
+        return {
+            vnode: encode_state(component.state(), 0 if self.graph.is_frozen(vnode) else step)
+            for vnode, component in sorted(self._components.items())
+            if vnodes is None or vnode in vnodes
+        }
+
+    # Steps
+
+    def do_forward(
+        self,
+        stage: int,
+        step: int,
+        micro_batch: int,
+        inputs: Sequence[Array],
+        batch_samples: int,
+    ) -> tuple[tuple[Array, ...], Metrics | None]:
+        """Runs a stage's forward pass; returns one output per output edge, and the loss's metrics.
+
+        `inputs` has one array per input edge. What the backward pass needs is kept.
+
+        Raises:
+            MalformedError: unsupported inputs, or a result with NaN or infinity.
+            ResourceError: not enough memory.
+        """
+        run, last = self._runs[stage], micro_batch == self.graph.micro_batches - 1
+        values, metrics = self._forward(run, step, micro_batch, inputs, last=last)
+        # The loss is a mean over the batch: each micro-batch's gradient counts by its share.
+        samples = len(inputs[0])
+        if samples > batch_samples:
+            raise MalformedError(
+                f"a micro-batch has {samples} samples, more than its batch of {batch_samples}"
+            )
+        if run.shape.learns:
+            self._weights[stage, step, micro_batch] = samples / batch_samples
+        return tuple(to_array(values[edge.node]) for edge in run.shape.outputs), metrics
+
+    def _forward(
+        self, run: Run, step: int, micro_batch: int, inputs: Sequence[Array], *, last: bool
+    ) -> tuple[dict[str, Tensor], Metrics | None]:
+        """Returns all nodes' outputs and the loss's metrics; `last`: the last micro-batch."""
+        outside = self._outside(run.shape, inputs, step)
+        values: dict[str, Tensor] = {}
+        metrics: Metrics | None = None
+        # Not the newest weights: how far this host is would change the result. Local learning has
+        # no staleness, and its steps may be applied before they are decided.
+        staleness = self.graph.staleness
+        age = self.step - max(self._base_step, step - 1 - staleness) if staleness else 0
+        for op in run.ops:
+            component = self._components[op.vnode]
+            tensors = _inputs(op, outside, values)
+            draw = self._draw(component, op, step, micro_batch)
+            key = (step, micro_batch, op.node)
+            output, said = component.forward(
+                key,
+                tensors,
+                op.wants_gradient,
+                entry=op.entry,
+                draw=draw,
+                micro_batch=micro_batch,
+                age=age,
+            )
+            if not (run.shape.learns and op.is_reached):
+                component.discard(key)
+            if op.is_graphs_loss:
+                metrics = said
+            values[op.node] = as_received(output, op.codec, op.node, step)
+            if last and (buffers := component.held_buffers()):
+                self._holding(step, op.vnode).buffers = buffers
+        self._check_numbers(run.shape, values, step)
+        if self.statements is not None:
+            got = zip(run.shape.inputs, inputs, strict=True)
+            for ref, array in {edge.source: array for edge, array in got}.items():
+                self.statements.got(self.repeats, step, output_name(micro_batch, ref), array)
+            sent = (edge.node for edge in run.shape.outputs)
+            whole = step == self._again or self.statements.keeps
+            for node in dict.fromkeys(run.shape.nodes if whole else sent):
+                name = output_name(micro_batch, node)
+                self.statements.made(self.repeats, step, name, to_array(values[node]))
+        return values, metrics
+
+    def do_backward(
+        self, stage: int, step: int, micro_batch: int, gradients: Sequence[Array | None]
+    ) -> tuple[Array | None, ...]:
+        """Runs a stage's backward pass; returns a gradient per input edge that wants one.
+
+        `gradients` has one array per output edge that returns one. Parameters' gradients are held.
+        None, in both: it is already in the gradient of a later consumer.
+
+        Raises:
+            MalformedError: a gradient does not have its output's shape, or has NaN or infinity.
+        """
+        weight, run = self._weights.pop((stage, step, micro_batch)), self._runs[stage]
+        found = self._backward(run, step, micro_batch, gradients, weight)
+        returned: list[Array | None] = [*found]
+        for first, *others in run.sums:
+            total = found[first]
+            for other in others:
+                total, returned[other] = total + found[other], None
+            returned[first] = total
+        return tuple(returned)
+
+    def _backward(
+        self,
+        run: Run,
+        step: int,
+        micro_batch: int,
+        gradients: Sequence[Array | None],
+        weight: float = 1.0,
+    ) -> tuple[Array, ...]:
+        arrived: dict[str, list[tuple[int, int, Tensor]]] = {}
+        inside: dict[tuple[str, int], Tensor] = {}  # gradients that do not leave this host
+        stated = self.statements
+        whole = stated is not None and (step == self._again or stated.keeps)
+        for out, array in zip(run.shape.gets_back, gradients, strict=True):
+            if array is not None:
+                place = (-self._made.position[out.consumer], out.slot, to_tensor(array))
+                arrived.setdefault(out.node, []).append(place)
+        leaving: dict[tuple[str, int], Tensor] = {}
+        for op in reversed(run.ops):
+            component = self._components[op.vnode]
+            key = (step, micro_batch, op.node)
+            parts = sorted(arrived.pop(op.node, []), key=lambda part: part[:2])
+            if not parts and not op.is_loss:
+                component.discard(key)  # local learning: only other blocks use this output
+                continue
+            gradients_in = [part[2] for part in parts]
+            found, params = component.backward(key, gradients_in, weight)
+            for slot, gradient in enumerate(found):
+                if gradient is None:
+                    continue
+                source = op.sources[slot]
+                seen = as_received(gradient, op.source_codecs[slot], op.node, step)
+                if whole and op.inner[slot]:
+                    inside[op.node, slot] = seen
+                if op.inner[slot]:
+                    arrived.setdefault(source, []).append((-op.position, slot, seen))
+                else:
+                    leaving[op.node, slot] = seen
+            if params:
+                held = self._holding(step, op.vnode)
+                others = [*gradients_in, *(tensor for tensor in found if tensor is not None)]
+                held.add(micro_batch, op.entry, params, others)
+                held.bound += component.bound
+                if held.complete:
+                    self._check_held(component, held, step)
+                if op.vnode in self.shared:
+                    self._share(step, op.vnode, held)
+        wanted = run.shape.gives_back
+        for edge in wanted:
+            if not finite(leaving[edge.node, edge.slot]):
+                raise MalformedError(_no_number(f"the gradient of {edge.node}", step))
+        if self.statements is not None:
+            for out, array in zip(run.shape.gets_back, gradients, strict=True):
+                assert array is not None  # where hosts state gradients, they send each
+                name = gradient_name(micro_batch, out.consumer, out.slot)
+                self.statements.got(self.repeats, step, name, array)
+            for (node, slot), gradient in (inside | leaving).items():
+                name = gradient_name(micro_batch, node, slot)
+                self.statements.made(self.repeats, step, name, to_array(gradient))
+        return tuple(to_array(leaving[edge.node, edge.slot]) for edge in wanted)
+
+    def _share(self, step: int, vnode: str, held: Held) -> None:
+        sums = held.share(self.shared[vnode])
+        if self.graph.is_rounded:
+            size = self.graph.gradient_values(vnode)
+            for span, row in sums.items():
+                try:
+                    gradients = rounded(row[:size], self.graph, vnode, step, span)
+                except UsageError as error:
+                    raise MalformedError(f"{vnode} in step {step}: {error}") from None
+                sums[span] = np.concatenate([gradients, row[size:]])
+        if sums and self.on_sums is not None:
+            self.on_sums(step, vnode, sums)
+
+    def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
+        """Holds the sums over all lanes, by VNode, which copies have added up together.
+
+        Raises:
+            MalformedError: one has NaN or infinity.
+        """
+        if step <= self.step:
+            return  # it was applied before this copy heard who computes what now
+        for vnode, row in totals.items():
+            if not len(row):
+                self._held.setdefault(step, {})[vnode] = Held()
+                continue
+            component, held = self._components[vnode], self._holding(step, vnode)
+            held.hold(row, component.held_like)
+            held.bound = math.inf
+            self._check_held(component, held, step)
+
+    def do_restart(
+        self,
+        lanes: Sequence[int],
+        from_step: int,
+        shared: Mapping[str, Collection[int]],
+        repeats: int = 0,
+    ) -> None:
+        """Forgets what was computed of some lanes from a step on.
+
+        What is complete stays, unless all is to be computed again: then `repeats` has grown.
+        `shared` is new: which lanes are computed here from now on.
+        """
+        self.shared = shared
+        if repeats != self.repeats:
+            self.repeats, self._again = repeats, from_step
+            self._held = {step: held for step, held in self._held.items() if step < from_step}
+        in_lane = self.graph.micro_batches // self.graph.lanes
+        batches = [lane * in_lane + place for lane in lanes for place in range(in_lane)]
+        for stage, step, micro_batch in list(self._weights):
+            if step >= from_step and micro_batch in batches:
+                del self._weights[stage, step, micro_batch]
+        for component in self._components.values():
+            component.discard_if(lambda key: key[0] >= from_step and key[1] in batches)
+        for step, by_vnode in self._held.items():
+            for vnode, held in by_vnode.items() if step >= from_step else ():
+                held.restart(lanes)
+                if vnode in shared:
+                    self._share(step, vnode, held)
+
+    def do_note_all(self, step: int) -> None:
+        """Takes note of everything in a step, as if it were computed again."""
+        self._again = step
+
+    def do_squares(self, step: int, vnodes: Collection[str] | None = None) -> list[float]:
+        """The squared norms of a step's held gradients, from which the global norm is computed.
+
+        Of those of `vnodes`, or of all here.
+        """
+        from p2pnet.vnode.training.optimizers import gradient_squares
+
+        held = self._held.get(step, {})
+        return [
+            square
+            for vnode in self.vnodes
+            if vnode in held and (vnodes is None or vnode in vnodes)
+            for square in gradient_squares(held[vnode].total[: len(self._components[vnode].params)])
+        ]
+
+    def do_apply(self, step: int, norm: float) -> None:
+        """Applies the held gradients of `step`; `norm` is that of all gradients of the network.
+
+        Raises:
+            LocalError: `step` is not the next one, or gradients are missing.
+        """
+        if step != self.step + 1:
+            raise LocalError(
+                f"{self.graph.name} has the states of step {self.step} here: cannot apply {step}"
+            )
+        for vnode in self.vnodes:
+            held = self._held.get(step, {}).get(vnode)
+            if not self._complete(self._components[vnode], held):
+                raise LocalError(f"{vnode} holds no gradients for step {step}")
+        self._spoilt = True  # until all VNodes have applied it
+        for vnode in self.vnodes:
+            self._apply_one(vnode, step, norm)
+        self._spoilt = False
+        self._held.pop(step, None)
+        self.step = step
+
+    def _apply_one(self, vnode: str, step: int, norm: float) -> None:
+        held = self._held.get(step, {}).get(vnode) or Held()
+        self._components[vnode].apply(
+            held.total,
+            norm=norm,
+            clip_norm=self.graph.clip_norm,
+            buffers=held.buffers,
+            terms=self.terms,
+            step=step,
+        )
+
+    # Single parts
+
+    def do_parts(
+        self, step: int, parts: Sequence[tuple[GraphPart, Sequence[Array]]]
+    ) -> dict[str, list[Array]]:
+        """Trains single parts in a step in which all other VNodes rest.
+
+        Each part comes with its inputs and the gradients of its outputs. Parameters' gradients are
+        held, and summed if a VNode is in several parts. Returns the gradients of float inputs by
+        part. Raises the same errors as `do_forward` and `do_backward`.
+        """
+        self._held[step] = {vnode: Held() for vnode in self.vnodes}
+        found = {
+            part.name: self._train_part(part, tensors, step, index)
+            for index, (part, tensors) in enumerate(parts)
+        }
+        for vnode, lanes in self.shared.items():
+            if lanes and self.on_sums is not None:
+                total = self._held[step][vnode].total
+                self.on_sums(step, vnode, {(0, 1): flat(total) if total else RESTS})
+        return found
+
+    def _train_part(
+        self, part: GraphPart, tensors: Sequence[Array], step: int, index: int
+    ) -> list[Array]:
+        if part.name not in self._apart:
+            self._apart[part.name] = self._made.of_part(part)
+        run = self._apart[part.name]
+        count = len(part.inputs)
+        given = dict(zip(part.inputs, tensors[:count], strict=True))
+        inputs = [given[edge.source] for edge in run.shape.inputs]
+        self._forward(run, step, index, inputs, last=True)
+        found = self._backward(run, step, index, tensors[count:])
+        totals: dict[str, Array] = {}
+        for edge, gradient in reversed(list(zip(run.shape.gives_back, found, strict=True))):
+            so_far = totals.get(edge.source)
+            totals[edge.source] = gradient if so_far is None else so_far + gradient
+        return [totals[ref] for ref in part.inputs if ref in totals]
+
+    # Helpers
+
+    def _holding(self, step: int, vnode: str) -> Held:
+        held = self._held.setdefault(step, {})
+        if vnode not in held:
+            graph = self.graph
+            apart = graph.is_rounded or self.lanes_apart
+            held[vnode] = Held(len(graph.entries(vnode)), graph.micro_batches, graph.lanes, apart)
+        return held[vnode]
+
+    def _complete(self, component: Component, held: Held | None) -> bool:
+        return not component.holds or (held is not None and held.complete)
+
+    def _draw(self, component: Component, op: Operation, step: int, micro_batch: int) -> int:
+        from p2pnet.vnode.layers.components import draw_seed
+
+        if not component.draws:
+            return 0
+        return draw_seed(self.graph.seed, op.node, step, micro_batch)
+
+    def _outside(
+        self, stage: Stage, inputs: Sequence[Array], step: int
+    ) -> dict[tuple[str, int], Tensor]:
+        found: dict[tuple[str, int], Tensor] = {}
+        for edge, array in zip(stage.inputs, inputs, strict=True):
+            if len(array) != len(inputs[0]):
+                raise MalformedError(
+                    f"{edge.node} got {len(array)} samples of {edge.source} in step {step}, "
+                    f"but {len(inputs[0])} of {stage.inputs[0].source}"
+                )
+            tensor = found[edge.node, edge.slot] = to_tensor(array)
+            if not finite(tensor):
+                raise MalformedError(_no_number(f"the input {edge.source} of {edge.node}", step))
+        return found
+
+    def _check_held(self, component: Component, held: Held, step: int) -> None:
+        """Checks parameters' gradients, which may overflow even if all sent tensors are finite.
+
+        For large weights this takes a tenth of a step, so it is skipped if `bound` rules it out.
+        """
+        if held.bound < _CLEARLY_FINITE:
+            return
+        for name, gradient in zip(component.params, held.total, strict=False):
+            if not finite(gradient):
+                what = f"the gradient of {component.vnode}'s {name}"
+                raise MalformedError(_no_number(what, step))
+
+    def _check_numbers(self, stage: Stage, values: Mapping[str, Tensor], step: int) -> None:
+        """Raises MalformedError if an output has NaN or infinity; names the first such node."""
+        ends = [edge.node for edge in stage.outputs] + [stage.nodes[-1]]
+        if all(finite(values[node]) for node in dict.fromkeys(ends)):
+            return
+        culprit = next(node for node in stage.nodes if not finite(values[node]))
+        raise MalformedError(_no_number(culprit, step))
+
+
+def make_component(
+    graph: CompiledGraph,
+    vnode: str,
+    device: str = "cpu",
+    *,
+    empty: bool = False,
+    kernels: bool = True,
+) -> Component:
+    """Creates a VNode's component from the seed; raises SpecError, ResourceError.
+
+    An `empty` one is frozen and has no weights yet: it can only `load` them.
+    """
+    from p2pnet.vnode.layers.components import Component
+
+    node = graph.node(vnode)
+    return Component(
+        vnode,
+        node.type,
+        node.config,
+        seed=None if empty else graph.seed,
+        optimizer=graph.kept_optimizer.type,
+        optimizer_config=graph.kept_optimizer.config,
+        device=device,
+        stash=graph.staleness,
+        spread=graph.micro_batches if graph.copied else 0,
+        frozen=graph.is_frozen(vnode),
+        kernels=kernels,
+    )
+
+
+def _inputs(
+    op: Operation, outside: Mapping[tuple[str, int], Tensor], values: Mapping[str, Tensor]
+) -> list[Tensor]:
+    return [
+        values[source] if inner else outside[op.node, slot]
+        for slot, (source, inner) in enumerate(zip(op.sources, op.inner, strict=True))
+    ]
+
+
+def _no_number(what: str, step: int) -> str:
+    return f"{what} has NaN or infinity in step {step}"

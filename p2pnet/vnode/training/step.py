@@ -1,0 +1,509 @@
+"""Decides the order of forward, backward and apply on a host. No I/O.
+
+    activations ─► RunForward ─► SendActivations …  … gradients ─► RunBackward ─► SendGradients
+                                                                       │ all of the step
+                              next step ◄── RunApply ◄── decided ◄── Report (gradients held)
+
+One `StepCore` runs all stages (`p2pnet.graph.stages`) of a network on its host. Messages may be
+late, early, duplicate or out of order; that never changes results. Each stage processes
+micro-batches strictly in sequence, numbered through all steps. A backward pass precedes a forward
+pass, and few forward passes wait for their backward pass, so no more activations are kept than
+the pipeline needs (1F1B: Narayanan et al., "PipeDream", SOSP 2019).
+
+`Pace` determines when a step is applied:
+- usually once it is decided: every VNode has reported that it holds its gradients. The state
+  after step s stays intact until step s+1 is decided, which messages of the next step say. With
+  a staleness of k, forward passes of the next k steps run meanwhile, and their backward passes use
+  the same weights as their forward passes;
+- with local learning at once, since no other VNode's gradients matter; but no step begins more
+  than `ahead` steps after the last decided one.
+
+A step may also train single parts (`PartsArrived`). All stages skip it together, once the parts on
+this host are computed.
+
+The shell runs `Run...` effects one at a time, in order, returns each result as a `...Done` event,
+and answers a message with a refusal if its effects include a `Refuse`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from p2pnet.errors import RefusedError
+from p2pnet.graph.stages import Stage
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_EPOCH, UNKNOWN_EPOCH
+from p2pnet.vnode.training import step_events as m
+from p2pnet.vnode.training.shard_progress import Inbox, Line, Lines
+
+AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present step
+QUEUE_MAX = 8  # waiting micro-batches per edge
+IN_FLIGHT_MAX = 8  # forward passes per stage that wait for their backward pass
+UNSENT_MAX = 4  # forward passes per stage with undelivered outputs; `ahead` if that is more
+# Computations given to the shell at a time: one runs, one is next. Those that other systems
+# compute do not count, so that nothing here waits for them.
+RUNNING_MAX = 2
+
+
+class StepCore:
+    """The training steps of a network's VNodes on this host, in one epoch.
+
+    It starts from the state after `base_step`. Each epoch has a new core.
+
+    Attributes:
+        applied_step, reported_step, decided_step: the last step that was applied, reported, and
+            known to be decided.
+        failed: why training has stopped until the next epoch, or "".
+    """
+
+    def __init__(
+        self,
+        name: str,
+        stages: Sequence[Stage],
+        pace: m.Pace,
+        *,
+        epoch: int,
+        base_step: int,
+        lanes: Sequence[Sequence[int]] | None = None,
+    ) -> None:
+        """`lanes` has for each lane the indexes of the stages that this host computes of it."""
+        self.epoch = epoch
+        self.stages = tuple(stages)
+        self.pace = pace
+        self.applied_step = base_step
+        self.reported_step = base_step
+        self.decided_step = base_step
+        self.failed = ""
+        self._name = name
+        self._applying = False
+        self._running = 0
+        self._save_step = -1  # to be saved as soon as it is applied
+        self._kept_step = -1  # whose states the shell keeps, or is about to
+        self._norms: dict[int, float] = {}  # of decided steps that are not applied
+        self._samples: dict[int, int] = {}  # of the whole batch, by step; 0: a step of parts
+        self._parts: dict[int, object] = {}  # payloads of steps of parts; None: it has begun
+        self._metrics: dict[int, dict[int, list[m.Metrics]]] = {}  # by step and lane
+        self._gathered: dict[int, None] = {}  # steps, see `Gathered`
+        self._number_of_moves = 0
+        self._began_after = base_step  # the last step before those of the present lineup
+        self._lines = Lines(pace.micro_batches, pace.lanes)
+        for lane in range(pace.lanes):
+            here = range(len(self.stages)) if lanes is None else lanes[lane]
+            self._lines.start(lane, self.stages, here, base_step)
+
+    def handle(self, event: m.Event, now: float) -> Sequence[m.Effect]:
+        """Processes an event. Raises ValueError for a result that was not asked for."""
+        if not isinstance(event, m.Arrival | m.PartsArrived | m.Decided):
+            return self._result(event)
+        effects: list[m.Effect] = []
+        try:
+            if isinstance(event, m.Arrival):
+                self._arrived(event)
+            elif isinstance(event, m.PartsArrived):
+                self._parts_arrived(event)
+            else:
+                self._note_decision(event)
+                if isinstance(event, m.SaveRequested):
+                    effects = self._save(event.step)
+        except RefusedError as error:
+            effects = [m.Refuse(error.code, str(error))]
+        return [*effects, *self._advance()]
+
+    def _result(self, event: m.Event) -> Sequence[m.Effect]:
+        match event:
+            case m.ForwardDone():
+                return self._forward_done(event)
+            case m.Sent():
+                return self._sent(event)
+            case m.BackwardDone():
+                return self._backward_done(event)
+            case m.Gathered():
+                if event.number == self._number_of_moves:
+                    self._gathered[event.step] = None
+                return [*self._reports(), *self._advance()]
+            case m.LanesMoved():
+                return self._lanes_moved(event)
+            case m.PartsDone():
+                return self._parts_done(event)
+            case m.ApplyDone():
+                return self._apply_done(event)
+            case m.ComputeFailed():
+                self.failed = event.reason
+                return []
+            case _:
+                raise AssertionError(event)
+
+    def wants(self, event: m.Arrival) -> bool:
+        """Whether `handle` needs the payload, which must then be decoded first."""
+        try:
+            self._check_place(event)
+            self._check_decision(event.epoch, event.decided_step, event.norms)
+            self._check_time(event)
+        except RefusedError:
+            return False
+        if self._is_late(event):
+            return False
+        known = self._lines.number(event) in self._place(event)[1].digests
+        return not (known and event.digest)  # a duplicate is recognised by its stated digest
+
+    def decision(self) -> tuple[int, tuple[float, ...]]:
+        """The last decided step and the last norms, which every sent message includes."""
+        if not self.pace.clips:
+            return self.decided_step, ()
+        newest = range(self.decided_step - self.pace.staleness, self.decided_step + 1)
+        return self.decided_step, tuple(self._norms[n] for n in newest if n in self._norms)
+
+    def check(self) -> None:
+        """Raises AssertionError if an invariant does not hold.
+
+        Above all: a step is decided only after it is reported, and applied only after it is
+        decided, except with local learning.
+        """
+        pace = self.pace
+        if not pace.ahead:
+            assert self.applied_step <= self.decided_step <= self.reported_step
+            # Who had nothing to do before others failed catches up from where it is.
+            since = max(self.applied_step, self._began_after)
+            works = self._lines or pace.shared
+            assert not works or self.reported_step <= since + 1 + pace.staleness
+            assert not self._applying or self.decided_step > self.applied_step
+        assert self.applied_step <= self.reported_step
+        assert 0 <= self._running <= RUNNING_MAX
+        applied = self.applied_step * self._lines.in_lane
+        for line in self._lines:
+            assert applied <= line.backwarded <= line.turned <= line.forwarded <= line.begun
+            assert line.sent <= line.forwarded
+            assert line.begun - line.backwarded <= IN_FLIGHT_MAX
+            before = (line.begun - 1) // self._lines.in_lane  # the step before the newest begun
+            allowed = max(self.applied_step, self._began_after) + self._applying + pace.staleness
+            assert line.begun == applied or before <= allowed
+            for inbox in line.inboxes:
+                assert len(inbox.payloads) <= QUEUE_MAX
+                assert len(inbox.digests) <= self._horizon * self._lines.in_lane
+
+    # Messages from peers: what follows raises RefusedError
+
+    def _note_decision(self, event: m.Arrival | m.PartsArrived | m.Decided) -> None:
+        """Notes the decision that a message includes, if it is of this epoch."""
+        step = event.step if isinstance(event, m.Decided) else event.decided_step
+        if not self._lines and not self.pace.shared:  # there is nothing to compute or to hold
+            self.reported_step = max(self.reported_step, step)
+        self._check_decision(event.epoch, step, event.norms)
+        self.decided_step = max(self.decided_step, step)
+        for back, norm in enumerate(reversed(event.norms)):
+            if step - back > self.applied_step:
+                self._norms.setdefault(step - back, norm)
+        self._trim_norms()
+
+    def _check_decision(self, epoch: int, step: int, norms: Sequence[float]) -> None:
+        if epoch != self.epoch:
+            code = STALE_EPOCH if epoch < self.epoch else UNKNOWN_EPOCH
+            raise self._no(f"is at claim {self.epoch} here, not {epoch}", code)
+        # A step is decided when *every* VNode has reported it. A message that says so before we
+        # have reported is wrong.
+        if step > self.reported_step:
+            raise self._no(f"has not reported step {step}, so it cannot be decided")
+        if any(not 0 <= norm < math.inf for norm in norms):  # nor NaN
+            raise self._no("received an invalid norm")
+        for back, norm in enumerate(reversed(norms)):
+            if self._norms.get(step - back, norm) != norm:
+                raise self._no(f"received two norms for step {step - back}")
+        new = range(max(self.decided_step, self.applied_step) + 1, step + 1)
+        if self.pace.clips and any(step - each >= len(norms) for each in new):
+            raise self._no(f"clips gradients, but did not receive all norms up to step {step}")
+
+    def _arrived(self, event: m.Arrival) -> None:
+        self._check_place(event)
+        self._note_decision(event)
+        self._store(event)
+
+    def _check_place(self, event: m.Arrival) -> None:
+        """Refuses what belongs nowhere here."""
+        if not 0 <= event.micro_batch < self.pace.micro_batches:
+            raise self._no(f"has no micro-batch {event.micro_batch}")
+        lane = self._lines.lane(event.micro_batch)
+        if event.attempt > self._lines.attempts[lane]:
+            raise self._no(f"has lane {lane} elsewhere as far as this peer has heard", BUSY)
+        if self._lines.started_again(event):
+            return  # late, and ignored
+        if self._lines.inbox(event) is None:
+            receiver, sender = event.node[:80], event.sender[:80]
+            what = f"input {event.slot} of {receiver} from {sender}"
+            if isinstance(event, m.GradientArrived):
+                what = f"{receiver} that feeds input {event.slot} of {sender}"
+            raise self._no(f"has no {what}")
+        if event.batch_samples < 1:
+            raise self._no(f"got a batch size of {event.batch_samples} in step {event.step}")
+        self._check_batch(event.step, event.batch_samples)
+
+    def _check_batch(self, step: int, samples: int) -> None:
+        if step < 1:
+            raise self._no(f"has no step {step}: steps count from 1")
+        if samples != self._samples.get(step, samples):
+            raise self._no(f"got different batch sizes in step {step}")
+
+    def check_step(self, step: int) -> None:
+        """Refuses what is of a step that cannot be accepted now, but never of an applied one."""
+        if step <= self.applied_step:
+            return  # late: it can no longer change anything
+        if self.failed:
+            raise self._no(f"failed here and waits for the next claim: {self.failed}", FAILED)
+        if step > self.applied_step + self._horizon:
+            raise self._no(f"is at step {self.applied_step + 1} here: try again later", BUSY)
+
+    def _is_late(self, event: m.Arrival) -> bool:
+        """Whether it can no longer change anything."""
+        return event.step <= self.applied_step or self._lines.started_again(event)
+
+    def _check_time(self, event: m.Arrival) -> None:
+        if self._is_late(event):
+            return
+        self.check_step(event.step)
+        line, _ = self._place(event)
+        begun = line.begun if isinstance(event, m.ActivationArrived) else line.turned
+        # The next ones due are always accepted, so that no sender waits forever.
+        if self._lines.number(event) >= begun + QUEUE_MAX:
+            raise self._no(f"has {QUEUE_MAX} micro-batches waiting for {event.node}", BUSY)
+
+    def _store(self, event: m.Arrival) -> None:
+        self._check_time(event)
+        if self._is_late(event):
+            return
+        _, inbox = self._place(event)
+        if not inbox.put(self._lines.number(event), event.payload, event.digest):
+            raise self._no(f"got two different tensors for the same input in step {event.step}")
+        self._samples[event.step] = event.batch_samples
+
+    def _parts_arrived(self, event: m.PartsArrived) -> None:
+        self._note_decision(event)
+        self._check_batch(event.step, 0)
+        self.check_step(event.step)
+        if event.step > self.applied_step:
+            self._samples[event.step] = 0
+            self._parts.setdefault(event.step, event.payload)  # ignores duplicates
+
+    def _place(self, event: m.Arrival) -> tuple[Line, Inbox]:
+        found = self._lines.inbox(event)
+        assert found is not None, "else `_check_place` has refused it"
+        return found
+
+    @property
+    def _horizon(self) -> int:
+        """How many steps after the applied one may send messages."""
+        return 1 + self.pace.staleness + AHEAD_STEPS_MAX
+
+    def _save(self, step: int) -> list[m.Effect]:
+        if step == self._kept_step:
+            return []
+        if step < self.applied_step or (step == self.applied_step and self._applying):
+            raise self._no(f"no longer has the state after step {step}")
+        if step == self.applied_step:
+            return [m.RunSave(step)]
+        self._save_step = step
+        return []
+
+    # Results from the shell
+
+    def _forward_done(self, event: m.ForwardDone) -> Sequence[m.Effect]:
+        if (line := self._line(event)) is None:
+            return self._advance()
+        self._check_due(event, line.forwarded, line.begun)
+        line.forwarded += 1
+        if event.metrics is not None:
+            of_step = self._metrics.setdefault(event.step, {})
+            of_step.setdefault(line.lane, []).append(event.metrics)
+        effects: list[m.Effect] = []
+        if line.stage.outputs:
+            effects.append(self._sending(m.SendActivations, event, event.outputs))
+        else:
+            line.sent += 1
+        if not line.stage.learns:
+            line.turned += 1
+            line.backwarded += 1
+        return [*effects, *self._reports(), *self._advance()]
+
+    def _sent(self, event: m.Sent) -> Sequence[m.Effect]:
+        if self._lines.started_again(event):
+            return []
+        line = self._lines.line(event)
+        if line.sent >= line.forwarded:
+            raise ValueError(f"micro-batch {event.micro_batch} was sent, but not to be sent")
+        line.sent += 1  # in any order: they are only counted
+        return self._advance()
+
+    def _backward_done(self, event: m.BackwardDone) -> Sequence[m.Effect]:
+        if (line := self._line(event)) is None:
+            return self._advance()
+        self._check_due(event, line.backwarded, line.turned)
+        line.backwarded += 1
+        effects: list[m.Effect] = []
+        if event.gradients:
+            effects.append(self._sending(m.SendGradients, event, event.gradients))
+        return [*effects, *self._reports(), *self._advance()]
+
+    def _sending(
+        self, kind: type[m.Send], of: m.ForwardDone | m.BackwardDone, tensors: tuple[object, ...]
+    ) -> m.Send:
+        where, samples = (of.stage, of.step, of.micro_batch), self._samples[of.step]
+        return kind(*where, tensors, samples, *self.decision(), of.attempt)
+
+    def _parts_done(self, event: m.PartsDone) -> Sequence[m.Effect]:
+        begun = event.step in self._parts and self._parts[event.step] is None
+        if not begun or event.step != self.reported_step + 1:
+            raise ValueError(f"unexpected result of parts in step {event.step}")
+        self._computed(event)
+        self._lines.skip_step()
+        return [*self._reports(), *self._advance()]
+
+    def _reports(self) -> list[m.Effect]:
+        """Reports for all steps that are complete now."""
+        effects: list[m.Effect] = []
+        while self._is_held(self.reported_step + 1):
+            self.reported_step += 1
+            by_lane = sorted(self._metrics.get(self.reported_step, {}).items())
+            lanes = tuple((lane, m.combined(parts)) for lane, parts in by_lane)
+            metrics = lanes[0][1] if lanes else None
+            if len(lanes) > 1:
+                metrics = m.combined([found for _, found in lanes])
+            lanes = lanes if self.pace.lanes > 1 else ()
+            effects.append(m.Report(self.reported_step, metrics, lanes, self._number_of_moves))
+        return effects
+
+    def _is_held(self, step: int) -> bool:
+        if step not in self._gathered if self.pace.shared else not self._lines:
+            return False
+        return all(line.backwarded >= step * self._lines.in_lane for line in self._lines)
+
+    def _lanes_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
+        """Starts lanes again that other copies were computing, or that others need again."""
+        before = event.from_step - 1
+        if before < self.applied_step or self.failed:
+            return []
+        self._number_of_moves, self.stages = event.number, tuple(event.stages)
+        for lane, (attempt, here) in event.lanes.items():
+            self._lines.attempts[lane] = attempt
+            self._lines.start(lane, self.stages, here, before)
+            for step, metrics in self._metrics.items():
+                if step > before:
+                    metrics.pop(lane, None)
+        self._parts = {step: parts for step, parts in self._parts.items() if step <= before}
+        # All before it is decided. What was reported after that is reported again, as another host
+        # may need what this one holds.
+        self.reported_step = self._began_after = before
+        self._gathered = {step: None for step in self._gathered if step <= before}
+        return [m.RunRestart(tuple(event.lanes), event.from_step), *self._advance()]
+
+    def _apply_done(self, event: m.ApplyDone) -> Sequence[m.Effect]:
+        if not self._applying or event.step != self.applied_step + 1:
+            raise ValueError(f"step {event.step} was not to be applied")
+        self._applying = False
+        self.applied_step = event.step
+        self._computed(event)
+        self._samples.pop(event.step, None)
+        self._parts.pop(event.step, None)
+        self._metrics.pop(event.step, None)
+        self._gathered.pop(event.step, None)
+        self._trim_norms()
+        self._lines.forget(event.step)
+        every = self.pace.snapshot_every
+        if self._save_step == event.step or (every and event.step % every == 0):
+            self._kept_step = event.step if every else -1
+            return [m.RunSave(event.step), *self._advance()]  # before the next step is applied
+        return self._advance()
+
+    # Scheduling
+
+    def _advance(self) -> list[m.Effect]:
+        """The computations that may start now."""
+        effects: list[m.Effect] = []
+        while not self.failed and self._running < RUNNING_MAX:
+            effect = self._next_apply() or self._next_parts()
+            effect = effect or self._next_backward() or self._next_forward()
+            if effect is None:
+                break
+            if not self._is_elsewhere(effect):
+                self._running += 1
+            effects.append(effect)
+        return effects
+
+    def _is_elsewhere(self, of: m.Effect | m.Event) -> bool:
+        return isinstance(of, m.OfStage) and bool(self.stages[of.stage].elsewhere)
+
+    def _next_apply(self) -> m.Effect | None:
+        step = self.applied_step + 1
+        due = self.reported_step if self.pace.ahead else self.decided_step
+        if self._applying or due < step:
+            return None
+        self._applying = True
+        return m.RunApply(step, self._norms.get(step, 0.0))
+
+    def _next_parts(self) -> m.Effect | None:
+        step = self.reported_step + 1  # all before it is computed
+        if (payload := self._parts.get(step)) is None or not self._may_begin(step):
+            return None
+        self._parts[step] = None
+        return m.RunParts(step, payload)
+
+    def _next_backward(self) -> m.Effect | None:
+        for line in self._lines:
+            number = line.turned
+            if number < line.forwarded and all(number in inbox.payloads for inbox in line.back):
+                line.turned += 1
+                gradients = tuple(inbox.payloads.pop(number) for inbox in line.back)
+                where, attempt = self._lines.where(line, number), self._lines.attempts[line.lane]
+                return m.RunBackward(line.index, *where, gradients, attempt)
+        return None
+
+    def _next_forward(self) -> m.Effect | None:
+        for line in self._lines:
+            number = line.begun
+            step, micro_batch = self._lines.where(line, number)
+            if not self._may_begin(step) or number - line.backwarded >= self._in_flight_max:
+                continue
+            # Consumers acknowledge outputs after a round trip. That costs nothing if gradients
+            # are awaited anyway, but would limit the speed with local learning.
+            if line.forwarded - line.sent >= max(UNSENT_MAX, self.pace.ahead):
+                continue
+            if all(number in inbox.payloads for inbox in line.into):
+                line.begun += 1
+                inputs = tuple(inbox.payloads.pop(number) for inbox in line.into)
+                samples, attempt = self._samples[step], self._lines.attempts[line.lane]
+                return m.RunForward(line.index, step, micro_batch, inputs, samples, attempt)
+        return None
+
+    @property
+    def _in_flight_max(self) -> int:
+        """How many micro-batches may be in flight for each lane, so that none blocks another."""
+        return max(1, IN_FLIGHT_MAX // self.pace.lanes)
+
+    def _may_begin(self, step: int) -> bool:
+        """Whether the state for a forward pass of that step is available."""
+        if self.pace.ahead and step > self.decided_step + self.pace.ahead:
+            return False
+        # A step whose `RunApply` was issued counts as applied, since effects run in order.
+        return step <= self.applied_step + self._applying + 1 + self.pace.staleness
+
+    def _trim_norms(self) -> None:
+        """Keeps norms that are needed here, or that other hosts may not have received."""
+        oldest = min(self.applied_step + 1, self.decided_step - self.pace.staleness)
+        self._norms = {step: norm for step, norm in self._norms.items() if step >= oldest}
+
+    def _line(self, event: m.ForwardDone | m.BackwardDone) -> Line | None:
+        """The line of a result; None if the lane has started again since."""
+        self._computed(event)
+        return None if self._lines.started_again(event) else self._lines.line(event)
+
+    def _check_due(self, event: m.ForwardDone | m.BackwardDone, done: int, begun: int) -> None:
+        if self._lines.number(event) != done or done >= begun:
+            where = f"micro-batch {event.micro_batch} of step {event.step}"
+            raise ValueError(f"unexpected result of {where}")
+
+    def _computed(self, event: m.ForwardDone | m.BackwardDone | m.PartsDone | m.ApplyDone) -> None:
+        if self._is_elsewhere(event):
+            return
+        if not self._running:
+            raise ValueError("a result without a computation")
+        self._running -= 1
+
+    def _no(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
+        return RefusedError(f"{self._name} {what}", code=code, epoch=self.epoch)

@@ -1,0 +1,159 @@
+"""Sends a step's activations and gradients to the nodes that take them, here or on other hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from typing import Any
+
+from p2pnet.errors import RefusedError
+from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
+from p2pnet.hops.spans import Fields, Place, Tracing, named
+from p2pnet.hops.tensors import codec_of
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
+from p2pnet.vnode.hosting.loading import HostContext
+from p2pnet.vnode.router import EpochOver, HopFailed
+from p2pnet.vnode.training import step_events as m
+
+
+class StepSender:
+    """The outgoing tensors of one network's steps on this host. Lives on the gRPC thread.
+
+    Args:
+        here: the VNodes on this host.
+        in_lanes: whether copies share the steps, so that the lineup says who takes what.
+        deliver: gives events to the VNodes here; raises RefusedError.
+        on_failed: is told the step, the sending VNode, why, which host cannot be reached, and
+            whether a retry would fail alike.
+    """
+
+    def __init__(
+        self,
+        net: HostedNetwork,
+        here: Collection[str],
+        around: HostContext,
+        *,
+        in_lanes: bool,
+        deliver: Callable[[Sequence[m.Arrival]], Awaitable[None]],
+        on_failed: Callable[[int, str, str, str, bool], Coroutine[Any, Any, None]],
+    ) -> None:
+        self._net = net
+        self._me = around.swarm.keypair.peer_id
+        self._here = here
+        self._courier = around.courier
+        self._in_lanes = in_lanes
+        self._deliver = deliver
+        self._on_failed = on_failed
+
+    async def activations(self, edges: Sequence[OutputEdge], effect: m.SendActivations) -> bool:
+        """Sends a stage's outputs, each once to a host; returns whether all have arrived."""
+        place = self._place(effect)
+        together: dict[tuple[str, str], list[m.Arrival]] = {}  # by tensor and host, or receiver
+        for edge, output in zip(edges, effect.tensors, strict=True):
+            host = self._host_of(edge.consumer, effect.micro_batch) or edge.consumer
+            event = m.arrival_of(self._net.epoch, edge, effect, output)
+            together.setdefault((edge.node, host), []).append(event)
+        return await self._all(
+            [self._hop(events, node, place) for (node, _), events in together.items()]
+        )
+
+    async def gradients(self, edges: Sequence[InputEdge], effect: m.Send) -> None:
+        """Sends the gradients of a stage's inputs; None: a later consumer's has it already."""
+        place = self._place(effect)
+        events = [
+            m.arrival_of(self._net.epoch, edge, effect, gradient)
+            for edge, gradient in zip(edges, effect.tensors, strict=True)
+        ]
+        summed: dict[str, list[m.Arrival]] = {}  # by the node that gets them
+        for event in events:
+            if event.payload is None:
+                summed.setdefault(event.node, []).append(event)
+        await self._all(
+            [
+                self._hop([event, *summed.pop(event.node, ())], event.node, place)
+                for event in reversed(events)
+                if event.payload is not None
+            ]
+        )
+
+    async def _all(self, hops: Sequence[Coroutine[Any, Any, bool]]) -> bool:
+        if len(hops) == 1:  # the usual case, without another task
+            return await hops[0]
+        return all(await asyncio.gather(*hops))
+
+    def _host_of(self, node: str, micro_batch: int) -> str:
+        """The host that computes a node for a micro-batch; "" if it must be looked up."""
+        net, home = self._net, self._net.graph.home(node)
+        if self._in_lanes:
+            return net.lineup.host(home, net.lane(micro_batch))
+        return self._me if home in self._here else net.locations.get(home, "")
+
+    async def _hop(self, events: Sequence[m.Arrival], ref: str, place: Place | None) -> bool:
+        """Sends a tensor to nodes on one host, maybe this one; returns whether it arrived.
+
+        `ref` is the node whose output, or output's gradient, it is.
+        """
+        event, net, courier = events[0], self._net, self._courier
+        to, host = event.node, self._host_of(event.node, event.micro_batch)
+        sender = net.graph.home(event.sender)
+        if host == self._me:
+            try:
+                await self._deliver(events)
+            except RefusedError as no:
+                await self._on_failed(event.step, sender, f"{to}: {no}", "", False)
+                return False
+            return True
+        began_ns, request = time.time_ns(), m.request_of(net.network_id, events)
+        codec = codec_of(net.graph.codec_of(ref))
+        try:
+            head, payload = await courier.encode(net, to, m.array_of(event.payload), codec, host)
+            request.tensor.CopyFrom(head)
+            if self._in_lanes and host:
+                await courier.send_to(host, net, request, payload)
+            else:
+                await courier.send(net, request, payload, lambda: self._deliver(events))
+        except EpochOver:
+            return False
+        except HopFailed as error:
+            if not (error.host and error.host in net.lineup.gone):  # else its lane began elsewhere
+                why = f"{to}: {error}"
+                await self._on_failed(event.step, sender, why, error.host, error.repeatable)
+            return False
+        if place is not None:
+            hop = place.below(to, ref, event.slot)
+            hop.ended(f"hop to {to}", began_ns, {"bytes": len(payload)}, peer=self._me)
+        return True
+
+    # Traces
+
+    def computed(
+        self,
+        effect: m.RunForward | m.RunBackward | m.RunApply,
+        stages: Sequence[Stage],
+        began_ns: int,
+        problem: str,
+    ) -> None:
+        """Writes a span for what was computed, if the step is traced."""
+        if (place := self._place(effect)) is None:
+            return
+        name, vnodes = "update", self._here
+        if not isinstance(effect, m.RunApply):
+            name = "forward" if isinstance(effect, m.RunForward) else "backward"
+            vnodes = stages[effect.stage].nodes
+        net = self._net
+        fields: Fields = {"network": net.graph.name, "step": effect.step, "epoch": net.epoch}
+        place.ended(named(name, tuple(vnodes)), began_ns, fields, peer=self._me, failed=problem)
+
+    def _place(self, effect: m.RunForward | m.RunBackward | m.RunApply | m.Send) -> Place | None:
+        """Where in its step's trace something was computed; None: it is not traced."""
+        if Tracing.spans is None:
+            return None
+        if (step := Tracing.spans.step(self._net.network_id, effect.step)) is None:
+            return None
+        here = (self._me, self._net.epoch)
+        if isinstance(effect, m.RunApply):
+            return step.below("update", *here)
+        back = isinstance(effect, m.RunBackward | m.SendGradients)
+        which = (effect.stage, effect.micro_batch, effect.attempt)
+        return step.below("backward" if back else "forward", *here, *which)

@@ -1,0 +1,513 @@
+"""Runs the training steps of one network's VNodes on this host.
+
+This is the shell of `StepCore`: it computes on the compute thread, sends messages, and feeds
+results back. Components are created, or their states fetched, at first use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
+from p2pnet.features.verification.comparison_shell import Comparison
+from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
+from p2pnet.graph.draft import OFF
+from p2pnet.graph.shards import Span
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_EPOCH, STATE_LOST
+from p2pnet.hops.tensors import Array, Buffer
+from p2pnet.v1 import pnode_pb2, vnode_pb2
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork, clip
+from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
+from p2pnet.vnode.state import InputGradients
+from p2pnet.vnode.training import step_events as m
+from p2pnet.vnode.training.all_reduce_shell import ExchangeShell
+from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.snapshots import SavedStates
+from p2pnet.vnode.training.step import StepCore
+from p2pnet.vnode.training.step_sender import StepSender
+
+logger = logging.getLogger(__name__)
+
+SAVE_TIMEOUT_S = 20.0  # plus a slow step, which may be computed first
+ROOM_S = 3.0  # how long a message waits for a free queue before its sender is told to retry
+SETTLE_S = 3.0  # how long an inference request waits for a step
+
+
+@dataclass(frozen=True, slots=True)
+class HoldSums:
+    """Hold the sums over all lanes, as of the `LanesMoved` of that number."""
+
+    step: int
+    number: int
+    totals: Mapping[str, Array]
+
+
+Work = m.RunForward | m.RunBackward | m.RunRestart | HoldSums | m.RunParts | m.RunApply | m.RunSave
+
+
+class TrainingVNodes(LoadedVNodes):
+    """The trained VNodes of one network on this host, in one epoch. Lives on the gRPC thread."""
+
+    def __init__(self, net: HostedNetwork, vnodes: Sequence[str], around: HostContext) -> None:
+        super().__init__(net, vnodes, around)
+        self._me = around.swarm.keypair.peer_id
+        self._exchange: ExchangeShell | None = None
+        self._statements = Statements() if net.graph.checked != OFF else None
+        self._hosted.statements = self._statements
+        if net.lineup.copied or net.graph.is_rounded or net.graph.checked != OFF:
+            self._exchange = ExchangeShell(
+                net,
+                around,
+                lambda: self._core.decision(),
+                self._gathered,
+                self._trouble,
+                self._statements,
+            )
+            self._hosted.on_sums = self._computed
+            self._hosted.shared = self._lanes_here()
+        lanes = [self._stages_in(lane) for lane in range(net.graph.lanes)]
+        self._core = StepCore(
+            net.graph.name,
+            self._hosted.stages,
+            m.pace_of(net.graph, shared=bool(self._hosted.shared)),
+            epoch=net.epoch,
+            base_step=net.base_step,
+            lanes=lanes,
+        )
+        self._reporter = Reporter(net, vnodes, self._hosted, around, self._statements)
+        self._sender = StepSender(
+            net,
+            self.vnodes,
+            around,
+            in_lanes=self._exchange is not None,
+            deliver=self._locally,
+            on_failed=self._trouble,
+        )
+        # Bounded, because the core limits what it keeps and asks for.
+        self._effects: asyncio.Queue[Work] = asyncio.Queue()
+        # Calls to other systems are slow, so each stage that makes them has its own queue.
+        self._elsewhere: dict[int, asyncio.Queue[Work]] = {
+            index: asyncio.Queue()
+            for index, stage in enumerate(self._hosted.stages)
+            if stage.elsewhere
+        }
+        self._progress = asyncio.Event()  # set and replaced when something has been computed
+        pace = self._core.pace  # who runs ahead may be two cuts further when the first is stored
+        self._saved = SavedStates(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
+        self._given_back = InputGradients(tuple(net.graph.inputs))
+        self._given_back.come_from([self._hosted.stages[index] for index in lanes[0]])
+        self._lost_state = False  # the state that a VNode starts with is lost
+        self._closed = False
+        self._loop = asyncio.get_running_loop()
+        self._tasks = TaskSet(f"network {net.graph.name}")
+        for effects in (self._effects, *self._elsewhere.values()):
+            self._tasks.spawn(self._work(effects))
+        if not net.graph.trainable:  # whoever asks first should not wait for the weights
+            self._tasks.spawn(self._load_early())
+
+    async def _load_early(self) -> None:
+        with suppress(P2PNetError):  # noted in `errors`, and tried again when asked
+            await self.ready()
+
+    @property
+    def step(self) -> int:
+        """The last step applied."""
+        return self._core.applied_step
+
+    async def close(self) -> None:
+        """Stops, because the epoch has ended or the VNodes have moved."""
+        self._closed = True
+        self.release()
+        self._saved.end(self._over())
+        self._progress.set()
+        await self._tasks.close()
+        if self._exchange is not None:
+            await self._exchange.close()
+        if self._statements is not None:
+            self._statements.close()
+
+    async def receive(self, request: vnode_pb2.TrainRequest, payload: Buffer | None) -> None:
+        """Like `receive_now`, but waits up to ROOM_S while the queue is full."""
+        await self._when_room(lambda: self.receive_now(request, payload))
+
+    def receive_now(self, request: vnode_pb2.TrainRequest, payload: Buffer | None) -> None:
+        """Processes a training message from another host.
+
+        Raises:
+            MalformedError: invalid message or tensor.
+            RefusedError: it does not fit here, or not now.
+        """
+        events = m.heads_of(request)
+        if any(map(self._core.wants, events)):
+            events = m.arrivals_of(self.net.graph, events, request, payload)
+        self._feed_all(events)  # refuses what is unwanted
+
+    async def _when_room(self, feed: Callable[[], None]) -> None:
+        """Calls `feed` until it is no longer refused as BUSY, for at most ROOM_S."""
+        deadline = asyncio.get_running_loop().time() + ROOM_S
+        while True:
+            progress = self._progress
+            try:
+                return feed()
+            except RefusedError as no:
+                if no.code != BUSY or self._closed:
+                    raise
+                try:
+                    async with asyncio.timeout_at(deadline):
+                        await progress.wait()
+                except TimeoutError:
+                    raise no from None
+
+    async def input_gradients(self, step: int, name: str, part: str = "") -> Sequence[Array]:
+        """Waits for the gradient of a network input in a step, or for those of a part's inputs.
+
+        Raises:
+            RefusedError: it is no longer kept, or the epoch has ended.
+        """
+        while (found := self._given_back.of(step, name, part)) is None:
+            if not 0 < step - self._core.applied_step <= INPUT_GRADIENTS_KEPT:
+                detail = f"the gradient of {part or name} in step {step} is not kept here"
+                raise RefusedError(detail, code=FAILED)
+            if self._closed:
+                raise self._over()
+            await self._progress.wait()
+        return found
+
+    async def settled(self, step: int) -> bool:
+        """See `LoadedVNodes.settled`."""
+        core = self._core
+        try:
+            async with asyncio.timeout(SETTLE_S):
+                while core.applied_step < max(core.decided_step, step):
+                    if core.failed or self._closed:
+                        break
+                    await self._progress.wait()
+        except TimeoutError:  # rather refuse than answer with older weights
+            return False
+        return core.applied_step >= step
+
+    def decided(self, step: int, norms: Sequence[float]) -> None:
+        """Notes that every step up to `step` is decided; raises RefusedError."""
+        self.feed(m.Decided(self.net.epoch, step, tuple(norms)))
+
+    def feed(self, event: m.Event) -> None:
+        """Gives the core an event; raises RefusedError if it refuses that.
+
+        What is to be computed is queued, what is to be sent leaves at once.
+        """
+        no: RefusedError | None = None
+        for effect in self._core.handle(event, self._around.swarm.now()):
+            match effect:
+                case m.Refuse():
+                    no = RefusedError(effect.detail, code=effect.code, epoch=self.net.epoch)
+                case m.Send() | m.Report():
+                    self._tell(self._send(effect))
+                case m.RunForward() | m.RunBackward():
+                    self._elsewhere.get(effect.stage, self._effects).put_nowait(effect)
+                case _:
+                    self._effects.put_nowait(effect)
+        if no is not None:
+            raise no
+
+    def _feed_all(self, events: Sequence[m.Arrival]) -> None:
+        """Like `feed`, up to the first refusal; those before it may come again."""
+        for event in events:
+            self.feed(event)
+
+    async def receive_parts(self, event: m.PartsArrived) -> None:
+        """Like `receive`, for a step of parts."""
+        await self._when_room(lambda: self.feed(event))
+
+    async def save(
+        self, step: int, norms: Sequence[float], vnodes: Collection[str]
+    ) -> dict[str, bytes]:
+        """The states of VNodes after `step`, which is decided, as safetensors; perhaps of more.
+
+        Raises:
+            TimeoutError: the step was not applied in time.
+            RefusedError: the epoch has ended.
+            P2PNetError: the state does not exist.
+        """
+        await self.ready()
+        if self._closed:
+            raise self._over()
+        request = m.SaveRequested(self.net.epoch, step, tuple(norms))
+        async with asyncio.timeout(SAVE_TIMEOUT_S + self.net.graph.slow_step_s):
+            return await self._saved.after(step, vnodes, lambda: self.feed(request))
+
+    def _over(self) -> RefusedError:
+        return RefusedError(
+            f"claim {self.net.epoch} of {self.net.graph.name} has ended on this host",
+            code=STALE_EPOCH,
+        )
+
+    # Lanes: see `p2pnet.graph.shards`
+
+    def sum_received(
+        self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
+    ) -> None:
+        """Takes another copy's sum of gradients.
+
+        Raises:
+            RefusedError, MalformedError: it is not one that this host can use, or not now.
+        """
+        if self._exchange is None:
+            detail = f"{self.net.graph.name} has no lanes that copies could share"
+            raise RefusedError(detail, code=BAD_REQUEST)
+        self.decided(request.decided_step, request.norms)
+        self._core.check_step(request.id.step)
+        repeats = self.net.lineup.repeats
+        if request.id.attempt > repeats:
+            detail = "that step is computed again, which this peer has not heard yet"
+            raise RefusedError(detail, code=BUSY, epoch=self.net.epoch)
+        if request.id.attempt == repeats:
+            self._exchange.arrived(request, payload, caller)
+
+    def lanes_moved(self, moved: pnode_pb2.LanesMoved) -> None:
+        """Other copies compute some lanes from now on.
+
+        Raises:
+            MalformedError: it has other lanes.
+        """
+        before = self.net.lineup
+        if moved.number <= before.number or self._exchange is None or self._closed:
+            return
+        after = before.after(moved)
+        self.net.lineup_changed(after)
+        if self._statements is not None:
+            self._statements.keeps = after.keeps
+        lanes = {
+            lane: (attempt, self._stages_in(lane))
+            for lane, attempt in enumerate(after.attempts)
+            if attempt != before.attempts[lane]
+        }
+        self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, lanes))
+        self._given_back.come_from([self._hosted.stages[index] for index in self._stages_in(0)])
+        self._exchange.lineup_changed()
+        self._progressed()
+
+    def stated(self, repeats: int, step: int, name: str) -> Array:
+        """A tensor that this host has stated; raises RefusedError if it is not kept."""
+        found = None if self._statements is None else self._statements.kept(repeats, step, name)
+        if found is None:
+            detail = f"{name[:80]} of step {step} is not kept here"
+            raise RefusedError(detail, code=FAILED)
+        return found
+
+    async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
+        """See `Comparison.wrong`; raises P2PNetError if it cannot be said."""
+        statements, exchange, around = self._statements, self._exchange, self._around
+        if exchange is None or statements is None or not await self.settled(request.step - 1):
+            raise LocalError(f"this host is not at step {request.step}")
+
+        def kept(name: str) -> Array | None:
+            return statements.kept(request.repeats, request.step, name)
+
+        runner = await self.ready()
+        comparison = Comparison(request, runner, exchange.parts, kept, around.compute, around.swarm)
+        return await comparison.wrong()
+
+    def _stages_in(self, lane: int) -> Sequence[int]:
+        if self._exchange is None:
+            return range(len(self._hosted.stages))
+        return self._hosted.open(self.net.lineup.here(self._me, lane))
+
+    def _lanes_here(self) -> dict[str, tuple[int, ...]]:
+        """The lanes that this host computes, by VNode whose gradients are exchanged."""
+        assert self._exchange is not None
+        lineup, lanes = self.net.lineup, range(self.net.graph.lanes)
+        return {
+            vnode: tuple(lane for lane in lanes if lineup.host(vnode, lane) == self._me)
+            for vnode in self._exchange.vnodes
+        }
+
+    def _computed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:
+        """Called in the compute thread."""
+        assert self._exchange is not None
+        self._loop.call_soon_threadsafe(
+            self._exchange.computed, self._hosted.repeats, step, vnode, sums
+        )
+
+    def _gathered(self, step: int, number: int, totals: Mapping[str, Array]) -> None:
+        self._effects.put_nowait(HoldSums(step, number, totals))  # in turn with `RunRestart`
+
+    # Effects
+
+    async def _work(self, effects: asyncio.Queue[Work]) -> None:
+        while True:
+            effect = await effects.get()
+            began_ns, problem = time.time_ns(), ""
+            try:
+                await self._compute(effect)
+            except P2PNetError as error:
+                problem = str(error)
+                self._lost_state |= getattr(error, "code", 0) == STATE_LOST
+                bad_input = isinstance(error, MalformedError)
+                no_memory = self._made and isinstance(error, ResourceError)
+                self._failed(effect, problem, bad_input=bad_input, repeatable=no_memory)
+            except Exception as error:  # from torch, probably; the step has failed in any case
+                problem = f"{type(error).__name__}: {error}"
+                logger.exception("network %s failed here", self.net.graph.name)
+                self._failed(effect, problem, bad_input=False, repeatable=True)
+            self._progressed()
+            if isinstance(effect, m.RunForward | m.RunBackward | m.RunApply):
+                self._sender.computed(effect, self._hosted.stages, began_ns, problem)
+
+    def _failed(self, effect: Work, reason: str, *, bad_input: bool, repeatable: bool) -> None:
+        reason, vnode = clip(reason), self.vnodes[0]
+        if isinstance(effect, m.RunForward | m.RunBackward):
+            vnode = self.net.graph.home(self._hosted.stages[effect.stage].nodes[0])
+        if not bad_input:
+            self.errors.setdefault(vnode, reason)
+        if isinstance(effect, m.RunSave):
+            self._saved.failed(effect.step, MalformedError(reason))
+            return
+        self.feed(m.ComputeFailed(reason))
+        step = 0 if isinstance(effect, m.RunRestart) else effect.step
+        sender = self._sent_by(effect) if bad_input and self._statements is not None else ""
+        self._tell(self._trouble(step, vnode, reason, sender, repeatable, bad_input=bad_input))
+
+    async def _compute(self, effect: Work) -> None:
+        run, hosted = self._around.compute.run, self._hosted
+        if self._around.compute.paused and not isinstance(effect, m.RunApply | m.RunSave):
+            return  # others repeat the step; what is decided is stored for them
+        if not isinstance(effect, m.RunRestart):
+            await self.ready()
+        match effect:
+            case m.RunForward(stage, step, micro_batch, inputs, batch_samples, attempt):
+                outputs: tuple[object, ...]
+                metrics: m.Metrics | None = None
+                if stage in self._elsewhere:
+                    arrays = [m.array_of(payload) for payload in inputs]
+                    outputs = await self.elsewhere.forward(stage, step, micro_batch, arrays)
+                else:
+                    outputs, metrics = await run(
+                        hosted.do_forward, stage, step, micro_batch, inputs, batch_samples
+                    )
+                self.feed(m.ForwardDone(stage, step, micro_batch, outputs, metrics, attempt))
+            case m.RunBackward(stage, step, micro_batch, gradients, attempt):
+                found: tuple[object, ...]
+                if stage in self._elsewhere:
+                    arrays = [m.array_of(payload) for payload in gradients]
+                    found = await self.elsewhere.backward(stage, step, micro_batch, arrays)
+                else:
+                    found = await run(hosted.do_backward, stage, step, micro_batch, gradients)
+                await self._reach_backward(hosted.stages[stage].nodes, step)
+                self.feed(m.BackwardDone(stage, step, micro_batch, found, attempt))
+            case m.RunRestart(lanes, from_step):
+                repeats = self.net.lineup.repeats
+                await run(hosted.do_restart, lanes, from_step, self._lanes_here(), repeats)
+            case HoldSums(step, number, totals):
+                await run(hosted.do_hold, step, totals)
+                self.feed(m.Gathered(step, number))
+            case m.RunParts(step, payload):
+                parts = m.batches_of(payload)
+                self._given_back.put_parts(step, await run(hosted.do_parts, step, parts))
+                nodes = (node for part, _ in parts for node in part.nodes)
+                await self._reach_backward(dict.fromkeys(map(self.net.graph.home, nodes)), step)
+                self.feed(m.PartsDone(step))
+            case m.RunApply(step, norm):
+                await run(hosted.do_apply, step, norm)
+                self._around.compute.steps += 1
+                if self._exchange is not None:
+                    self._exchange.applied(step)
+                if self._statements is not None:
+                    self._statements.forget(step)
+                self.feed(m.ApplyDone(step))
+            case m.RunSave(step):
+                states = await run(hosted.do_save, step, self._saved.wanted(step))
+                self._saved.put(step, states)
+
+    async def _reach_backward(self, vnodes: Iterable[str], step: int) -> None:
+        for vnode in vnodes:
+            await self._around.faults.reach("backward", vnode, step)
+
+    def _sent_by(self, effect: Work) -> str:
+        """The other host that sent NaN or infinity, which honest ones never do; "" if none did."""
+        net, refs, lanes = self.net, list[str](), range(self.net.graph.lanes)
+        if isinstance(effect, HoldSums):
+            refs = [vnode for vnode, row in effect.totals.items() if not m.is_finite(row)]
+        elif isinstance(effect, m.RunForward | m.RunBackward):
+            refs = m.bad_senders(effect, self._hosted.stages[effect.stage])
+            lanes = range(lane := net.lane(effect.micro_batch), lane + 1)
+        nodes = dict.fromkeys((*(node.id for node in net.graph.nodes), net.graph.loss.id))
+        hosts = (
+            net.lineup.host(net.graph.home(ref), lane)
+            for ref in refs
+            if ref in nodes
+            for lane in lanes
+        )
+        return next((host for host in hosts if host != self._me), "")
+
+    def _progressed(self) -> None:
+        """Wakes whoever waits for room in a queue, for gradients, or for a step to be applied."""
+        progress, self._progress = self._progress, asyncio.Event()
+        progress.set()
+
+    # Sending
+
+    def _tell(self, sending: Coroutine[Any, Any, None]) -> None:
+        """Sends something, unless others compute the steps by now."""
+        if self._closed or self._around.compute.paused:
+            sending.close()
+        else:
+            self._tasks.spawn(sending)
+
+    async def _send(self, effect: m.Send | m.Report) -> None:
+        match effect:
+            case m.SendActivations():
+                edges = self._hosted.stages[effect.stage].outputs
+                if await self._sender.activations(edges, effect):
+                    self.feed(m.Sent(effect.stage, effect.step, effect.micro_batch, effect.attempt))
+            case m.Send():
+                await self._send_gradients(effect)
+            case m.Report():
+                late = {} if self._exchange is None else self._exchange.late(effect.step)
+                await self._reporter.report_held(effect, late)
+
+    async def _send_gradients(self, effect: m.Send) -> None:
+        edges = self._hosted.stages[effect.stage].gives_back
+        inputs = self.net.graph.inputs
+        for edge, gradient in zip(edges, effect.tensors, strict=True):
+            if edge.source in inputs:
+                self._given_back.put(effect.step, (edge.node, edge.slot), m.array_of(gradient))
+                self._progressed()
+        others = [place for place, edge in enumerate(edges) if edge.source not in inputs]
+        effect = replace(effect, tensors=tuple(effect.tensors[place] for place in others))
+        await self._sender.gradients([edges[it] for it in others], effect)
+
+    async def _locally(self, events: Sequence[m.Arrival]) -> None:
+        """Like `receive`, for what comes from a VNode here: it waits however long that takes."""
+        while True:
+            try:
+                return await self._when_room(lambda: self._feed_all(events))
+            except RefusedError as no:
+                if no.code != BUSY or self._closed:
+                    raise
+
+    async def _trouble(
+        self,
+        step: int,
+        vnode: str,
+        reason: str,
+        host: str = "",
+        repeatable: bool = False,
+        *,
+        bad_input: bool = False,
+    ) -> None:
+        await self._reporter.report_trouble(
+            step,
+            vnode,
+            reason,
+            host=host,
+            bad_input=bad_input,
+            state_lost=self._lost_state,
+            repeatable=repeatable,
+        )

@@ -1,0 +1,120 @@
+"""Connects the core to the code that is built on it, without importing that code.
+
+A package that needs something from a higher ring declares an interface and a `Slot` for it.
+`TABLE` names the implementations, which are imported at first use. So a node loads only what it
+uses, and the core still works when a package under `p2pnet.features` is deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from typing import TypeVar, cast
+
+from p2pnet.errors import UsageError
+
+T = TypeVar("T")
+
+#: For each slot, its implementations by name, as "module:attribute".
+TABLE: Mapping[str, Mapping[str, str]] = {
+    # What a node does for its peers.
+    "node role": {},
+    # Layer types, and faster implementations of them.
+    "layer type": {},
+    # How a network is trained, if not step by step.
+    "training strategy": {},
+    # How hosts' results are verified.
+    "verifier": {},
+    # Which networks a node hosts.
+    "host policy": {},
+    # What the client's methods delegate to.
+    "client extension": {},
+    # Subcommands of `p2pnet`.
+    "command": {
+        "join": "p2pnet.cli.node.join:join",
+        "members": "p2pnet.cli.queries:members",
+        "networks": "p2pnet.cli.queries:list_networks",
+        "plan": "p2pnet.cli.plan:plan",
+        "submit": "p2pnet.cli.networks:submit",
+        "whereis": "p2pnet.cli.queries:whereis",
+        "status": "p2pnet.cli.queries:status",
+        "dashboard": "p2pnet.features.dashboard.commands.dashboard:dashboard",
+        "top": "p2pnet.features.dashboard.commands.top:top",
+        "explain": "p2pnet.cli.explain:explain",
+        "events": "p2pnet.cli.events:events",
+        "trace": "p2pnet.cli.events:trace",
+        "train": "p2pnet.cli.training:train",
+        "evaluate": "p2pnet.cli.evaluate:evaluate",
+        "infer": "p2pnet.cli.infer:infer",
+        "generate": "p2pnet.features.language.commands.generate:generate",
+        "import": "p2pnet.features.language.commands.import_and_chat:import_model",
+        "chat": "p2pnet.features.language.commands.import_and_chat:chat",
+        "api": "p2pnet.features.language.commands.api:api",
+        "serve": "p2pnet.cli.serve:serve",
+        "export": "p2pnet.cli.networks:export",
+        "audit": "p2pnet.cli.training:audit",
+        "jobs": "p2pnet.cli.jobs:jobs",
+        "attach": "p2pnet.cli.jobs:attach",
+        "stop": "p2pnet.cli.jobs:stop",
+        "data": "p2pnet.cli.data:data",
+        "state": "p2pnet.cli.state:state",
+        "revert": "p2pnet.cli.networks:revert",
+        "access": "p2pnet.cli.networks:access",
+        "ticket": "p2pnet.cli.ticket:ticket",
+        "credits": "p2pnet.features.verification.commands.hosts:credits",
+        "quarantine": "p2pnet.features.verification.commands.hosts:quarantine",
+        "trust": "p2pnet.features.verification.commands.trust:trust",
+        "charter": "p2pnet.features.governance.commands.charter:charter",
+        "propose": "p2pnet.features.governance.commands.charter:propose",
+        "proposals": "p2pnet.features.governance.commands.charter:proposals",
+        "sign": "p2pnet.features.governance.commands.charter:sign",
+        "object": "p2pnet.features.governance.commands.charter:object_",
+        "fork": "p2pnet.features.governance.commands.charter:fork",
+        "cancel": "p2pnet.cli.networks:cancel",
+        "doctor": "p2pnet.cli.node.doctor:doctor",
+        "pause": "p2pnet.cli.node.pause:pause",
+        "resume": "p2pnet.cli.node.pause:resume",
+        "drain": "p2pnet.cli.queries:drain",
+        "leave": "p2pnet.cli.queries:leave",
+        "purge": "p2pnet.cli.node.purge:purge",
+        "config": "p2pnet.cli.node.config:config",
+        "service-file": "p2pnet.cli.node.autostart:service_file",
+        "service": "p2pnet.features.governance.commands.service:service",
+        "dht": "p2pnet.cli.dht:dht",
+        "gateway": "p2pnet.features.hivemind.commands:gateway",
+        "sim": "p2pnet.features.sim.commands:sim",
+        "demo": "p2pnet.features.demo.commands:demo",
+    },
+}
+
+
+class Slot(Mapping[str, T]):
+    """One row of `TABLE`: the implementations of `T` that this installation has, by name."""
+
+    def __init__(self, kind: str) -> None:
+        self._targets = TABLE[kind]
+
+    def __getitem__(self, name: str) -> T:
+        """Imports an implementation. Raises `UsageError` if its feature is not installed."""
+        target = self._targets[name]
+        if feature := _missing_feature(target):
+            raise UsageError(f"this needs the package {feature}: install a complete p2pnet")
+        return cast(T, resolve_name(target))
+
+    def __contains__(self, name: object) -> bool:
+        return name in list(self)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name, target in self._targets.items() if not _missing_feature(target))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def _missing_feature(target: str) -> str | None:
+    """The feature package that contains `target`, if it is not installed."""
+    if not target.startswith("p2pnet.features."):
+        return None
+    package = ".".join(target.partition(":")[0].split(".")[:3])
+    return None if find_spec(package) else package
