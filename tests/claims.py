@@ -22,7 +22,7 @@ def manifest_for(
     graph: CompiledGraph,
     granted: Sequence[str] | None = None,
     *,
-    keepers: Sequence[str] = (),
+    log_replicas: Sequence[str] = (),
     **fields: Any,
 ) -> common_pb2.Signed:
     """A manifest by `OWNER`; people and peers by name. Without `granted`, anybody may."""
@@ -33,7 +33,7 @@ def manifest_for(
         spec_digest=graph.digest,
         any_orchestrator=granted is None,
         orchestrators=[keypair_of(name).peer_id for name in granted or ()],
-        keepers=sorted(keypair_of(name).peer_id for name in keepers),
+        keepers=sorted(keypair_of(name).peer_id for name in log_replicas),
         **fields,
     )
     return owner.sign(keys.MANIFEST, body.SerializeToString(deterministic=True))
@@ -49,16 +49,16 @@ class Log:
         self.manifest = manifest_for(graph, granted, **fields)
         self.network_id = network_id_of(self.manifest)
         self.history = History(self.network_id)
-        self._keepers = tuple(fields.get("keepers", ()))
+        self._log_replicas = tuple(fields.get("keepers", ()))
 
     @classmethod
-    def of(cls, graph: CompiledGraph, history: History, keepers: Sequence[str]) -> Log:
+    def of(cls, graph: CompiledGraph, history: History, log_replicas: Sequence[str]) -> Log:
         """Of a network that others have begun, to go on with."""
         self = cls.__new__(cls)
         assert history.manifest is not None
         self.graph, self.manifest, self.history = graph, history.manifest, history
         self.network_id = history.network_id
-        self._keepers = tuple(keepers)
+        self._log_replicas = tuple(log_replicas)
         return self
 
     @property
@@ -69,9 +69,15 @@ class Log:
     def proofs(self) -> list[log_pb2.Proof]:
         """One an entry; its keepers never change here."""
         ballot = log_pb2.Ballot(round=1, proposer=keypair_of(OWNER).peer_id)
-        keepers = [keypair_of(name) for name in self._keepers]
+        log_replicas = [keypair_of(name) for name in self._log_replicas]
         return [
-            prove(ballot, {keeper.peer_id: vote(keeper, ballot, entry) for keeper in keepers})
+            prove(
+                ballot,
+                {
+                    log_replica.peer_id: vote(log_replica, ballot, entry)
+                    for log_replica in log_replicas
+                },
+            )
             for entry in self.history.entries
         ]
 
@@ -97,9 +103,9 @@ class Log:
         """The next epoch is somebody's."""
         return self.add(self.proposal(by, placement))
 
-    def claim_until(self, epoch: int, by: str, placement: Mapping[str, str]) -> common_pb2.Signed:
+    def claim_until(self, term: int, by: str, placement: Mapping[str, str]) -> common_pb2.Signed:
         """As many claims as it takes; returns the one of that epoch."""
-        while self.history.epoch < epoch:
+        while self.history.term < term:
             entry = self.claim(by, placement)
         return entry
 

@@ -24,14 +24,14 @@ from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 BOSS = "boss"  # orchestrates, and is granted to
 RIVAL = "rival"  # is granted to as well
 GRANTED = (BOSS, RIVAL, "b")
-KEEPER = "a"
+LOG_REPLICA = "a"
 ORDER = ("fc1", "act", "fc2", "skip", "out", "loss")  # of the small network
 
 _LOGS: WeakKeyDictionary[MemorySwarm, dict[str, Log]] = WeakKeyDictionary()
 
 
 def manifest_of(graph: CompiledGraph) -> common_pb2.Signed:
-    return manifest_for(graph, GRANTED, keepers=[KEEPER])
+    return manifest_for(graph, GRANTED, log_replicas=[LOG_REPLICA])
 
 
 def network_of(graph: CompiledGraph) -> str:
@@ -41,11 +41,11 @@ def network_of(graph: CompiledGraph) -> str:
 def log_of(swarm: MemorySwarm, graph: CompiledGraph) -> Log:
     """What is decided for a network in this swarm."""
     logs = _LOGS.setdefault(swarm, {})
-    return logs.setdefault(network_of(graph), Log(graph, GRANTED, keepers=[KEEPER]))
+    return logs.setdefault(network_of(graph), Log(graph, GRANTED, log_replicas=[LOG_REPLICA]))
 
 
 async def teach(
-    swarm: MemorySwarm, log: Log, *, names: Sequence[str] = KEEPER, by: str = BOSS
+    swarm: MemorySwarm, log: Log, *, names: Sequence[str] = LOG_REPLICA, by: str = BOSS
 ) -> None:
     """The keepers hear all that is decided."""
     request = log_pb2.LearnRequest(
@@ -56,7 +56,7 @@ async def teach(
 
 
 async def claim_for(
-    swarm: MemorySwarm, graph: CompiledGraph, epoch: int, by: str, hosts: Mapping[str, str]
+    swarm: MemorySwarm, graph: CompiledGraph, term: int, by: str, hosts: Mapping[str, str]
 ) -> common_pb2.Signed:
     """A claim of that epoch by somebody, which places VNodes (-> the host's name) so.
 
@@ -66,13 +66,13 @@ async def claim_for(
     if not log.history.claims:
         for node in swarm.nodes.values():  # nobody else shall look after what the test does
             await node.run(node.orchestrator.close())
-    if epoch > log.history.epoch and by in GRANTED:
-        log.claim_until(epoch, by, hosts)
+    if term > log.history.term and by in GRANTED:
+        log.claim_until(term, by, hosts)
         await teach(swarm, log)
     peers = {vnode: keypair_of(name).peer_id for vnode, name in hosts.items()}
     for signed in log.entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
-        if entry.claim.epoch != epoch or entry.claim.orchestrator != keypair_of(by).peer_id:
+        if entry.claim.epoch != term or entry.claim.orchestrator != keypair_of(by).peer_id:
             continue
         placed = placement_of(entry.claim)
         if all(
@@ -81,7 +81,7 @@ async def claim_for(
         ):
             return signed
     entry = log_pb2.LogEntry.FromString(log.proposal(by, hosts).payload)
-    entry.claim.epoch = epoch
+    entry.claim.epoch = term
     return keypair_of(by).sign(keys.LOG_ENTRY, entry.SerializeToString(deterministic=True))
 
 
@@ -91,13 +91,13 @@ def allocation(
     claim: common_pb2.Signed,
     /,
     *,
-    epoch: int = 1,
+    term: int = 1,
     **changes: Any,
 ) -> pnode_pb2.AllocateRequest:
     """Asks for VNodes under a claim; `changes` are of the request's fields."""
     fields: dict[str, Any] = {
         "network_id": network_of(graph),
-        "epoch": epoch,
+        "epoch": term,
         "manifest": manifest_of(graph),
         "graph": graph.to_json(),
         "vnodes": vnodes,
@@ -115,14 +115,14 @@ async def allocate(
     /,
     *,
     by: str = BOSS,
-    epoch: int = 1,
+    term: int = 1,
     hosts: Mapping[str, str] | None = None,
     **changes: Any,
 ) -> pnode_pb2.AllocateReply:
     """Claims the network if need be, with `hosts` or all of it on one, and asks that one."""
     hosts = dict.fromkeys(vnodes, name) if hosts is None else hosts
-    claim = await claim_for(swarm, graph, epoch, by, hosts)
-    request = allocation(graph, vnodes, claim, epoch=epoch, **changes)
+    claim = await claim_for(swarm, graph, term, by, hosts)
+    request = allocation(graph, vnodes, claim, term=term, **changes)
     return await swarm.ask(name, request, by=by)
 
 
@@ -149,13 +149,13 @@ def training_input(
     array: Array,
     *,
     step: int = 1,
-    epoch: int = 1,
+    term: int = 1,
     **changes: Any,
 ) -> tuple[vnode_pb2.TrainRequest, Buffer]:
     """An activation or a network input for the slot of `vnode` that takes `source`; its bytes."""
     tensor, payload = encode(array)
     fields: dict[str, Any] = {
-        "id": vnode_pb2.StepId(network_id=network_of(graph), epoch=epoch, step=step),
+        "id": vnode_pb2.StepId(network_id=network_of(graph), epoch=term, step=step),
         "vnode": vnode,
         "direction": vnode_pb2.DIRECTION_FORWARD,
         "source": source,

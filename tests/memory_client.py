@@ -39,14 +39,14 @@ class MemorySession(ClientSession):
                 rows = [
                     control_pb2.MemberRow(
                         state="alive" if member.alive else "failed",
-                        advert=world.nodes[member.peer_id].advert(),
+                        advert=world.nodes[member.peer_id].member_record(),
                     )
                     for member in world.members()
                 ]
                 return control_pb2.MembersReply(members=rows)
             case control_pb2.PeerRequest():
                 node = world.nodes.get(request.peer_id)
-                return control_pb2.PeerReply(advert=None if node is None else node.advert())
+                return control_pb2.PeerReply(advert=None if node is None else node.member_record())
             case control_pb2.GetRecordsRequest():
                 held = [
                     records_pb2.HeldRecord(record=r.signed)
@@ -81,7 +81,7 @@ class MemorySession(ClientSession):
             hosts = [(record.content.host, "primary")]
             hosts += [(standby, "standby") for standby in record.content.standbys]
             rows += [
-                control_pb2.WhereIsRow(vnode=vnode, peer_id=host, epoch=record.epoch, role=role)
+                control_pb2.WhereIsRow(vnode=vnode, peer_id=host, epoch=record.term, role=role)
                 for host, role in hosts
             ]
         return rows

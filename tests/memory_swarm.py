@@ -101,8 +101,8 @@ class Node(ShellNode):
         result: T = await done
         return result
 
-    def advert(self) -> common_pb2.Signed:
-        advert = gossip_pb2.Advert(
+    def member_record(self) -> common_pb2.Signed:
+        member_record = gossip_pb2.Advert(
             peer_id=self.peer_id,
             incarnation=1,
             presence=gossip_pb2.PRESENCE_HERE,
@@ -116,7 +116,9 @@ class Node(ShellNode):
                 serving=self.host.serving,
             ),
         )
-        return self.keypair.sign(keys.ADVERT, advert.SerializeToString(deterministic=True))
+        return self.keypair.sign(
+            keys.MEMBER_RECORD, member_record.SerializeToString(deterministic=True)
+        )
 
     def members(self) -> Sequence[MemberView]:
         return self._swarm.members()

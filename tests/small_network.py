@@ -25,7 +25,7 @@ from p2pnet.v1 import orchestrator_pb2
 from p2pnet.vnode.state import model_digest
 
 SEED = 5
-CUT_EVERY = 3
+SNAPSHOT_EVERY = 3
 
 SMALL: dict[str, Any] = {
     "name": "small",
@@ -41,7 +41,7 @@ SMALL: dict[str, Any] = {
     "optimizer": {"type": "Adam", "lr": 0.01},
     "learning": "chain",
     "seed": SEED,
-    "cut_every": CUT_EVERY,
+    "cut_every": SNAPSHOT_EVERY,
 }
 
 
@@ -99,7 +99,7 @@ async def submit(
     """Submits the small network to a peer; by default it is spread over all hosts."""
     graph = small_graph(**changes)
     if hosts_min is None:
-        hosts_min = min(len(await session.hosting_adverts()), len(units_of(graph)))
+        hosts_min = min(len(await session.hosting_member_records()), len(units_of(graph)))
     terms = Terms(hosts_min=hosts_min)
     return await session.submit(graph, keypair_of("owner"), {}, orchestrator, terms)
 

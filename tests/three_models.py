@@ -82,7 +82,7 @@ def plainly_trained(
     micro_batches: int = 1,
     clip_norm: float = 0.0,
     ragged: int = RAGGED_STEP,
-    lanes: int = 1,
+    shards: int = 1,
 ) -> tuple[dict[str, Array], list[float]]:
     """The state_dict and the losses: one process, one thread, one autograd graph a micro-batch.
 
@@ -104,12 +104,12 @@ def plainly_trained(
                 loss = loss * (len(x) / len(batch[0]))
                 loss.backward()  # type: ignore[no-untyped-call]
                 total += float(loss.detach())
-                if lanes > 1 and (part + 1) % (micro_batches // lanes) == 0:
+                if shards > 1 and (part + 1) % (micro_batches // shards) == 0:
                     sums.append([weight.grad for weight in model.parameters()])
                     updates.zero_grad()
-            if lanes > 1:
+            if shards > 1:
                 for weight, *parts_of in zip(model.parameters(), *sums, strict=True):
-                    pairs = [sum(parts_of[i : i + 2][1:], parts_of[i]) for i in range(0, lanes, 2)]
+                    pairs = [sum(parts_of[i : i + 2][1:], parts_of[i]) for i in range(0, shards, 2)]
                     weight.grad = sum(pairs[1:], pairs[0])
             if clip_norm:
                 nn.utils.clip_grad_norm_(model.parameters(), clip_norm)

@@ -128,7 +128,7 @@ class _Peer:
         }
 
     def _train(
-        self, model: nn.Module, shape: list[int], classes: int, samples: int, lanes: int
+        self, model: nn.Module, shape: list[int], classes: int, samples: int, shards: int
     ) -> float:
         """Seconds for the steps after the first ones."""
         model.to(self._device)
@@ -140,7 +140,7 @@ class _Peer:
                 began = time.perf_counter()
             optimizer.zero_grad()
             x, y = (torch.from_numpy(array).to(self._device) for array in batch)
-            for x_part, y_part in zip(x.tensor_split(lanes), y.tensor_split(lanes), strict=True):
+            for x_part, y_part in zip(x.tensor_split(shards), y.tensor_split(shards), strict=True):
                 scores = model(x_part).flatten(0, -2)
                 loss = nn.functional.cross_entropy(scores, y_part.flatten())
                 (loss * (len(x_part) / samples)).backward()  # type: ignore[no-untyped-call]

@@ -109,7 +109,7 @@ def _record(number: int) -> common_pb2.Signed:
         _AUTHOR,
         _key(number),
         NETWORK,
-        epoch=1,
+        term=1,
         sequence=clock.wall_ms(),
         ttl_s=3600,
         issued_at_ms=clock.wall_ms(),

@@ -16,9 +16,9 @@ from benchmarks.runtime.steps import mean_s
 
 BATCH, TEXTS = 256, 4
 STEPS = 100  # several times as many as between two checks
-CUT_EVERY = 20  # the default, with which one step in 20 is checked at least
+SNAPSHOT_EVERY = 20  # the default, with which one step in 20 is checked at least
 UNCHECKED = "unchecked"
-COPIES = {"replicas": 2, "cut_every": CUT_EVERY}
+COPIES = {"replicas": 2, "cut_every": SNAPSHOT_EVERY}
 
 
 def measure(directory: Path, run: Run) -> Found:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.processes import Process, Processes
 from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
-from benchmarks.runtime.nodes import CUT_EVERY, SGD, WIDTH, Swarm, chain_of, on_core
+from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of, on_core
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
@@ -52,7 +52,7 @@ def measure(directory: Path, run: Run) -> Found:
         for swarm, more in ((one, {}), (two, SHARED)):
             layers, activation = int(str(CHAIN["layers"])), str(CHAIN["activation"])
             swarm.submit(chain_of("mlp", layers, activation=activation, optimizer=SGD, **more))
-            settings = {"batch_max": TEXTS, "cut_every": CUT_EVERY, **more}
+            settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **more}
             swarm.client.ask("submit_language", 120.0, name="text", settings=settings)
         ranks = [_ddp(processes, rank, directory / "ddp") for rank in range(2)]
         for _ in range(run.rounds):

@@ -26,9 +26,9 @@ from benchmarks.runtime import experts
 from benchmarks.runtime.lines import HIVEMIND, P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import (
     ADAM,
-    CUT_EVERY,
     SAMPLES,
     SGD,
+    SNAPSHOT_EVERY,
     WIDTH,
     Experts,
     Swarm,
@@ -95,7 +95,7 @@ def network_of(name: str, kind: str, **more: Any) -> dict[str, Any]:
         "nodes": _FFN if kind == "ffn" else [_linear("fc", WIDTH, WIDTH)],
         "loss": {"id": "loss", "type": "GivenGradient"},
         "experts": "train",
-        "cut_every": CUT_EVERY,
+        "cut_every": SNAPSHOT_EVERY,
         **more,
     }
 

@@ -15,7 +15,7 @@ from benchmarks.runtime.copies import TEXTS, Rates
 from benchmarks.runtime.home_lines import AtHome, HomeLines, Speed
 from benchmarks.runtime.lines import Found, Goal, Line, Run, over
 from benchmarks.runtime.models import DISTILGPT2, GPT2, SMOL, checkpoint
-from benchmarks.runtime.nodes import CUT_EVERY
+from benchmarks.runtime.nodes import SNAPSHOT_EVERY
 from benchmarks.runtime.steps import mean_s
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
@@ -50,12 +50,12 @@ def measure_training(directory: Path, run: Run) -> Found:
         wide = AtHome(processes, directory / "wide", internet, [Speed()] * 2)
         narrow = AtHome(processes, directory / "narrow", internet, [Speed()] * 2, memory=_NARROW)
         for turn in range(run.rounds):
-            by_lanes = {
-                lanes: _train(one, f"text{turn}-{lanes}", {"lanes": lanes}, texts)[0]
-                for lanes in (1, 2)
+            by_shards = {
+                shards: _train(one, f"text{turn}-{shards}", {"lanes": shards}, texts)[0]
+                for shards in (1, 2)
             }
             for number, (name, has_room, settings, _) in enumerate(_TRAININGS):
-                alone[name].append(by_lanes[settings.get("lanes", 1)])
+                alone[name].append(by_shards[settings.get("lanes", 1)])
                 swarm = wide if has_room else narrow
                 rate, foretold, placed[name] = _train(
                     swarm, f"text{turn}-{number}", settings, texts
@@ -210,7 +210,7 @@ def _train(
     swarm: AtHome, name: str, settings: dict[str, Any], texts: int
 ) -> tuple[float, float, int]:
     """Samples of the transformer a second, measured and forecast, and how many hosts it has."""
-    settings = {"batch_max": TEXTS, "cut_every": CUT_EVERY, **settings}
+    settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **settings}
     made = swarm.client.ask("submit_language", 120.0, name=name, settings=settings)
     rate = texts / mean_s(swarm.client, name, texts, _STEPS, _WARM)
     used: int = swarm.client.ask("used", name=name)["hosts"]

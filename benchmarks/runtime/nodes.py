@@ -118,14 +118,14 @@ def chain_of(
             **({"group": f"g{groups - 1}"} if groups else {}),
         },
         "optimizer": optimizer or SGD,
-        "cut_every": CUT_EVERY,
+        "cut_every": SNAPSHOT_EVERY,
         **more,
     }
 
 
 SGD = {"type": "SGD", "lr": 1e-3}
 ADAM = {"type": "Adam", "lr": 1e-3}
-CUT_EVERY = 1000  # what it is compared with commits nothing while it is measured
+SNAPSHOT_EVERY = 1000  # what it is compared with commits nothing while it is measured
 
 
 class Experts:

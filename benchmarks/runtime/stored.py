@@ -27,7 +27,7 @@ import p2pnet
 from benchmarks.processes import Processes
 from benchmarks.runtime.copies import Pinned, Rates
 from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
-from benchmarks.runtime.nodes import CUT_EVERY, SGD, WIDTH, chain_of
+from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, chain_of
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.datasets import batches
 from p2pnet.storage.blob_store import open_state
@@ -51,7 +51,7 @@ def measure(directory: Path, run: Run) -> Found:
         obstore.put(open_bucket(bucket)._store, "data.npz", (directory / "data.npz").read_bytes())
         swarm = Pinned(processes, directory, 2)
         swarm.submit(chain_of("read", 2, optimizer=SGD))
-        for every in (COMMITTED, CUT_EVERY):
+        for every in (COMMITTED, SNAPSHOT_EVERY):
             spec = chain_of(f"mlp-{every}", 8, activation="ReLU", optimizer=SGD)
             swarm.submit({**spec, "cut_every": every})
             mean_s(swarm.client, f"mlp-{every}", BATCH, run.size(COMMITTED, 1))
@@ -69,7 +69,7 @@ def measure(directory: Path, run: Run) -> Found:
                 for where, ref in sources.items():
                     read[where].append(_trained(network, client.samples(ref)))
         for _ in range(run.rounds):
-            for who, every in ((P2PNET, COMMITTED), (SELDOM, CUT_EVERY)):
+            for who, every in ((P2PNET, COMMITTED), (SELDOM, SNAPSHOT_EVERY)):
                 seconds = mean_s(swarm.client, f"mlp-{every}", BATCH, run.size(3 * COMMITTED, 1))
                 commits[who].append(BATCH / seconds)
             _states(written["directory"], f"file://{directory}/states", _write_plainly)

@@ -30,7 +30,7 @@ _SIGNATURE_BYTES = 64
 PEER_ID_CHARS_MAX = 64
 
 # Signature domains: a signature for one is invalid in all others.
-ADVERT = b"p2pnet/v1/advert"
+MEMBER_RECORD = b"p2pnet/v1/advert"
 ACCUSATION = b"p2pnet/v1/accusation"
 RECORD = b"p2pnet/v1/record"
 ACCEPTANCE = b"p2pnet/v1/acceptance"

@@ -33,7 +33,7 @@ from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import PROTOCOL as GOSSIP
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import KNOWN_MAX, Known, recalled
-from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import ConnectionChange, Network, PeerInfo
 from p2pnet.records.keyspace import record_key
@@ -209,8 +209,8 @@ class Joining:
         self._now = now
         self._wall_ms = wall_ms
         self._client = client
-        self._known: dict[str, OpenAdvert] = {}
-        self._left: dict[str, OpenAdvert] = {}  # during this run
+        self._known: dict[str, MemberRecord] = {}
+        self._left: dict[str, MemberRecord] = {}  # during this run
         self._bootstrap: list[str] = []
         self._reached: dict[str, None] = {}
         self._introduced: dict[str, Sequence[OpenIntroduction]] = {}  # last found, by way in
@@ -226,9 +226,13 @@ class Joining:
     def recall(self, known: Sequence[Known]) -> None:
         """Lists the members of the last run, and tries them."""
         ours = self._network.peer_id
-        self._known = {k.advert.peer_id: k.advert for k in known if k.advert.peer_id != ours}
+        self._known = {
+            k.member_record.peer_id: k.member_record
+            for k in known
+            if k.member_record.peer_id != ours
+        }
         now, wall_ms = self._now(), self._wall_ms()
-        self._gossip.recall(recalled(k, now, wall_ms) for k in known if not k.advert.left)
+        self._gossip.recall(recalled(k, now, wall_ms) for k in known if not k.member_record.left)
 
     def start_from(self, bootstrap: Sequence[str]) -> None:
         """Replaces the bootstrap peers: multiaddrs with /p2p/."""
@@ -302,7 +306,7 @@ class Joining:
         alive = [m for m in self._gossip.members() if m.state.live]
         for member in self._rng.sample(alive, min(len(alive), REFRESH_PEERS)):
             if member.peer_id != self._network.peer_id:
-                self._see(member.advert)
+                self._see(member.member_record)
 
     async def _keep_fresh(self) -> None:
         while True:
@@ -338,9 +342,9 @@ class Joining:
         await self._rendezvous.join_through(addr, DIAL_TIMEOUT_S)
 
     async def _revisit(self, peer_id: str) -> None:
-        if (advert := self._left.get(peer_id) or self._known.get(peer_id)) is None:
+        if (member_record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
             raise UnreachableError("others have left since")
-        addrs = advert.addrs
+        addrs = member_record.addrs
         await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
         await self._gossip.sync_with(peer_id)
         await self._dht.meet(peer_id, addrs)
@@ -420,21 +424,25 @@ class Joining:
         if change.peer_id == self._network.peer_id:
             return
         if change.new.live:
-            self._see(change.advert)
+            self._see(change.member_record)
             self._report_neighbour(change.peer_id)
         else:
             self._dht.gone(change.peer_id)
-            if change.advert.left and not self._client and not change.advert.capabilities.relays:
+            if (
+                change.member_record.left
+                and not self._client
+                and not change.member_record.capabilities.relays
+            ):
                 # The membership looks for failed members only, and one that returns cannot dial
                 # a node behind NAT.
-                keep_latest(self._left, change.peer_id, change.advert, KNOWN_MAX)
+                keep_latest(self._left, change.peer_id, change.member_record, KNOWN_MAX)
                 self._wake.set()
             if self._greeted == change.peer_id:
                 self._greeted = ""
 
-    def _see(self, advert: OpenAdvert) -> None:
-        hidden = bool(advert.capabilities.relays)
-        self._dht.seen(advert.peer_id, advert.addrs, hidden=hidden)
+    def _see(self, member_record: MemberRecord) -> None:
+        hidden = bool(member_record.capabilities.relays)
+        self._dht.seen(member_record.peer_id, member_record.addrs, hidden=hidden)
 
     def _connection_changed(self, change: ConnectionChange) -> None:
         if change.connected:

@@ -193,7 +193,7 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
 
 def _vnode_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
     for vnode in vnodes:
-        lanes = {peer: _lanes(numbers) for peer, numbers in vnode["lanes"].items()}
+        lanes = {peer: _shards(numbers) for peer, numbers in vnode["lanes"].items()}
         first = vnode["peer_id"]
         yield f"  {vnode['vnode']:16} {first}  step {vnode['step']}{lanes.get(first, '')}"
         for copy in vnode["standbys"]:
@@ -243,7 +243,7 @@ def _unless_lost(ask: Callable[[], T]) -> T | None:
         return None
 
 
-def _lanes(numbers: list[int]) -> str:
+def _shards(numbers: list[int]) -> str:
     return f", lane{'s' if numbers[1:] else ''} {' '.join(map(str, numbers))}"
 
 

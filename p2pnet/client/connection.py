@@ -112,14 +112,18 @@ class Connection(Transfers):
 
     async def hosting(self) -> list[str]:
         """The peer ids of live members that host VNodes, in the node's order."""
-        return [advert.peer_id for advert in await self.hosting_adverts()]
+        return [member_record.peer_id for member_record in await self.hosting_member_records()]
 
-    async def hosting_adverts(self) -> list[gossip_pb2.Advert]:
+    async def hosting_member_records(self) -> list[gossip_pb2.Advert]:
         """The adverts of those members."""
-        alive = await self.live_adverts()
-        return [advert for advert in alive if advert.grpc_targets and advert.capabilities.hosting]
+        alive = await self.live_member_records()
+        return [
+            member_record
+            for member_record in alive
+            if member_record.grpc_targets and member_record.capabilities.hosting
+        ]
 
-    async def live_adverts(self) -> list[gossip_pb2.Advert]:
+    async def live_member_records(self) -> list[gossip_pb2.Advert]:
         """The adverts of all live members."""
         rows = [row for row in await self.members() if row.state == "alive"]
         return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
@@ -130,9 +134,9 @@ class Connection(Transfers):
             reply = await self.ask_node(control_pb2.PeerRequest(peer_id=peer_id))
             if not reply.HasField("advert"):
                 raise UnreachableError(f"the local node does not know peer {short(peer_id)}")
-            advert = gossip_pb2.Advert.FromString(reply.advert.payload)
+            member_record = gossip_pb2.Advert.FromString(reply.advert.payload)
             self._contacts[peer_id] = PeerContact(
-                peer_id, tuple(advert.grpc_targets), advert.grpc_certificate
+                peer_id, tuple(member_record.grpc_targets), member_record.grpc_certificate
             )
         return self._contacts[peer_id]
 

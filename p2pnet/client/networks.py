@@ -63,9 +63,9 @@ class NetworkInfo:
     name: str
     orchestrator: str
     vnodes: tuple[str, ...]
-    epoch: int
+    term: int
     state_url: str
-    keepers: tuple[str, ...] = ()
+    log_replicas: tuple[str, ...] = ()
     manifest: common_pb2.Signed | None = None
     charter: str = ""
     release: records_pb2.Release | None = None
@@ -122,7 +122,7 @@ class Networks(Connection):
         found: dict[str, NetworkInfo] = {}
         for info in await self._records(name):
             known = found.get(info.network_id)
-            if known is None or known.epoch < info.epoch:
+            if known is None or known.term < info.term:
                 found[info.network_id] = info
         for log in () if found else (await kept_logs(self, name)).values():
             with suppress(RemoteError):
@@ -137,7 +137,7 @@ class Networks(Connection):
     def newest(self, network: NetworkInfo) -> NetworkInfo:
         """The network as it was last located, if that is newer than `network`."""
         located = self._located.get(network.network_id, network)
-        return located if located.epoch > network.epoch else network
+        return located if located.term > network.term else network
 
     async def locate(self, network: NetworkInfo) -> NetworkInfo:
         """The network with its present orchestrator.
@@ -154,10 +154,13 @@ class Networks(Connection):
         except P2PNetError as error:
             logger.info("no record of network %s: %s", network.name, error)
             records = [network]
-        newest = max(records, key=lambda info: info.epoch)
+        newest = max(records, key=lambda info: info.term)
         asked: dict[str, None] = {}
-        names = [info.orchestrator for info in records] + [*newest.keepers, *network.keepers]
-        if not newest.keepers:
+        names = [info.orchestrator for info in records] + [
+            *newest.log_replicas,
+            *network.log_replicas,
+        ]
+        if not newest.log_replicas:
             names += await self._some_hosts(newest)
         leases: list[tuple[int, str]] = []
         closed: list[RefusedError] = []
@@ -179,8 +182,8 @@ class Networks(Connection):
                 elif lease.refusal.host:
                     names.append(lease.refusal.host)
         if leases:
-            epoch, peer = max(leases)
-            found = replace(newest, orchestrator=peer, epoch=epoch)
+            term, peer = max(leases)
+            found = replace(newest, orchestrator=peer, term=term)
             keep_latest(self._located, network.network_id, found, NETWORKS_MAX)
             return found
         # A single peer may lie, so if several were asked, two must agree.
@@ -405,9 +408,9 @@ def _info_of(log: KeptLog, history: History) -> NetworkInfo:
         log.name,
         history.orchestrator,
         tuple(history.placement),
-        history.epoch,
+        history.term,
         "" if charter is None else charter.state_url,
-        log.keepers,
+        log.log_replicas,
         history.manifest,
     )
 

@@ -32,30 +32,32 @@ class KeptLog:
 
     network_id: str
     name: str
-    keepers: tuple[str, ...]
+    log_replicas: tuple[str, ...]
     tellers: tuple[str, ...]
     away: tuple[str, ...]  # the keepers that are not here
 
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The keepers that are away, if the others are too few to go on."""
-        here = len(self.keepers) - len(self.away)
-        return self.away if here < majority(self.keepers) else ()
+        here = len(self.log_replicas) - len(self.away)
+        return self.away if here < majority(self.log_replicas) else ()
 
     def sentence(self) -> str:
         """Why nobody can go on with it."""
-        missing = majority(self.keepers) - (len(self.keepers) - len(self.away))
+        missing = majority(self.log_replicas) - (len(self.log_replicas) - len(self.away))
         return (
-            f"{missing} more of the {len(self.keepers)} peers that keep its log must come back "
+            f"{missing} more of the {len(self.log_replicas)} replicas of its log must come back "
             f"first: {', '.join(map(short, self.away))}"
         )
 
 
 async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog]:
     """The logs that members keep, by network id; `name`: only of networks with that name or id."""
-    adverts = await connection.live_adverts()
-    alive = {advert.peer_id for advert in adverts}
-    asked = dict.fromkeys(advert.peer_id for advert in adverts if advert.grpc_targets)
+    member_records = await connection.live_member_records()
+    alive = {member_record.peer_id for member_record in member_records}
+    asked = dict.fromkeys(
+        member_record.peer_id for member_record in member_records if member_record.grpc_targets
+    )
     if name:
         info = await connection.info()
         near = [info.peer_id] if info.peer_id in asked else []
@@ -78,7 +80,7 @@ async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog
         rows.sort(key=lambda row: -row[0].next_slot)
         most = rows[0][0]
         if not most.closed:
-            away = tuple(keeper for keeper in most.keepers if keeper not in alive)
+            away = tuple(log_replica for log_replica in most.keepers if log_replica not in alive)
             tellers = tuple(teller for _, teller in rows)
             found[network_id] = KeptLog(network_id, most.name, tuple(most.keepers), tellers, away)
     return found
@@ -105,12 +107,12 @@ def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:
         name=log.name,
         state="waiting",
         detail=log.sentence(),
-        epoch=history.epoch,
+        epoch=history.term,
         step=step,
         committed_step=step,
         orchestrator=history.orchestrator,
         locations=[
-            pnode_pb2.Location(vnode=vnode, host=host, epoch=history.epoch, standby=standby)
+            pnode_pb2.Location(vnode=vnode, host=host, epoch=history.term, standby=standby)
             for vnode, host, standby in where
         ],
         states=None if commit is None else commit.states,

@@ -25,7 +25,7 @@ from p2pnet.client.replicated_logs import ASKED_MAX, kept_logs
 from p2pnet.client.training.orchestrator_link import is_another
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.log.replication.quorum import first_keepers
+from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, network_id_of, new_manifest
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 SUBMIT_TIMEOUT_S = 65.0
 DESCRIBE_TIMEOUT_S = 5.0
 ORCHESTRATORS_TRIED = 4
-CUT_TIMEOUT_S = 65.0
+SNAPSHOT_TIMEOUT_S = 65.0
 PLAN_TIMEOUT_S = 60.0
 SHARE_TIMEOUT_S = 10.0
 RECLAIM_TIMEOUT_S = 5.0
@@ -120,9 +120,13 @@ class Session(Networks):
         taken = await self.look_up(graph.name)
         if taken is not None:
             raise name_taken(taken)
-        adverts = await self.hosting_adverts()
-        alive = [advert.peer_id for advert in adverts]
-        relayed = [advert.peer_id for advert in adverts if advert.capabilities.relays]
+        member_records = await self.hosting_member_records()
+        alive = [member_record.peer_id for member_record in member_records]
+        relayed = [
+            member_record.peer_id
+            for member_record in member_records
+            if member_record.capabilities.relays
+        ]
         candidates = await self._candidates(graph.name, alive, orchestrator, terms)
         chosen, url = await self._describe_first(candidates, orchestrator)
         state_url = url if state_url is None else state_url
@@ -136,30 +140,33 @@ class Session(Networks):
             await self._check_fit(graph)
         # Two machines have one keeper: it is the orchestrator, so that the other one may die.
         first = terms.allow or ([chosen] if len(alive) == 2 else ())
-        keepers = first_keepers(graph.name, alive, first, relayed)
+        log_replicas = first_log_replicas(graph.name, alive, first, relayed)
         manifest = new_manifest(
             owner,
             graph,
             terms,
-            keepers=keepers,
+            log_replicas=log_replicas,
             state_url=state_url,
             now_ms=wall_ms(),
             nonce=os.urandom(16),
         )
         network_id = network_id_of(manifest)
         me = await self.info()
-        adverts.sort(key=lambda advert: advert.peer_id != me.peer_id)  # no line is nearer
+        # no line is nearer
+        member_records.sort(key=lambda member_record: member_record.peer_id != me.peer_id)
         guarded = graph.access.export != ANYONE and not state_url  # a store has its own rights
         later: list[str] = []
         size_bytes = sum(node.param_bytes for node in graph.nodes)
         if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
-            later = await self._willing_to_copy(network_id, [it.peer_id for it in adverts[1:]])
+            later = await self._willing_to_copy(
+                network_id, [it.peer_id for it in member_records[1:]]
+            )
         if kept and not state_url:
             await self._share(network_id, list(kept.values()), alive)
         shipped = await self._store_states(
             manifest,
             states,
-            adverts,
+            member_records,
             state_url,
             guarded=guarded,
             copies=1 if later else BLOB_COPIES,
@@ -168,7 +175,7 @@ class Session(Networks):
         if after_upload is not None:
             await after_upload()
         info = NetworkInfo(
-            network_id, graph.name, chosen, graph.vnodes(), 0, state_url, keepers, manifest
+            network_id, graph.name, chosen, graph.vnodes(), 0, state_url, log_replicas, manifest
         )
         request = orchestrator_pb2.SubmitRequest(
             manifest=manifest, graph=graph.to_json(), states=kept, step=step
@@ -212,9 +219,15 @@ class Session(Networks):
         In a large swarm it asks the `first` and the busiest. The others do so later, as do those
         that are off.
         """
-        adverts = [advert for advert in await self.live_adverts() if advert.grpc_targets]
-        adverts.sort(key=lambda advert: -advert.capabilities.vnodes)
-        asked = dict.fromkeys((*first, *(advert.peer_id for advert in adverts)))
+        member_records = [
+            member_record
+            for member_record in await self.live_member_records()
+            if member_record.grpc_targets
+        ]
+        member_records.sort(key=lambda member_record: -member_record.capabilities.vnodes)
+        asked = dict.fromkeys(
+            (*first, *(member_record.peer_id for member_record in member_records))
+        )
         request = vnode_pb2.ReclaimRequest(network_id=network_id)
         with suppress(TimeoutError):
             async with asyncio.timeout(RECLAIM_TIMEOUT_S):
@@ -235,14 +248,14 @@ class Session(Networks):
             try:
                 reply = await self.call(peer_id, request, timeout_s=SUBMIT_TIMEOUT_S)
                 raise_refusal(reply)
-                return replace(info, orchestrator=peer_id, epoch=reply.epoch)
+                return replace(info, orchestrator=peer_id, term=reply.epoch)
             except UnreachableError as error:
                 problem = error
             except RefusedError as error:
                 if error.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
                     # An earlier candidate, or its successor, has claimed the network: use that.
                     status = await self.status(info)
-                    return replace(info, orchestrator=status.orchestrator, epoch=status.epoch)
+                    return replace(info, orchestrator=status.orchestrator, term=status.epoch)
                 if not is_another(error.code):
                     if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
                         await self.reclaim(info.network_id, _holders(request.states))
@@ -276,9 +289,11 @@ class Session(Networks):
 
         Of the busiest members, if there are many.
         """
-        adverts = await self.hosting_adverts()
-        adverts.sort(key=lambda advert: (-advert.capabilities.vnodes, advert.peer_id))
-        asked = [advert.peer_id for advert in adverts[:ASKED_MAX]]
+        member_records = await self.hosting_member_records()
+        member_records.sort(
+            key=lambda member_record: (-member_record.capabilities.vnodes, member_record.peer_id)
+        )
+        asked = [member_record.peer_id for member_record in member_records[:ASKED_MAX]]
         hosts: dict[str, list[str]] = {}
         for peer_id, reply in (await ask_each(asked, self._describe)).items():
             for network_id in dict.fromkeys(row.network_id for row in reply.vnodes):
@@ -435,7 +450,7 @@ class Session(Networks):
         return await self.ask(
             network,
             orchestrator_pb2.CommitRequest(network_id=network.network_id),
-            timeout_s=CUT_TIMEOUT_S,
+            timeout_s=SNAPSHOT_TIMEOUT_S,
         )
 
     async def fetch(self, ref: common_pb2.BlobRef, state_url: str) -> bytes:

@@ -37,7 +37,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.features.governance.list_store_shell import ListKeeper
+from p2pnet.features.governance.list_store_shell import ListStoreShell
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
 from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, open_record
@@ -97,10 +97,10 @@ class Dht:
         self._replies: dict[int, Message | MalformedError | None] = {}
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else Numbering(keypair)
-        self.lists: ListKeeper | None = None
+        self.lists: ListStoreShell | None = None
         if keypair is not None:
             known = self._core.local.lists
-            self.lists = ListKeeper(self, known, keypair, lists, rng=rng, wall_ms=wall_ms)
+            self.lists = ListStoreShell(self, known, keypair, lists, rng=rng, wall_ms=wall_ms)
         self._answered = 0
         self._carrier = Carrier(
             network,

@@ -71,7 +71,7 @@ def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_
         out.marks.add(
             key=mark.key,
             author=mark.author,
-            epoch=mark.epoch,
+            epoch=mark.term,
             sequence=mark.sequence,
             age_ms=_up_ms(mark.age_s),
             source=mark.source,
@@ -147,7 +147,7 @@ def _parts(kept: pb.KeptStore, wall_ms: Callable[[], int], at_once: int) -> Iter
                     lists.append((record.content, source))
                 dropped["a record that has expired"] += 1
                 marks.append(
-                    Mark(record.key, record.author, record.epoch, record.sequence, record.age_s,
+                    Mark(record.key, record.author, record.term, record.sequence, record.age_s,
                          source, record.subject)
                 )  # fmt: skip
         yield Held(records, marks, hints[::-1], tuple(lists), +dropped)

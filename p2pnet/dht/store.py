@@ -228,7 +228,7 @@ class Mark:
 
     key: bytes
     author: str
-    epoch: int
+    term: int
     sequence: int
     age_s: float
     source: str
@@ -254,7 +254,7 @@ class _Entry:
     @property
     def past(self) -> _Past:
         record = self.record
-        return _Past((record.epoch, record.sequence), self.born, record.subject)
+        return _Past((record.term, record.sequence), self.born, record.subject)
 
 
 _Place = tuple[int, bytes, str]  # distance from us, key, author
@@ -341,12 +341,12 @@ class RecordStore:
         for record in records:
             held = self._entries.get(record.key, {}).get(record.author)
             past = held.past if held else self._marks.get((record.key, record.author)) or _NEVER
-            if (record.epoch, record.sequence) == past.rank:
+            if (record.term, record.sequence) == past.rank:
                 record = replace(record, age_s=max(record.age_s, now - past.born))
-            if (record.epoch, record.sequence) >= past.rank and 0 <= record.age_s < record.ttl_s:
+            if (record.term, record.sequence) >= past.rank and 0 <= record.age_s < record.ttl_s:
                 good.append(record)
         for record in good:
-            self._fence(record.key, record.subject, record.epoch, source)
+            self._fence(record.key, record.subject, record.term, source)
         return [record for record in good if not self._is_over(record)]
 
     def get(self, key: bytes, now: float) -> list[OpenRecord]:
@@ -373,8 +373,8 @@ class RecordStore:
 
     def remember(self, mark: Mark, now: float) -> None:
         """Restores a mark from before a restart."""
-        self._fence(mark.key, mark.subject, mark.epoch, mark.source)
-        at, rank = (mark.key, mark.author), (mark.epoch, mark.sequence)
+        self._fence(mark.key, mark.subject, mark.term, mark.source)
+        at, rank = (mark.key, mark.author), (mark.term, mark.sequence)
         known = (self._marks.get(at) or _NEVER).rank
         if rank > known and mark.author not in self._entries.get(mark.key, {}):
             self.changes += 1
@@ -423,12 +423,12 @@ class RecordStore:
         """Whether a newer claim than the record's is known."""
         if record.subject is None:
             return False
-        return record.epoch < (self._fences.get((record.key, record.subject)) or 0)
+        return record.term < (self._fences.get((record.key, record.subject)) or 0)
 
-    def _fence(self, key: bytes, subject: str | None, epoch: int, source: str) -> None:
-        if subject is None or epoch <= (self._fences.get((key, subject)) or 0):
+    def _fence(self, key: bytes, subject: str | None, term: int, source: str) -> None:
+        if subject is None or term <= (self._fences.get((key, subject)) or 0):
             return
-        self._fences.put((key, subject), epoch, source)
+        self._fences.put((key, subject), term, source)
         for entry in list(self._entries.get(key, {}).values()):
             if self._is_over(entry.record):
                 self._evict(key, entry.record.author)

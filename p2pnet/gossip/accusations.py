@@ -54,8 +54,8 @@ class Watchers:
         """
         addr = self._seen_at.get(peer_id, "")
         entry = self._roster.get(peer_id)
-        if entry is not None and (not addr or entry.advert.capabilities.relays):
-            addr = next(iter(entry.advert.addrs), addr)
+        if entry is not None and (not addr or entry.member_record.capabilities.relays):
+            addr = next(iter(entry.member_record.addrs), addr)
         return self._group_of(peer_id, addr)
 
     def observers(self, peer_id: str) -> list[str]:

@@ -14,7 +14,7 @@ from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import depth_for
 from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.messages import Kinds, Message, Packer, Summary
-from p2pnet.gossip.statements import OpenAccusation, OpenAdvert, build_accusation, raw_of
+from p2pnet.gossip.statements import MemberRecord, OpenAccusation, build_accusation, raw_of
 from p2pnet.gossip.vivaldi import Coordinates
 
 
@@ -76,7 +76,7 @@ class Pending:
         probe = purpose in (Purpose.PROBE, Purpose.INQUIRY)
         timeout_s = self._config.probe_timeout_s if probe else self._config.request_timeout_s
         entry = self._table.roster.get(peer_id)
-        return ev.Send(rpc_id, peer_id, entry.advert.addrs if entry else (), data, timeout_s)
+        return ev.Send(rpc_id, peer_id, entry.member_record.addrs if entry else (), data, timeout_s)
 
     def ended(self, rpc_id: int) -> Asked | None:
         """Removes a request that was answered or failed; None if there is no such request."""
@@ -93,7 +93,7 @@ class Pending:
 # News on probes and answers is chosen by `Packer`.
 
 _BURST = 5.0
-_ADVERTS_A_S = 1.0
+_RECORDS_PER_S = 1.0
 _TOLD_MAX = 4096
 
 
@@ -127,7 +127,7 @@ class News(Sender):
         self._allowed: dict[str, tuple[float, float]] = {}
         self.push_at: float | None = None  # when `push` must be called next
 
-    def spread(self, statement: OpenAdvert | OpenAccusation, now: float) -> None:
+    def spread(self, statement: MemberRecord | OpenAccusation, now: float) -> None:
         """Spreads a new statement."""
         if self._client or not self._may_tell(statement, now):
             return
@@ -135,13 +135,13 @@ class News(Sender):
         if self.push_at is None:
             self.push_at = max(now, self._pushed_at + self._config.push_interval_s)
 
-    def _may_tell(self, statement: OpenAdvert | OpenAccusation, now: float) -> bool:
+    def _may_tell(self, statement: MemberRecord | OpenAccusation, now: float) -> bool:
         # A peer that signs new adverts all the time must not keep everybody busy: those not
         # spread now are found by the next comparison of digests.
         if isinstance(statement, OpenAccusation):
             return True
         left, at = self._allowed.get(statement.peer_id, (_BURST, now))
-        left = min(_BURST, left + _ADVERTS_A_S * (now - at))
+        left = min(_BURST, left + _RECORDS_PER_S * (now - at))
         may = left >= 1.0
         keep_latest(self._allowed, statement.peer_id, (left - may, now), _TOLD_MAX)
         return may
@@ -218,7 +218,9 @@ class Syncing(Sender):
             if index < buckets and (index - summary.first) % buckets < span
         ]
         rest = self._packer.missing_statements(
-            summary.depth, told, {raw_of(s) for s in (*message.adverts, *message.accusations)}
+            summary.depth,
+            told,
+            {raw_of(s) for s in (*message.member_records, *message.accusations)},
         )
         if rest is not None:
             effects.append(self._pending.send(Purpose.REST, asked.peer_id, rest, now))
@@ -248,7 +250,7 @@ class Accuser(Sender):
         if member is None:
             return []
         accusation = build_accusation(
-            self._keypair, peer_id, incarnation=member.advert.incarnation, failed=failed
+            self._keypair, peer_id, incarnation=member.member_record.incarnation, failed=failed
         )
         changes = self._table.add_accusation(accusation, now)
         if changes is None:

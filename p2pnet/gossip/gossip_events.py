@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from p2pnet.base.core import Tick
-from p2pnet.gossip.statements import Capabilities, OpenAdvert
+from p2pnet.gossip.statements import Capabilities, MemberRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ class Member:
 
     peer_id: str
     state: State
-    advert: OpenAdvert
+    member_record: MemberRecord
     since: float
 
 
@@ -189,7 +189,7 @@ class MemberChanged:
     peer_id: str
     old: State | None
     new: State
-    advert: OpenAdvert
+    member_record: MemberRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from p2pnet.errors import MalformedError, RemoteError, UnreachableError, Version
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import NO_MESSAGE
-from p2pnet.gossip.statements import Capabilities, OpenAdvert, Versions
+from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import ConnectionChange, Network, copy_of_us
 from p2pnet.v1 import common_pb2
@@ -117,12 +117,12 @@ class Gossip:
                 return
         raise UnreachableError(f"peer {short(peer_id)} did not send its list of members")
 
-    async def advert_received(self, peer_id: str, advert: common_pb2.Signed) -> None:
+    async def member_record_received(self, peer_id: str, member_record: common_pb2.Signed) -> None:
         """A peer sent its advert by another way than gossip."""
         news = pb.GossipMessage(
             versions=common_pb2.VersionRange(min=Versions().min, max=Versions().max),
             kind=pb.GossipMessage.KIND_NEWS,
-            adverts=[advert],
+            adverts=[member_record],
         )
         await self._serve(peer_id, news.SerializeToString())
 
@@ -157,10 +157,10 @@ class Gossip:
         """One member, or None."""
         return self._core.member(peer_id) or self._recall(peer_id)
 
-    def advert_of(self, peer_id: str) -> OpenAdvert | None:
+    def member_record_of(self, peer_id: str) -> MemberRecord | None:
         """A member's newest advert, or None; our own for our own peer id."""
         member = self.member(peer_id)
-        return member.advert if member else None
+        return member.member_record if member else None
 
     def round_trip_s(self, a: str, b: str) -> float | None:
         """The approximate round-trip time between two peers, in seconds.

@@ -11,10 +11,10 @@ from p2pnet.gossip.gossip_events import Copied, Departed, Description, Effect, S
 from p2pnet.gossip.messages import Kinds
 from p2pnet.gossip.statements import (
     INCARNATION_MAX,
+    MemberRecord,
     OpenAccusation,
-    OpenAdvert,
     Versions,
-    build_advert,
+    build_member_record,
 )
 from p2pnet.gossip.vivaldi import Coordinate
 
@@ -54,9 +54,9 @@ class Presence(Sender):
         self.left = False  # whether we have announced that we leave
         self.refute_at: float | None = None  # when `refute` must be called next
 
-    def advert(self) -> OpenAdvert:
+    def member_record(self) -> MemberRecord:
         """Our present advert, signed."""
-        return build_advert(
+        return build_member_record(
             self._keypair,
             incarnation=self._incarnation,
             sequence=self._sequence,
@@ -101,7 +101,7 @@ class Presence(Sender):
         self._sequence += 1
         return self._spread(now)
 
-    def met(self, advert: OpenAdvert, now: float) -> list[Effect]:
+    def met(self, member_record: MemberRecord, now: float) -> list[Effect]:
         """Somebody sent an advert in our name, which ours must supersede if it is newer.
 
         It comes from an earlier run, if the clock has been set back since; or from a copy of this
@@ -110,15 +110,15 @@ class Presence(Sender):
         ours = (self._incarnation, self.left, self._sequence)
         if self._client or self.left or now < self._answer_at:
             return []
-        if advert.order <= ours or advert.incarnation >= INCARNATION_MAX:
+        if member_record.order <= ours or member_record.incarnation >= INCARNATION_MAX:
             return []
         self._superseded += 1
         copied: list[Effect] = []
         if self._superseded >= _COPIED:
             pause_s = _STRANGER_S * 2.0 ** min(self._superseded - _COPIED, 10)
             self._answer_at = now + min(pause_s, _STRANGER_S_MAX)
-            copied = [Copied(advert.addrs)]
-        self._incarnation, self._sequence = advert.incarnation + 1, 0
+            copied = [Copied(member_record.addrs)]
+        self._incarnation, self._sequence = member_record.incarnation + 1, 0
         return [*self._spread(now), *copied]
 
     def accused(self, accusation: OpenAccusation, now: float) -> list[Effect]:
@@ -180,9 +180,9 @@ class Presence(Sender):
     def _spread(self, now: float) -> list[Effect]:
         if self._client:
             return []
-        advert = self.advert()
-        changes = self._table.add_advert(advert, now)
+        member_record = self.member_record()
+        changes = self._table.add_member_record(member_record, now)
         if changes is None:
             return []
-        self._news.spread(advert, now)
+        self._news.spread(member_record, now)
         return list(changes)

@@ -15,7 +15,7 @@ from heapq import merge
 
 from p2pnet.base.keys import sha256
 from p2pnet.gossip.gossip_events import Member, State
-from p2pnet.gossip.statements import OpenAccusation, OpenAdvert
+from p2pnet.gossip.statements import MemberRecord, OpenAccusation
 
 _SALT = b"p2pnet/v1/observers"
 _BYTES = 32
@@ -207,7 +207,7 @@ _SAMPLE_LISTS_UP_TO = 64
 class Entry:
     """The state of one member. `accusations` are of its present incarnation."""
 
-    advert: OpenAdvert
+    member_record: MemberRecord
     state: State
     since: float
     accusations: tuple[OpenAccusation, ...] = ()
@@ -227,10 +227,10 @@ class Roster:
         self.digests: Digests = Digests(self._content, base.digests if base else None)
 
     @classmethod
-    def shared(cls, adverts: Iterable[OpenAdvert], since: float) -> Roster:
+    def shared(cls, member_records: Iterable[MemberRecord], since: float) -> Roster:
         """A base for other rosters: these members, all alive."""
         roster = cls()
-        roster._entries = {a.peer_id: Entry(a, State.ALIVE, since) for a in adverts}
+        roster._entries = {a.peer_id: Entry(a, State.ALIVE, since) for a in member_records}
         roster._live = len(roster._entries)
         roster.ring = Ring(points_of(list(roster._entries)))
         return roster
@@ -253,7 +253,7 @@ class Roster:
     def member(self, peer_id: str) -> Member | None:
         """A member in its public form, or None."""
         entry = self.get(peer_id)
-        return Member(peer_id, entry.state, entry.advert, entry.since) if entry else None
+        return Member(peer_id, entry.state, entry.member_record, entry.since) if entry else None
 
     def members(self) -> Iterator[Member]:
         """All members, in ring order."""
@@ -338,12 +338,12 @@ class Roster:
         entry = self.get(peer_id)
         if entry is None:
             return
-        assert entry.advert.peer_id == peer_id
-        assert entry.advert.left == (entry.state is State.LEFT)
+        assert entry.member_record.peer_id == peer_id
+        assert entry.member_record.left == (entry.state is State.LEFT)
         assert len({a.accuser for a in entry.accusations}) == len(entry.accusations)
         for accusation in entry.accusations:
             assert accusation.subject == peer_id
-            assert accusation.incarnation == entry.advert.incarnation
+            assert accusation.incarnation == entry.member_record.incarnation
         assert entry.refutes_until is None or entry.state is State.SUSPECT
 
     def _is(self, peer_id: str, me: str, states: tuple[State, ...]) -> bool:
@@ -352,7 +352,7 @@ class Roster:
 
     def _content(self, depth: int, index: int) -> bytes:
         return b"".join(
-            repr((peer_id, entry.advert.incarnation, entry.advert.sequence)).encode()
+            repr((peer_id, entry.member_record.incarnation, entry.member_record.sequence)).encode()
             + b"".join(sorted(a.accuser.encode() for a in entry.accusations if a.failed))
             for peer_id, entry in self.live_within(depth, index)
         )

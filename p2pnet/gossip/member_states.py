@@ -17,7 +17,7 @@ from dataclasses import replace
 from p2pnet.gossip.accusations import Judge, Mutes, Watchers
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Entry, Roster
-from p2pnet.gossip.statements import OpenAccusation, OpenAdvert
+from p2pnet.gossip.statements import MemberRecord, OpenAccusation
 from p2pnet.net.multiaddr import GroupOf
 
 
@@ -81,32 +81,34 @@ class MemberStates:
             self._judge.mended(peer_id)
         return self._settle([peer_id], now)
 
-    def add_advert(self, advert: OpenAdvert, now: float) -> list[MemberChanged] | None:
+    def add_member_record(
+        self, member_record: MemberRecord, now: float
+    ) -> list[MemberChanged] | None:
         """Adds an advert; returns the resulting changes, or None if it is not new."""
-        old = self.roster.get(advert.peer_id)
+        old = self.roster.get(member_record.peer_id)
         if old is None:
             if not self._room():
                 return None
-            state = State.LEFT if advert.left else State.ALIVE
-            change = self._put(advert.peer_id, Entry(advert, state, now), None)
-        elif advert.order <= old.advert.order:
+            state = State.LEFT if member_record.left else State.ALIVE
+            change = self._put(member_record.peer_id, Entry(member_record, state, now), None)
+        elif member_record.order <= old.member_record.order:
             return None
         else:
-            refuted = advert.incarnation > old.advert.incarnation  # or restarted
+            refuted = member_record.incarnation > old.member_record.incarnation  # or restarted
             if refuted and old.state.live:
-                group = self._watchers.group(advert.peer_id)
+                group = self._watchers.group(member_record.peer_id)
                 for accusation in old.accusations:
                     if accusation.failed:
-                        self._mutes.refuted(accusation.accuser, advert.peer_id, group, now)
-            state = State.LEFT if advert.left else State.ALIVE if refuted else old.state
+                        self._mutes.refuted(accusation.accuser, member_record.peer_id, group, now)
+            state = State.LEFT if member_record.left else State.ALIVE if refuted else old.state
             entry = Entry(
-                advert,
+                member_record,
                 state,
                 old.since if state is old.state else now,
                 () if refuted else old.accusations,
                 None if refuted or not state.live else old.refutes_until,
             )
-            change = self._put(advert.peer_id, entry, old)
+            change = self._put(member_record.peer_id, entry, old)
         return [change, *self._settle(self._affected(change), now)]
 
     def add_accusation(self, accusation: OpenAccusation, now: float) -> list[MemberChanged] | None:
@@ -117,7 +119,7 @@ class MemberStates:
             entry is None
             or not entry.state.live
             or subject == self.me
-            or accusation.incarnation != entry.advert.incarnation
+            or accusation.incarnation != entry.member_record.incarnation
             or accusation in entry.accusations
             # A convicted member needs no further accusers, except for our own observation.
             or (entry.refutes_until is not None and accusation.accuser != self.me)
@@ -272,9 +274,13 @@ class MemberStates:
             self._accused[peer_id] = None
         else:
             self._accused.pop(peer_id, None)
-        if old is None or old.state.live != entry.state.live or old.advert != entry.advert:
+        if (
+            old is None
+            or old.state.live != entry.state.live
+            or old.member_record != entry.member_record
+        ):
             self._watchers.changed(peer_id)
-        return MemberChanged(peer_id, old.state if old else None, entry.state, entry.advert)
+        return MemberChanged(peer_id, old.state if old else None, entry.state, entry.member_record)
 
     def _affected(self, change: MemberChanged) -> list[str]:
         # A member's observers depend on which members after it are live.

@@ -75,7 +75,7 @@ class Membership:
         self._sweep_at = now + config.sweep_s
         self._awake_at = -math.inf  # when we last came back from a stall
         if not client:
-            table.add_advert(presence.advert(), now)
+            table.add_member_record(presence.member_record(), now)
         self._watch(now)
         self._due = self._next(now)
 
@@ -113,7 +113,7 @@ class Membership:
             return self._coordinates.here
         heard = self._coordinates.coordinate_of(peer_id)  # newer than its advert
         entry = self._table.roster.get(peer_id)
-        return heard if heard is not None or entry is None else entry.advert.coordinate
+        return heard if heard is not None or entry is None else entry.member_record.coordinate
 
     # Core
 
@@ -196,14 +196,14 @@ class Membership:
             wanted = Kinds.KIND_SYNC_REPLY if sync else Kinds.KIND_PROBE_ACK
             if message.kind != wanted or not message.versions.overlaps(self._versions):
                 raise MalformedError("a gossip answer is of the wrong kind for its request")
-            adverts, accusations = self._intake.verified(message)
+            member_records, accusations = self._intake.verified(message)
         except RemoteError as error:
             return [*effects, ev.Misbehaved(peer_id, str(error))]
         known = len(self._table.roster)
         if asked.purpose is Purpose.PROBE and not asked.void:
             self._coordinates.measure(peer_id, now - asked.sent_at, message.coordinate)
             effects += self._presence.moved(self._coordinates.here, now)
-        effects += self._intake.apply(adverts, accusations, now, news=False)[1]
+        effects += self._intake.apply(member_records, accusations, now, news=False)[1]
         if asked.purpose is Purpose.INQUIRY:
             self._inquiries.answered(peer_id, now)
         if sync:

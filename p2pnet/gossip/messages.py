@@ -12,7 +12,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.member_ring import DEPTH_MAX, DIGEST_BYTES, Entry, depth_for
 from p2pnet.gossip.member_states import MemberStates
-from p2pnet.gossip.statements import OpenAccusation, OpenAdvert, Versions, read_versions
+from p2pnet.gossip.statements import MemberRecord, OpenAccusation, Versions, read_versions
 from p2pnet.gossip.vivaldi import Coordinate, read_coordinate, write_coordinate
 from p2pnet.net.varint import frame
 from p2pnet.v1 import common_pb2
@@ -24,7 +24,7 @@ STATEMENTS_MAX = 1024
 NO_MESSAGE = "it sent no valid gossip message"
 DETAIL_CHARS_MAX = 256
 _TAG_BYTES = 4  # a statement's tag and length
-_ADVERTS_TAG = bytes([pb.GossipMessage.ADVERTS_FIELD_NUMBER << 3 | 2])  # 2: length-delimited
+_MEMBER_RECORDS_TAG = bytes([pb.GossipMessage.ADVERTS_FIELD_NUMBER << 3 | 2])  # 2: length-delimited
 _ACCUSATIONS_TAG = bytes([pb.GossipMessage.ACCUSATIONS_FIELD_NUMBER << 3 | 2])
 
 Kinds = pb.GossipMessage  # its members KIND_... name the kinds
@@ -50,7 +50,7 @@ class Message:
 
     kind: Kind
     versions: Versions
-    adverts: tuple[common_pb2.Signed, ...]
+    member_records: tuple[common_pb2.Signed, ...]
     accusations: tuple[common_pb2.Signed, ...]
     detail: str
     client: bool
@@ -76,7 +76,7 @@ def read_message(data: bytes) -> Message:
     return Message(
         kind=message.kind,
         versions=read_versions(message.versions),
-        adverts=tuple(message.adverts),
+        member_records=tuple(message.adverts),
         accusations=tuple(message.accusations),
         detail=detail,
         client=message.client,
@@ -113,7 +113,7 @@ def write_message(
     kind: Kind,
     versions: Versions,
     *,
-    adverts: Iterable[bytes] = (),
+    member_records: Iterable[bytes] = (),
     accusations: Iterable[bytes] = (),
     detail: str = "",
     client: bool = False,
@@ -140,7 +140,7 @@ def write_message(
     # Fields may be in any order (protobuf.dev, "Encoding"), and raw statements are valid field
     # contents, so they need not be parsed.
     parts = [head.SerializeToString()]
-    for tag, statements in ((_ADVERTS_TAG, adverts), (_ACCUSATIONS_TAG, accusations)):
+    for tag, statements in ((_MEMBER_RECORDS_TAG, member_records), (_ACCUSATIONS_TAG, accusations)):
         for raw in statements:
             parts += (tag, frame(raw))
     return b"".join(parts)
@@ -151,13 +151,13 @@ class Parcel:
 
     def __init__(self, budget_bytes: int) -> None:
         self.left_bytes = budget_bytes
-        self.adverts: list[bytes] = []
+        self.member_records: list[bytes] = []
         self.accusations: list[bytes] = []
         self._seen: set[bytes] = set()
 
-    def advert(self, raw: bytes) -> bool:
+    def member_record(self, raw: bytes) -> bool:
         """Adds an advert; False if it does not fit."""
-        return self._pack(self.adverts, raw)
+        return self._pack(self.member_records, raw)
 
     def accusation(self, raw: bytes) -> bool:
         """Adds an accusation; False if it does not fit."""
@@ -266,12 +266,12 @@ class Packer:
         self._client = client
         self._rumours = Rumours(config.rumours_max)
 
-    def spread(self, statement: OpenAdvert | OpenAccusation) -> None:
+    def spread(self, statement: MemberRecord | OpenAccusation) -> None:
         """Puts a statement into the following messages, a number of times."""
         # If each member sends it ln n + c times, some member misses it with a probability of
         # e**-c (Kermarrec, Massoulie, Ganesh, TPDS 2003); syncs repair that.
         sends = math.ceil(math.log(self._table.roster.live + 1)) + _MORE_SENDS
-        if isinstance(statement, OpenAdvert):
+        if isinstance(statement, MemberRecord):
             self._rumours.add((statement.peer_id, ""), statement.raw, sends)
         else:
             self._rumours.add((statement.subject, statement.accuser), statement.raw, sends)
@@ -295,7 +295,7 @@ class Packer:
         parcel = Parcel(self._config.statements_bytes_max)
         self._member(parcel, peer_id)
         for known_better in newer:
-            self._member(parcel, known_better, advert=True)
+            self._member(parcel, known_better, member_record=True)
         self._news(parcel, self._config.piggyback_bytes_max)
         return self._written(kind, parcel, coordinate=here)
 
@@ -303,9 +303,9 @@ class Packer:
         """The members `first` and as much news as fits; None if there is nothing to send."""
         parcel = Parcel(self._config.statements_bytes_max)
         for peer_id in first:
-            self._member(parcel, peer_id, advert=True)
+            self._member(parcel, peer_id, member_record=True)
         self._news(parcel, parcel.left_bytes)
-        something = parcel.adverts or parcel.accusations
+        something = parcel.member_records or parcel.accusations
         return self._written(kind, parcel) if something else None
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
@@ -326,14 +326,14 @@ class Packer:
         """A request for differences, with our advert and what is known of the receiver."""
         parcel = Parcel(self._config.statements_bytes_max)
         for first in (self._table.me, peer_id):
-            self._member(parcel, first, advert=True)
+            self._member(parcel, first, member_record=True)
         return self._written(Kinds.KIND_SYNC, parcel, summary=summary)
 
     def sync_reply(self, peer_id: str, theirs: Summary, older: Iterable[str]) -> bytes:
         """What we know in the buckets that differ from the peer's, bucket by bucket."""
         parcel = Parcel(self._config.statements_bytes_max)
         for first in (self._table.me, peer_id, *older):
-            self._member(parcel, first, advert=True)
+            self._member(parcel, first, member_record=True)
         result = self._add_differences(parcel, theirs)
         return self._written(Kinds.KIND_SYNC_REPLY, parcel, result=result)
 
@@ -347,12 +347,12 @@ class Packer:
         parcel = Parcel(self._config.statements_bytes_max)
         for index in told:
             for _, entry in self._table.roster.live_within(depth, index):
-                if entry.advert.raw not in theirs:
-                    parcel.advert(entry.advert.raw)
+                if entry.member_record.raw not in theirs:
+                    parcel.member_record(entry.member_record.raw)
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
                         parcel.accusation(accusation.raw)
-        something = (parcel.adverts or parcel.accusations) and not self._client
+        something = (parcel.member_records or parcel.accusations) and not self._client
         return self._written(Kinds.KIND_SYNC_REST, parcel) if something else None
 
     def _add_differences(self, parcel: Parcel, theirs: Summary) -> SyncResult:
@@ -389,7 +389,7 @@ class Packer:
         elif not whole:
             return False
         for entry in entries:
-            parcel.advert(entry.advert.raw)
+            parcel.member_record(entry.member_record.raw)
             for raw in _statements(entry)[1:]:
                 parcel.accusation(raw)
         return whole
@@ -401,17 +401,17 @@ class Packer:
             if accuser:
                 parcel.accusation(raw)
             else:
-                parcel.advert(raw)
+                parcel.member_record(raw)
 
-    def _member(self, parcel: Parcel, peer_id: str, *, advert: bool = False) -> None:
+    def _member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
         # A member's accusations, and its advert if requested or if it has left.
         entry = self._table.roster.get(peer_id)
         if entry is not None:
-            self._entry(parcel, entry, advert=advert or entry.state is State.LEFT)
+            self._entry(parcel, entry, member_record=member_record or entry.state is State.LEFT)
 
-    def _entry(self, parcel: Parcel, entry: Entry, *, advert: bool = True) -> None:
-        if advert:
-            parcel.advert(entry.advert.raw)
+    def _entry(self, parcel: Parcel, entry: Entry, *, member_record: bool = True) -> None:
+        if member_record:
+            parcel.member_record(entry.member_record.raw)
         for accusation in entry.accusations:
             parcel.accusation(accusation.raw)
 
@@ -428,7 +428,7 @@ class Packer:
         return write_message(
             kind,
             self._versions,
-            adverts=() if silent else parcel.adverts,
+            member_records=() if silent else parcel.member_records,
             accusations=() if silent else parcel.accusations,
             client=self._client,
             summary=summary,
@@ -442,4 +442,4 @@ def _indexes(summary: Summary) -> list[int]:
 
 
 def _statements(entry: Entry) -> list[bytes]:
-    return [entry.advert.raw, *(a.raw for a in entry.accusations if a.failed)]
+    return [entry.member_record.raw, *(a.raw for a in entry.accusations if a.failed)]

@@ -9,11 +9,11 @@ from p2pnet.gossip.gossip_events import Effect, PeerRefused, Reply
 from p2pnet.gossip.local_member import Presence
 from p2pnet.gossip.messages import Kinds, Message, read_request, write_message
 from p2pnet.gossip.statements import (
+    MemberRecord,
     OpenAccusation,
-    OpenAdvert,
     Versions,
     open_accusation,
-    open_advert,
+    open_member_record,
     raw_of,
 )
 from p2pnet.gossip.vivaldi import Coordinates
@@ -38,23 +38,23 @@ class Intake(Sender):
         self._versions, self._detector, self._coordinates = versions, detector, coordinates
         self._news, self._presence = news, presence
 
-    def verified(self, message: Message) -> tuple[list[OpenAdvert], list[OpenAccusation]]:
+    def verified(self, message: Message) -> tuple[list[MemberRecord], list[OpenAccusation]]:
         """The verified statements of a message, without adverts that are known already.
 
         Raises:
             MalformedError, ForgedError: one of them is invalid.
         """
-        adverts = []
-        for signed in message.adverts:
+        member_records = []
+        for signed in message.member_records:
             held = self._table.roster.get(peer_id_of(signed.public_key))
             # Known adverts are verified already; those of gone members may need correction.
-            if held is None or not held.state.live or held.advert.raw != raw_of(signed):
-                adverts.append(open_advert(signed))
-        return adverts, [open_accusation(signed) for signed in message.accusations]
+            if held is None or not held.state.live or held.member_record.raw != raw_of(signed):
+                member_records.append(open_member_record(signed))
+        return member_records, [open_accusation(signed) for signed in message.accusations]
 
     def apply(
         self,
-        adverts: list[OpenAdvert],
+        member_records: list[MemberRecord],
         accusations: list[OpenAccusation],
         now: float,
         *,
@@ -67,17 +67,19 @@ class Intake(Sender):
         """
         effects: list[Effect] = []
         older: list[str] = []
-        for advert in adverts:
-            held = self._table.roster.get(advert.peer_id)
-            if advert.peer_id == self._table.me:
-                effects += self._presence.met(advert, now)
-            elif held is not None and held.advert.order > advert.order:
-                older.append(advert.peer_id)
-            elif held is not None and held.advert.order == advert.order:
+        for member_record in member_records:
+            held = self._table.roster.get(member_record.peer_id)
+            if member_record.peer_id == self._table.me:
+                effects += self._presence.met(member_record, now)
+            elif held is not None and held.member_record.order > member_record.order:
+                older.append(member_record.peer_id)
+            elif held is not None and held.member_record.order == member_record.order:
                 if not held.state.live:  # the sender does not know that it is gone
-                    older.append(advert.peer_id)
+                    older.append(member_record.peer_id)
             else:
-                effects += self._apply_advert(advert, now, spread=news or held is not None)
+                effects += self._apply_member_record(
+                    member_record, now, spread=news or held is not None
+                )
         for accusation in accusations:
             if accusation.subject == self._table.me:
                 effects += self._presence.accused(accusation, now)
@@ -85,18 +87,20 @@ class Intake(Sender):
                 effects += self._apply_accusation(accusation, now)
         return older, effects
 
-    def _apply_advert(self, advert: OpenAdvert, now: float, *, spread: bool) -> list[Effect]:
-        held = self._table.roster.get(advert.peer_id)
-        accusations = self._table.accusations(advert.peer_id)
-        changes = self._table.add_advert(advert, now)
+    def _apply_member_record(
+        self, member_record: MemberRecord, now: float, *, spread: bool
+    ) -> list[Effect]:
+        held = self._table.roster.get(member_record.peer_id)
+        accusations = self._table.accusations(member_record.peer_id)
+        changes = self._table.add_member_record(member_record, now)
         if changes is None:
             return []
-        if held is not None and advert.incarnation > held.advert.incarnation:
+        if held is not None and member_record.incarnation > held.member_record.incarnation:
             self._packer.refuted(accusations)
             if any(a.accuser == self._table.me for a in accusations):
-                self._detector.refuted(advert.peer_id, now)
+                self._detector.refuted(member_record.peer_id, now)
         if spread:
-            self._news.spread(advert, now)
+            self._news.spread(member_record, now)
         return list(changes)
 
     def _apply_accusation(self, accusation: OpenAccusation, now: float) -> list[Effect]:
@@ -117,12 +121,12 @@ class Intake(Sender):
         message = read_request(data)
         if not message.versions.overlaps(self._versions):
             return self._refuse(peer_id, message.versions)
-        adverts, accusations = self.verified(message)
+        member_records, accusations = self.verified(message)
         self._detector.request_received(peer_id)
         if message.coordinate is not None:
             self._coordinates.coordinate_received(peer_id, message.coordinate)
         rest = message.kind == Kinds.KIND_SYNC_REST
-        older, effects = self.apply(adverts, accusations, now, news=not rest)
+        older, effects = self.apply(member_records, accusations, now, news=not rest)
         if message.kind == Kinds.KIND_SYNC:
             reply = self._packer.sync_reply(peer_id, message.summary, older)
         else:

@@ -133,7 +133,7 @@ ADDRS_MAX = 16
 TARGETS_MAX = 8
 ADDR_CHARS_MAX = 256
 CERTIFICATE_BYTES_MAX = 4 << 10
-ADVERT_BYTES_MAX = 8 << 10
+MEMBER_RECORD_BYTES_MAX = 8 << 10
 AGENT_CHARS_MAX = 64
 ACCUSATION_BYTES_MAX = 256
 INCARNATION_MAX = 1 << 62
@@ -166,7 +166,7 @@ class Contents:
 
 
 @dataclass(frozen=True, slots=True)
-class OpenAdvert:
+class MemberRecord:
     """A peer's verified advert. `raw` is what to forward.
 
     Rarely needed fields are parsed from `raw` on demand: a node may hold 100,000 of these.
@@ -229,7 +229,7 @@ class OpenAccusation:
         return common_pb2.Signed.FromString(self.raw)
 
 
-def build_advert(
+def build_member_record(
     keypair: keys.KeyPair,
     *,
     incarnation: int,
@@ -241,14 +241,14 @@ def build_advert(
     capabilities: Capabilities | None = None,
     versions: Versions | None = None,
     coordinate: Coordinate | None = None,
-) -> OpenAdvert:
+) -> MemberRecord:
     """Signs an advert of ours; addresses beyond the first 16 are left out.
 
     Raises:
         MalformedError: every other peer would refuse it.
     """
     spoken = versions or Versions()
-    advert = gossip_pb2.Advert(
+    member_record = gossip_pb2.Advert(
         peer_id=keypair.peer_id,
         incarnation=incarnation,
         sequence=sequence,
@@ -261,17 +261,19 @@ def build_advert(
         agent="p2pnet",
         coordinate=write_coordinate(coordinate) if coordinate else None,
     )
-    return open_advert(keypair.sign(keys.ADVERT, advert.SerializeToString(deterministic=True)))
+    return open_member_record(
+        keypair.sign(keys.MEMBER_RECORD, member_record.SerializeToString(deterministic=True))
+    )
 
 
-def open_advert(signed: common_pb2.Signed) -> OpenAdvert:
+def open_member_record(signed: common_pb2.Signed) -> MemberRecord:
     """Verifies an advert.
 
     Raises:
         MalformedError: bytes or values that no honest peer sends.
         ForgedError: not signed by the peer that it is about.
     """
-    return _open_advert(raw_of(signed))
+    return _open_member_record(raw_of(signed))
 
 
 def raw_of(signed: common_pb2.Signed) -> bytes:
@@ -283,29 +285,36 @@ def raw_of(signed: common_pb2.Signed) -> bytes:
 
 # The same statements arrive several times; the cache is limited to 1,024 of at most 8 KiB.
 @lru_cache(maxsize=1024)
-def _open_advert(raw: bytes) -> OpenAdvert:
-    author, advert = _open(raw, keys.ADVERT, gossip_pb2.Advert, ADVERT_BYTES_MAX)
-    if advert.peer_id != author:
+def _open_member_record(raw: bytes) -> MemberRecord:
+    author, member_record = _open(
+        raw, keys.MEMBER_RECORD, gossip_pb2.Advert, MEMBER_RECORD_BYTES_MAX
+    )
+    if member_record.peer_id != author:
         raise ForgedError(f"{keys.short(author)} signed an advert in the name of another peer")
-    if advert.presence not in (gossip_pb2.PRESENCE_HERE, gossip_pb2.PRESENCE_LEFT):
+    if member_record.presence not in (gossip_pb2.PRESENCE_HERE, gossip_pb2.PRESENCE_LEFT):
         raise MalformedError("an advert says neither that its peer is here nor that it left")
-    if not 0 < advert.incarnation <= INCARNATION_MAX or advert.sequence > INCARNATION_MAX:
+    if (
+        not 0 < member_record.incarnation <= INCARNATION_MAX
+        or member_record.sequence > INCARNATION_MAX
+    ):
         raise MalformedError("an advert's incarnation or sequence is out of range")
-    if len(advert.addrs) > ADDRS_MAX or len(advert.grpc_targets) > TARGETS_MAX:
+    if len(member_record.addrs) > ADDRS_MAX or len(member_record.grpc_targets) > TARGETS_MAX:
         raise MalformedError("an advert has too many addresses")
-    if len(advert.grpc_certificate) > CERTIFICATE_BYTES_MAX:
-        raise MalformedError(f"a certificate of {len(advert.grpc_certificate)} bytes is too long")
-    for text in (*advert.addrs, *advert.grpc_targets):
+    if len(member_record.grpc_certificate) > CERTIFICATE_BYTES_MAX:
+        raise MalformedError(
+            f"a certificate of {len(member_record.grpc_certificate)} bytes is too long"
+        )
+    for text in (*member_record.addrs, *member_record.grpc_targets):
         check_text("address", text, ADDR_CHARS_MAX)
-    check_text("agent", advert.agent, AGENT_CHARS_MAX)
-    read_versions(advert.versions)
-    _read(advert)
-    return OpenAdvert(
+    check_text("agent", member_record.agent, AGENT_CHARS_MAX)
+    read_versions(member_record.versions)
+    _read(member_record)
+    return MemberRecord(
         peer_id=author,
-        incarnation=advert.incarnation,
-        sequence=advert.sequence,
-        left=advert.presence == gossip_pb2.PRESENCE_LEFT,
-        addrs=tuple(advert.addrs),
+        incarnation=member_record.incarnation,
+        sequence=member_record.sequence,
+        left=member_record.presence == gossip_pb2.PRESENCE_LEFT,
+        addrs=tuple(member_record.addrs),
         raw=raw,
     )
 
@@ -315,12 +324,14 @@ def _contents(raw: bytes) -> Contents:
     return _read(gossip_pb2.Advert.FromString(common_pb2.Signed.FromString(raw).payload))
 
 
-def _read(advert: gossip_pb2.Advert) -> Contents:
+def _read(member_record: gossip_pb2.Advert) -> Contents:
     return Contents(
-        grpc_targets=tuple(advert.grpc_targets),
-        grpc_certificate=advert.grpc_certificate,
-        capabilities=read_capabilities(advert.capabilities),
-        coordinate=read_coordinate(advert.coordinate) if advert.HasField("coordinate") else None,
+        grpc_targets=tuple(member_record.grpc_targets),
+        grpc_certificate=member_record.grpc_certificate,
+        capabilities=read_capabilities(member_record.capabilities),
+        coordinate=read_coordinate(member_record.coordinate)
+        if member_record.HasField("coordinate")
+        else None,
     )
 
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from p2pnet.errors import MalformedError
-from p2pnet.graph.shards import Span
+from p2pnet.graph.data_parallel import Span
 
 DIGEST_BYTES = 16  # of SHA-256
 STEPS_CHARS = 8  # of a fingerprint (`p2pnet.vnode.fingerprint`)
@@ -51,9 +51,9 @@ def norms_name(vnode: str) -> str:
     return f"{vnode}|"
 
 
-def result_name(lane: int) -> str:
+def result_name(shard: int) -> str:
     """The name of a lane's loss."""
-    return f"{lane}%"
+    return f"{shard}%"
 
 
 def may_compare(fingerprints: Iterable[str]) -> bool:
@@ -73,19 +73,19 @@ class Named:
     node: str
     micro_batch: int | None = None
     slot: int | None = None
-    lanes: Span | None = None
+    shards: Span | None = None
 
 
 def parse_name(name: str) -> Named:
     """Raises MalformedError."""
     if (found := _NAME.fullmatch(name)) is None:
         raise MalformedError(f"{name[:80]!r} names no tensor of a step")
-    batch, ref, slot, vnode, first, end, rest, lane = found.groups()
+    batch, ref, slot, vnode, first, end, rest, shard = found.groups()
     if ref:
         return Named(ref, int(batch), None if slot is None else int(slot))
     if vnode:
-        return Named(vnode, lanes=(int(first), int(end)))
-    return Named(rest) if rest else Named("", lanes=(int(lane), int(lane) + 1))
+        return Named(vnode, shards=(int(first), int(end)))
+    return Named(rest) if rest else Named("", shards=(int(shard), int(shard) + 1))
 
 
 def pack_result(loss: float, correct: int, samples: int) -> bytes:

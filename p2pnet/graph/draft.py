@@ -21,8 +21,8 @@ CONTEXT_MAX = 1 << 24  # tokens
 # The forms of weights that are not trained, with bits for each number; groups of int4 have a scale
 # each.
 WEIGHTS = {"float32": 32, "bfloat16": 16, "int8": 8, "int4": 5}
-CUT_EVERY = 20  # steps
-CUT_EVERY_MAX = 10_000
+SNAPSHOT_EVERY = 20  # steps
+SNAPSHOT_EVERY_MAX = 10_000
 ROUND_STEPS = 30
 KEEP_MIN, KEEP_MAX = 2, 16  # commits
 SEED_MAX = 2**63 - 1
@@ -122,7 +122,7 @@ class Settings:
     seed: int = 0
     micro_batches: int = 1
     lanes: int = 1
-    cut_every: int = CUT_EVERY
+    cut_every: int = SNAPSHOT_EVERY
     keep: int = KEEP_MIN
     batch_max: int = BATCH_MAX
     clip_norm: float = 0.0
@@ -308,12 +308,12 @@ _RANGES = (
     ("seed", 0, SEED_MAX, "a whole number"),
     ("micro_batches", 1, MICRO_BATCHES_MAX, "a whole number"),
     ("lanes", 1, MICRO_BATCHES_MAX, "a whole number"),
-    ("cut_every", 1, CUT_EVERY_MAX, "a number of steps"),
+    ("cut_every", 1, SNAPSHOT_EVERY_MAX, "a number of steps"),
     ("keep", KEEP_MIN, KEEP_MAX, "a number of commits"),
     ("batch_max", 1, BATCH_MAX, "a number of samples"),
     ("staleness", 0, STALENESS_MAX, "a number of steps"),
     ("context", 0, CONTEXT_MAX, "a number of tokens"),
-    ("rounds", 0, CUT_EVERY_MAX, "a number of steps"),
+    ("rounds", 0, SNAPSHOT_EVERY_MAX, "a number of steps"),
 )
 
 

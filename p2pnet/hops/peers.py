@@ -73,10 +73,10 @@ class Peers(Protocol):
     def now(self) -> float:
         """The node's clock, seconds (`p2pnet.base.clock`)."""
 
-    def advert(self) -> common_pb2.Signed | None:
+    def member_record(self) -> common_pb2.Signed | None:
         """This node's own signed advert."""
 
-    async def introduce(self, peer_id: str, advert: common_pb2.Signed) -> None:
+    async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
         """Passes the advert of an authenticated peer to the membership.
 
         Raises:

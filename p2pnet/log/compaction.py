@@ -42,13 +42,13 @@ def still_needed(
         elif entry.HasField("commit") and commits.get(entry.commit.step) == entry.commit:
             last[f"commit {entry.commit.step}"] = entry.slot
     slots = dict.fromkeys(last.values())
-    keepers: Sequence[str] = ()
+    log_replicas: Sequence[str] = ()
     needed: list[common_pb2.Signed] = []
     for signed, entry in told:
         named = list(entry.keepers)
         if (
             not needed
-            or named != keepers
+            or named != log_replicas
             or entry.slot in slots
             or (entry.HasField("access") and entry.access.terms == access)
             or (entry.HasField("verdict") and entry.verdict in verdicts)
@@ -56,7 +56,7 @@ def still_needed(
             or (entry.HasField("job") and entry.job.terms in terms.signed)
         ):
             needed.append(signed)
-        keepers = named
+        log_replicas = named
     return needed
 
 
@@ -67,9 +67,9 @@ def handovers(
 
     `first`: the keepers of slot 1.
     """
-    keepers = tuple(first)
+    log_replicas = tuple(first)
     for signed in checkpoint.entries:
         entry = log_pb2.LogEntry.FromString(signed.payload)
-        if tuple(entry.keepers) != keepers:
-            yield entry.slot, signed, keepers
-            keepers = tuple(entry.keepers)
+        if tuple(entry.keepers) != log_replicas:
+            yield entry.slot, signed, log_replicas
+            log_replicas = tuple(entry.keepers)

@@ -19,7 +19,7 @@ from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
 from p2pnet.log.governed import check_passed_on, governed
 from p2pnet.records.access import ANYONE, Access
-from p2pnet.records.manifest import check_keepers, check_network_id
+from p2pnet.records.manifest import check_log_replicas, check_network_id
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 ENTRY_BYTES_MAX = 4 << 20
@@ -65,7 +65,7 @@ def _parse(payload: bytes) -> log_pb2.LogEntry:
     check_network_id(entry.network_id)
     if not 1 <= entry.slot <= NUMBER_MAX:
         raise MalformedError("a log entry has no slot")
-    check_keepers(entry.keepers)
+    check_log_replicas(entry.keepers)
     what = entry.WhichOneof("what")
     if what == "claim":
         _check_claim(entry.claim)

@@ -100,7 +100,7 @@ class History:
         self._kept: dict[int, common_pb2.Signed] = {}  # earlier ones, from the checkpoint, by slot
         self._void: dict[int, None] = {}  # slots of entries that do not count
         self.claims: list[tuple[int, log_pb2.Claim]] = []  # (slot, claim), only those that count
-        self.epoch = 0  # of the last claim that counts; 0: unclaimed
+        self.term = 0  # of the last claim that counts; 0: unclaimed
         self.orchestrator = ""  # its claimant's peer id
         self.manifest: common_pb2.Signed | None = None
         self._charter: records_pb2.Manifest | None = None
@@ -116,7 +116,7 @@ class History:
         self.is_whole = True  # whether it knows all that it follows from
         self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)  # `checkpoint` by slot
         self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # on hosts that the owner has not pardoned
-        self.keepers: tuple[str, ...] = ()  # of the next slot
+        self.log_replicas: tuple[str, ...] = ()  # of the next slot
         self.deciders: tuple[str, ...] = ()  # the keepers of the last one
         self.previous = b""  # SHA-256 of the last entry's payload
         self.size_bytes = 0  # of all entries
@@ -198,7 +198,7 @@ class History:
         else:
             signer = _check_chain(signed, entry, self)
             void = _void(signer, entry, self)
-        if void and self.keepers:
+        if void and self.log_replicas:
             raise ForgedError(void)  # no keeper accepts it, so it cannot be decided
         self.entries.append(signed)
         self._last = entry.slot
@@ -214,7 +214,7 @@ class History:
         """Takes the effects of an entry that counts."""
         what = entry.WhichOneof("what")
         if what == "claim":
-            self.epoch = entry.claim.epoch
+            self.term = entry.claim.epoch
             self.orchestrator = entry.claim.orchestrator
             self.manifest = entry.claim.manifest
             self.claims.append((entry.slot, entry.claim))
@@ -261,8 +261,8 @@ class History:
             charter = self.charter
             assert charter is not None
             self.closing = open_cancellation(entry.closing.cancellation, self.network_id, charter)
-        self.deciders = self.keepers or tuple(self.charter.keepers if self.charter else ())
-        self.keepers = tuple(entry.keepers)
+        self.deciders = self.log_replicas or tuple(self.charter.keepers if self.charter else ())
+        self.log_replicas = tuple(entry.keepers)
 
     def _return_to(self, step: int) -> None:
         """Undoes the commits after that of `step`."""
@@ -349,7 +349,7 @@ class History:
             raise ForgedError("a summary is not signed by the network's orchestrator")
         if not self.grants(self.network_id, past.manifest, signer):
             raise ForgedError(f"the owner does not let {signer} write this log")
-        if past.keepers != tuple(entry.keepers):
+        if past.log_replicas != tuple(entry.keepers):
             raise ForgedError("a summary names other keepers")
         past._last, past.previous = entry.slot - 1, entry.previous
         return past
@@ -364,7 +364,7 @@ class History:
         """All that later entries are judged by, and what orchestrators go on from."""
         claims = (self.claims[0], self.claims[-1]) if self.claims else ()
         last = (self.commits, self.job, self.terms, self.verdicts)
-        return (claims, *last, self.access, self.revert_to, self.closing, self.keepers)
+        return (claims, *last, self.access, self.revert_to, self.closing, self.log_replicas)
 
     def _retold(self, entries: Sequence[common_pb2.Signed], commits: Sequence[int]) -> History:
         """The history of a log of just these entries, which have counted once.
@@ -446,7 +446,7 @@ def _commits_in(entries: Sequence[common_pb2.Signed]) -> dict[int, log_pb2.Commi
 
 def claims_left(history: History, limits: records_pb2.Limits) -> bool:
     """Whether the owner's limits allow another claim."""
-    return not limits.claims_max or history.epoch < limits.claims_max
+    return not limits.claims_max or history.term < limits.claims_max
 
 
 def check_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogEntry:
@@ -463,13 +463,13 @@ def check_entry(signed: common_pb2.Signed, history: History) -> log_pb2.LogEntry
     return entry
 
 
-def keepers_of_next(history: History, signed: common_pb2.Signed) -> tuple[str, ...]:
+def log_replicas_of_next(history: History, signed: common_pb2.Signed) -> tuple[str, ...]:
     """The keepers that decide `signed`, the next entry: named by the entry before or the manifest.
 
     Empty for a log in a store. Raises MalformedError or ForgedError.
     """
     if history.next_slot > 1:
-        return history.keepers
+        return history.log_replicas
     return tuple(open_charter(history.network_id, parse_entry(signed).claim.manifest).keepers)
 
 
@@ -489,7 +489,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     """Why a correctly chained entry does not count, or ""."""
     if history.closing is not None:
         return "the network's owner has closed it: nothing counts any more"
-    if history.keepers and not entry.keepers:
+    if history.log_replicas and not entry.keepers:
         return "a log entry names no keepers for the next"
     what = entry.WhichOneof("what")
     if what == "claim":
@@ -530,8 +530,8 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     claim = entry.claim
     if claim.orchestrator != signer:
         return f"a claim for {claim.orchestrator} is signed by {signer}"
-    if claim.epoch != history.epoch + 1:
-        return f"a claim has number {claim.epoch}, but the next is {history.epoch + 1}"
+    if claim.epoch != history.term + 1:
+        return f"a claim has number {claim.epoch}, but the next is {history.term + 1}"
     try:
         charter = open_charter(history.network_id, claim.manifest)
         granted = history.grants(history.network_id, claim.manifest, signer)
@@ -551,7 +551,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"
     if bool(charter.keepers) != bool(entry.keepers):
         return "a log is kept by peers, or in a store, as its manifest says"
-    if history.epoch:
+    if history.term:
         return "only a network's first claim may have a genesis" if _begins(claim) else ""
     if not _begins(claim) or sha256(claim.genesis.graph) != charter.spec_digest:
         return "a network's first claim does not hold the graph that its manifest names"
@@ -565,8 +565,8 @@ def _begins(claim: log_pb2.Claim) -> bool:
 
 
 def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
-    if not history.epoch or commit.epoch != history.epoch:
-        return f"a commit is under claim {commit.epoch}, but the last is {history.epoch}"
+    if not history.term or commit.epoch != history.term:
+        return f"a commit is under claim {commit.epoch}, but the last is {history.term}"
     if signer != history.orchestrator:
         return f"a commit is signed by {signer}, but {history.orchestrator} holds the claim"
     if history.commit is not None and commit.step <= history.commit.step:
@@ -601,6 +601,6 @@ def _void_verdict(signer: str, verdict: log_pb2.Verdict, history: History) -> st
 def _void_checkpoint(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if signer != history.orchestrator:
         return f"a summary is signed by {signer}, but {history.orchestrator} holds the claim"
-    if entry.checkpoint != history.checkpoint() or tuple(entry.keepers) != history.keepers:
+    if entry.checkpoint != history.checkpoint() or tuple(entry.keepers) != history.log_replicas:
         return "a summary does not say what the log says"
     return ""

@@ -104,7 +104,7 @@ def open_log(
     network_id: str,
     manifest: common_pb2.Signed,
     *,
-    keepers: Sequence[str] = (),
+    log_replicas: Sequence[str] = (),
 ) -> Log:
     """The log of a network, where its manifest says: on peers, in a directory or on S3.
 
@@ -120,7 +120,7 @@ def open_log(
 
     charter = open_charter(network_id, manifest)
     if charter.keepers:
-        return LogOnPeers(swarm, network_id, charter.keepers, keepers)
+        return LogOnPeers(swarm, network_id, charter.keepers, log_replicas)
     if not charter.state_url:
         raise MalformedError("a manifest names neither keepers nor a store for the log")
     return LogInStore(open_store(charter.state_url), network_id)
@@ -219,24 +219,24 @@ class LogOnPeers(Log):
 
     async def _ask(self, ask: reading.Ask, driver: ReadDriver) -> None:
         try:
-            reply = await self._swarm.call(ask.keeper, ask.request, timeout_s=CALL_TIMEOUT_S)
+            reply = await self._swarm.call(ask.log_replica, ask.request, timeout_s=CALL_TIMEOUT_S)
         except P2PNetError as error:
-            driver.feed(reading.Missed(ask.keeper, str(error)))
+            driver.feed(reading.Missed(ask.log_replica, str(error)))
             return
-        driver.feed(reading.Answered(ask.keeper, reply))
+        driver.feed(reading.Answered(ask.log_replica, reply))
 
     async def _send(self, send: writing.Send, driver: WriteDriver) -> None:
         request: Any = send.requests[-1]
         reply: Message | None = None
         try:
             for request in send.requests:
-                reply = await self._swarm.call(send.keeper, request, timeout_s=CALL_TIMEOUT_S)
+                reply = await self._swarm.call(send.log_replica, request, timeout_s=CALL_TIMEOUT_S)
         except RemoteError as error:
             if not isinstance(send.requests[-1], log_pb2.LearnRequest):
-                driver.feed(writing.Missed(send.keeper, send.requests[-1], str(error)))
+                driver.feed(writing.Missed(send.log_replica, send.requests[-1], str(error)))
             return
         except P2PNetError as error:
             logger.info("cannot ask a keeper: %s", error)
             return
         if isinstance(reply, log_pb2.PrepareReply | log_pb2.AcceptReply):
-            driver.feed(writing.Answered(send.keeper, request, reply))
+            driver.feed(writing.Answered(send.log_replica, request, reply))

@@ -21,7 +21,7 @@ def new_claim(
     *,
     placement: Mapping[str, str],
     standbys: Mapping[str, Sequence[str]] | None = None,
-    keepers: Sequence[str] = (),
+    log_replicas: Sequence[str] = (),
     reason: str = "",
     genesis: log_pb2.Genesis | None = None,
     from_step: int = 0,
@@ -40,7 +40,7 @@ def new_claim(
     hosts = sorted(dict.fromkeys((*placement.values(), *following)))
     index = {host: number for number, host in enumerate(hosts)}
     claim = log_pb2.Claim(
-        epoch=history.epoch + 1,
+        epoch=history.term + 1,
         orchestrator=key.peer_id,
         manifest=manifest,
         reason=reason[:REASON_CHARS_MAX],
@@ -53,7 +53,7 @@ def new_claim(
         },
         from_step=from_step,
     )
-    named = sorted(keepers) or history.keepers or open_manifest(manifest).keepers
+    named = sorted(log_replicas) or history.log_replicas or open_manifest(manifest).keepers
     return _sign(history, key, log_pb2.LogEntry(claim=claim, keepers=named))
 
 
@@ -64,7 +64,7 @@ def new_commit(
     states: Mapping[str, common_pb2.BlobRef],
     *,
     result: tuple[float, int, int] | None = None,
-    keepers: Sequence[str] | None = None,
+    log_replicas: Sequence[str] | None = None,
     feeder: str = "",
     losses: log_pb2.Losses | None = None,
     journal: common_pb2.BlobRef | None = None,
@@ -79,7 +79,7 @@ def new_commit(
     """
     loss, correct, samples = result or (0.0, 0, 0)
     commit = log_pb2.Commit(
-        epoch=history.epoch,
+        epoch=history.term,
         step=step,
         states=dict(sorted(states.items())),
         loss=loss,
@@ -89,7 +89,7 @@ def new_commit(
         losses=losses,
         journal=journal,
     )
-    named = history.keepers if keepers is None else sorted(keepers)
+    named = history.log_replicas if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(commit=commit, keepers=named))
 
 
@@ -98,29 +98,29 @@ def new_closing(
     key: KeyPair,
     cancellation: common_pb2.Signed,
     *,
-    keepers: Sequence[str] | None = None,
+    log_replicas: Sequence[str] | None = None,
 ) -> common_pb2.Signed:
     """The end of a network by its owner, for the next slot; by default the keepers stay."""
     closing = log_pb2.Closing(cancellation=cancellation)
-    named = history.keepers if keepers is None else sorted(keepers)
+    named = history.log_replicas if log_replicas is None else sorted(log_replicas)
     return _sign(history, key, log_pb2.LogEntry(closing=closing, keepers=named))
 
 
 def new_access_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
     """The owner's new terms for users, for the next slot; the keepers stay."""
-    entry = log_pb2.LogEntry(access=log_pb2.Access(terms=terms), keepers=history.keepers)
+    entry = log_pb2.LogEntry(access=log_pb2.Access(terms=terms), keepers=history.log_replicas)
     return _sign(history, key, entry)
 
 
 def new_job_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
     """The statement that a job begins or ends, for the next slot; the keepers stay."""
-    entry = log_pb2.LogEntry(job=job_entry(terms), keepers=history.keepers)
+    entry = log_pb2.LogEntry(job=job_entry(terms), keepers=history.log_replicas)
     return _sign(history, key, entry)
 
 
 def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> common_pb2.Signed:
     """A verdict on a host, for the next slot; the keepers stay."""
-    return _sign(history, key, log_pb2.LogEntry(verdict=verdict, keepers=history.keepers))
+    return _sign(history, key, log_pb2.LogEntry(verdict=verdict, keepers=history.log_replicas))
 
 
 def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
@@ -128,7 +128,9 @@ def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
     checkpoint = history.checkpoint()
     if checkpoint is None or checkpoint.ByteSize() > ENTRY_BYTES_MAX // 2:
         return None
-    return _sign(history, key, log_pb2.LogEntry(checkpoint=checkpoint, keepers=history.keepers))
+    return _sign(
+        history, key, log_pb2.LogEntry(checkpoint=checkpoint, keepers=history.log_replicas)
+    )
 
 
 def new_access(

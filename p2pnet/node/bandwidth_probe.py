@@ -115,13 +115,13 @@ class LineService:
 
 async def keep_measured(node: PNode) -> None:
     """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
-    config, gossip, advert, rng = node.config, node.gossip, node.advert, node.rng
+    config, gossip, member_record, rng = node.config, node.gossip, node.member_record, node.rng
     line, me = Line(config.up_bytes_per_s, config.down_bytes_per_s), node.keypair.peer_id
     choice, pause_s, again_at = Choice(rng), SOON_S, 0.0
     while True:
         await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
         others = [it.peer_id for it in gossip.members() if it.state.live and it.peer_id != me]
-        if not others or not advert.lends:
+        if not others or not member_record.lends:
             continue
         now = trio.current_time()
         peer_id = choice.peer({it: gossip.round_trip_s(me, it) for it in others}, now >= again_at)
@@ -137,8 +137,8 @@ async def keep_measured(node: PNode) -> None:
             logger.info("the line to a peer could not be measured: %s", error)
             continue
         line.timed(found)
-        if (said := line.said(advert.capabilities)) != advert.capabilities:
-            advert.change(said)
+        if (said := line.said(member_record.capabilities)) != member_record.capabilities:
+            member_record.change(said)
 
 
 class Choice:

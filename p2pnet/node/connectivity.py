@@ -43,7 +43,7 @@ class Connectivity:
         self.meetings = Meetings(
             network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
         )
-        self.doors = Doors(nursery, self.meetings, node.gossip.advert_of)
+        self.doors = Doors(nursery, self.meetings, node.gossip.member_record_of)
         self._relaying = Pace(config.relayed_bytes_per_s)
         Relay(network, nursery, self._relaying, self._why_not_relay)
         if config.announce:  # its user says how others reach it
@@ -58,7 +58,7 @@ class Connectivity:
             Relayed(network, nursery, ports),
             router,
             rng=node.rng,
-            changed=lambda: node.advert.reach_changed(reach),
+            changed=lambda: node.member_record.reach_changed(reach),
             tell=lambda text, relays: node.notices.reach_changed(text, relays, self._invitation()),
             can_meet=self.meetings.can_punch,
             leads_here=self.meetings.leads_here,
@@ -96,7 +96,7 @@ class Connectivity:
                 route, end = reply.relays.add(peer_id=way.relay), parse(way.addr)
                 nursery.start_soon(test, route, end.host, end.port, me if way.tunnelled else "")
             for member in node.gossip.members():
-                if member.state.live and me in member.advert.capabilities.relays:
+                if member.state.live and me in member.member_record.capabilities.relays:
                     route = reply.relayed.add(peer_id=member.peer_id)
                     nursery.start_soon(test, route, *self._ports[LIBP2P], member.peer_id)
             ports = self._outside_ports()
@@ -132,11 +132,13 @@ class Connectivity:
         relays = [way.relay for way in self.reach.ways]
         found: list[str] = []
         for peer_id in dict.fromkeys((*relays, *self._dial_back.direct_members())):
-            advert, seen = gossip.advert_of(peer_id), network.seen_at(peer_id)
-            if advert is None or advert.capabilities.reach == THROUGH:
+            member_record, seen = gossip.member_record_of(peer_id), network.seen_at(peer_id)
+            if member_record is None or member_record.capabilities.reach == THROUGH:
                 continue
             public = [
-                addr for addr in advert.addrs if can_dial(addr) and not is_private(parse(addr).host)
+                addr
+                for addr in member_record.addrs
+                if can_dial(addr) and not is_private(parse(addr).host)
             ]
             found += named(public[:1] or ([seen] if seen and peer_id in relays else []), peer_id)
         return tuple(found[:INVITATION_ADDRS])

@@ -103,4 +103,4 @@ class LendingShell:
     def _announce(self, hosting: bool, paused: bool) -> None:
         # First, or a node that resumes would seem to be as full as before its pause.
         self._node.advertise(self._node.advertise_usage)
-        self._node.advertise(self._node.advert.hosting_changed, hosting, paused)
+        self._node.advertise(self._node.member_record.hosting_changed, hosting, paused)

@@ -127,7 +127,7 @@ class Control:
         rows = [
             pb.MemberRow(
                 state=str(member.state),
-                advert=member.advert.signed,
+                advert=member.member_record.signed,
                 round_trip_s=round_trip_s(me, member.peer_id) or 0.0,
             )
             for member in members
@@ -135,10 +135,10 @@ class Control:
         return pb.MembersReply(members=rows)
 
     async def _peer(self, request: pb.PeerRequest, caller: Caller) -> pb.PeerReply:
-        advert = self._node.gossip.advert_of(request.peer_id)
-        if advert is None or not (door := await self._node.door(request.peer_id)):
-            return pb.PeerReply(advert=None if advert is None else advert.signed)
-        said = gossip_pb2.Advert.FromString(advert.signed.payload)
+        member_record = self._node.gossip.member_record_of(request.peer_id)
+        if member_record is None or not (door := await self._node.door(request.peer_id)):
+            return pb.PeerReply(advert=None if member_record is None else member_record.signed)
+        said = gossip_pb2.Advert.FromString(member_record.signed.payload)
         said.grpc_targets.insert(0, door)
         by_us = common_pb2.Signed(payload=said.SerializeToString())  # for this node's user
         return pb.PeerReply(advert=by_us)
@@ -157,7 +157,8 @@ class Control:
         serving = [
             member.peer_id
             for member in self._node.gossip.members()
-            if member.state is State.ALIVE and network_id in member.advert.capabilities.serving
+            if member.state is State.ALIVE
+            and network_id in member.member_record.capabilities.serving
         ]
         keys = {vnode: vnode_key(network_id, vnode) for vnode in request.vnodes}
         found, failed = await self._get_all(keys.values())
@@ -363,7 +364,7 @@ class Control:
             self._node.peers,
             request.network_id,
             record.content.manifest,
-            keepers=record.content.keepers,
+            log_replicas=record.content.keepers,
         )
         try:
             reply = pb.LogReply(entries=await log.read())

@@ -96,7 +96,7 @@ class DialBack:
         return [peer for peer in connected if not is_loopback(self._host(peer))]
 
     def _via_relay(self, member: Member) -> bool:
-        relayed = member.advert.addrs[: len(member.advert.capabilities.relays)]
+        relayed = member.member_record.addrs[: len(member.member_record.capabilities.relays)]
         seen = self._network.seen_at(member.peer_id)
         return any(can_dial(addr) and parse(addr).where == seen for addr in relayed)
 

@@ -14,7 +14,7 @@ from p2pnet.node.hardware import measure_matmul_gflops
 from p2pnet.node.reachability import Reach
 
 
-class OwnAdvert:
+class LocalRecord:
     """Changes what this node's advert says; the membership spreads it."""
 
     def __init__(self, network: Libp2pNetwork, gossip: Gossip, capabilities: Capabilities) -> None:

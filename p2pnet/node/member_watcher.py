@@ -31,7 +31,9 @@ class MemberWatcher:
             members = self._node.gossip.members()
             self._node.peers.update(members)
             for member in members:  # so that programs can call us that prove a member's key
-                self._node.closed.remember(member.peer_id, member.advert.capabilities.credentials)
+                self._node.closed.remember(
+                    member.peer_id, member.member_record.capabilities.credentials
+                )
             await trio.sleep(UPDATE_EVERY_S)
 
     def _member_changed(self, change: MemberChanged) -> None:
@@ -50,7 +52,7 @@ class MemberWatcher:
             self._node.bridge.thread.start_soon(self._pass_on, change.peer_id, change.new.live, why)
 
     def _has_resumed(self, change: MemberChanged) -> bool:
-        now = change.advert.capabilities.resumes if change.new.live else 0
+        now = change.member_record.capabilities.resumes if change.new.live else 0
         before = self._resumes.pop(change.peer_id, 0)
         if now:
             self._resumes[change.peer_id] = now

@@ -19,7 +19,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import ForgedError, P2PNetError, RefusedError, RemoteError, UnreachableError
 from p2pnet.gossip.gossip_events import Member, State
-from p2pnet.gossip.statements import open_advert
+from p2pnet.gossip.statements import open_member_record
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Hops
 from p2pnet.hops.peers import MemberView
@@ -49,7 +49,7 @@ class NodePeers(Transfers):
         self._hops = Hops(node.dialer)
         self._members: tuple[MemberView, ...] = ()
         self._contacts: Mapping[str, PeerContact] = {}
-        self._advert: common_pb2.Signed | None = None
+        self._member_record: common_pb2.Signed | None = None
         self._own: dict[str, Method] = {}
 
     def serves(self, service: str, methods: Mapping[str, Method]) -> None:
@@ -65,16 +65,16 @@ class NodePeers(Transfers):
         self._contacts = {
             member.peer_id: PeerContact(
                 member.peer_id,
-                member.advert.grpc_targets,
-                member.advert.grpc_certificate,
-                relays=len(member.advert.capabilities.relays),
+                member.member_record.grpc_targets,
+                member.member_record.grpc_certificate,
+                relays=len(member.member_record.capabilities.relays),
             )
             for member in members
             if member.state.live
         }
         self._members = tuple(view_of(member) for member in members)
-        us = (m.advert.signed for m in members if m.peer_id == self.keypair.peer_id)
-        self._advert = next(us, None)
+        us = (m.member_record.signed for m in members if m.peer_id == self.keypair.peer_id)
+        self._member_record = next(us, None)
 
     @property
     def keypair(self) -> KeyPair:
@@ -85,16 +85,19 @@ class NodePeers(Transfers):
         """See `Peers`."""
         return clock.now()
 
-    def advert(self) -> common_pb2.Signed | None:
+    def member_record(self) -> common_pb2.Signed | None:
         """See `Peers`."""
-        return self._advert
+        return self._member_record
 
-    async def introduce(self, peer_id: str, advert: common_pb2.Signed) -> None:
+    async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
         """See `Peers`."""
-        if open_advert(advert).peer_id != peer_id:
+        if open_member_record(member_record).peer_id != peer_id:
             raise ForgedError("an advert is from another peer")
         await self._on_trio(
-            self._node.gossip.advert_received, peer_id, advert, timeout_s=DHT_TIMEOUT_S
+            self._node.gossip.member_record_received,
+            peer_id,
+            member_record,
+            timeout_s=DHT_TIMEOUT_S,
         )
 
     def members(self) -> Sequence[MemberView]:
@@ -195,7 +198,7 @@ class NodePeers(Transfers):
 
 def view_of(member: Member) -> MemberView:
     """A member as placement sees it: only from its own advert, so that all nodes see the same."""
-    lent, coordinate = member.advert.capabilities, member.advert.coordinate
+    lent, coordinate = member.member_record.capabilities, member.member_record.coordinate
     if lent.relays and coordinate is not None:
         hidden = 1 if lent.meets else 2
         coordinate = replace(coordinate, hidden=hidden, relayed=lent.relayed_bytes_per_s)
@@ -203,13 +206,13 @@ def view_of(member: Member) -> MemberView:
         peer_id=member.peer_id,
         alive=member.state.live,
         hosting=lent.hosting,
-        addrs=member.advert.addrs,
+        addrs=member.member_record.addrs,
         cpus=lent.cpus,
         memory_bytes=lent.memory_bytes,
         memory_used_bytes=lent.memory_used_bytes,
         gflops=lent.matmul_gflops,
         vnodes=lent.vnodes,
-        ip_group=ip_group(member.peer_id, next(iter(member.advert.addrs), "")),
+        ip_group=ip_group(member.peer_id, next(iter(member.member_record.addrs), "")),
         coordinate=coordinate,
         suspect=member.state is State.SUSPECT,
         neighbours=lent.neighbours,

@@ -26,7 +26,7 @@ from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known
-from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import parse
 
 if TYPE_CHECKING:
@@ -157,9 +157,9 @@ class Remembered:
         self._restored = trio.Event()
         self._records = _Pace(now())
         self._peers = _Pace(now())
-        self._adverts: list[OpenAdvert] = []  # as last written
+        self._member_records: list[MemberRecord] = []  # as last written
         self._known: list[Known] = []  # as last read or chosen
-        self._adverts_at = now() - PEERS_EVERY_S
+        self._member_records_at = now() - PEERS_EVERY_S
         self._member_changes = 0
         gossip.watch(self._member_changed)
         self._said: dict[Path, str] = {}
@@ -222,7 +222,7 @@ class Remembered:
         while True:
             await trio.sleep(QUIET_S)
             now = self._now()
-            if now >= self._adverts_at + PEERS_EVERY_S:
+            if now >= self._member_records_at + PEERS_EVERY_S:
                 self._member_changes += 1
             if self._peers.due(self._member_changes, now):
                 await self._save_members()
@@ -244,15 +244,17 @@ class Remembered:
             members = self._rng.sample(members, _CHOSEN_FROM_MAX)
         chosen = known.choose(members, self._peer_id, now, self._wall_ms(), self._known)
         self._known = chosen
-        adverts = [peer.advert for peer in chosen]
+        member_records = [peer.member_record for peer in chosen]
         data, done = b"", True
         # Never overwritten by an empty list: this node may only be cut off for a moment.
-        if chosen and (adverts != self._adverts or now >= self._adverts_at + PEERS_EVERY_S):
+        if chosen and (
+            member_records != self._member_records or now >= self._member_records_at + PEERS_EVERY_S
+        ):
             data = known.serialise(chosen)
             done = await self._write(self._peers_file, data)
             if done:
-                self._adverts = adverts
-        self._adverts_at = now
+                self._member_records = member_records
+        self._member_records_at = now
         self._peers.written(changes, now, len(data), done=done)
 
     async def _save_records(self) -> None:

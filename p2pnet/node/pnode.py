@@ -60,7 +60,7 @@ from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import what_to_lend
 from p2pnet.node.health import Health
-from p2pnet.node.local_record import OwnAdvert, hosts_of
+from p2pnet.node.local_record import LocalRecord, hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
 from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
 from p2pnet.node.peers import NodePeers
@@ -177,7 +177,7 @@ class PNode:
             rng=random.Random(secrets.token_bytes(32)),
             client=config.client,
         )
-        self.advert = OwnAdvert(network, gossip, capabilities)
+        self.member_record = LocalRecord(network, gossip, capabilities)
         self.scope = Scope(config.service, dht, events, rng=rng)
         self.revoked = {
             it: Scope(Pin(revocations_id(it)), dht, events, rng=rng, every_s=REVOKED_EVERY_S)
@@ -214,14 +214,17 @@ class PNode:
             self.roles.host,
             self.roles.orchestrator,
             self.roles.orchestrators,
-            partial(self._trio.run_sync_soon, self.advert.hosting_changed, False),
+            partial(self._trio.run_sync_soon, self.member_record.hosting_changed, False),
         )
         self.lending = LendingShell(self)
         stack.push_async_callback(self._end_on_grpc_thread, self.lending.close)
         self.health = Health(self.lending.broken)
         stack.push_async_callback(self._end_on_grpc_thread, self.health.close)
         self.today = Today(
-            data.path / "today", self._done, lambda: self.advert.lends, self.roles.store.used_bytes
+            data.path / "today",
+            self._done,
+            lambda: self.member_record.lends,
+            self.roles.store.used_bytes,
         )
 
     # Its life, in order
@@ -235,7 +238,7 @@ class PNode:
         bound = (port for _, port in self.network.listening)
         picked = dict(zip(config.listen, bound, strict=False))  # a name may have two addresses
         await ports.keep(picked | {"grpc": int(self.grpc.rpartition(":")[2])})
-        self.advert.grpc_started(self.grpc)
+        self.member_record.grpc_started(self.grpc)
 
     async def serve_user(self) -> None:
         """Lets this machine's user control the node, by a socket."""
@@ -317,7 +320,7 @@ class PNode:
         meetings, sockets = self.connectivity.meetings, self.socket.parent
         self.dialer.use_ways(NodeWays(meetings, self.bridge, self.events, sockets))
         if self.device.name == CPU:  # a GPU is already measured
-            nursery.start_soon(self.advert.measure, self.data.path)
+            nursery.start_soon(self.member_record.measure, self.data.path)
         nursery.start_soon(keep_measured, self)
         keeps_up = (self._keep_up, self.finder.remembered.keep, self.scope.run, self.today.run)
         for run in (*keeps_up, *(it.run for it in self.revoked.values())):
@@ -343,7 +346,7 @@ class PNode:
 
     def advertise_usage(self) -> None:
         """Tells the members what this node hosts now; on the trio thread."""
-        host, said = self.roles.host, self.advert.capabilities
+        host, said = self.roles.host, self.member_record.capabilities
         now = replace(
             said,
             memory_used_bytes=host.usage.memory_bytes,
@@ -352,13 +355,13 @@ class PNode:
             fingerprint=host.fingerprint,
         )
         if now != said:
-            self.advert.change(now)
+            self.member_record.change(now)
 
     def _addrs_changed(self, before: Sequence[str]) -> None:
         addrs = self.network.own_addrs()
         logger.info("this machine's addresses have changed: %s", ", ".join(addrs))
         self.notices.addrs_changed(named(addrs, self.keypair.peer_id))
-        self.advert.addrs_changed()
+        self.member_record.addrs_changed()
         if self.connectivity is not None:
             self.connectivity.addrs_changed()
         self.finder.addrs_changed()
@@ -388,7 +391,7 @@ class PNode:
     def gateways_changed(self, kinds: tuple[str, ...]) -> None:
         """Gateways beside this node reach other kinds of networks. Called on any thread."""
         self.events.emit("neighbours", kinds=list(kinds))
-        self.advertise(self.advert.gateways_changed, kinds)
+        self.advertise(self.member_record.gateways_changed, kinds)
 
     def advertise(self, change: Callable[..., None], *args: Any) -> None:
         """Changes the advert, from any thread; that of a leaving node stays as it is."""

@@ -17,7 +17,7 @@ import trio
 
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import RemoteError, UnreachableError
-from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.nat.hole_punching import Meetings
 from p2pnet.net.nat.relay import join
 from p2pnet.net.nat.tunnel import GRPC, TARGET_PREFIX, open_stream
@@ -43,19 +43,19 @@ class Doors:
         self,
         nursery: trio.Nursery,
         meetings: Meetings,
-        advert_of: Callable[[str], OpenAdvert | None],
+        member_record_of: Callable[[str], MemberRecord | None],
     ) -> None:
         self._nursery = nursery
         self._meetings = meetings
-        self._advert_of = advert_of
+        self._member_record_of = member_record_of
         self._meet_at: dict[str, float] = {}
         # By peer, least recently asked for first.
         self._open: OrderedDict[str, tuple[str, trio.CancelScope]] = OrderedDict()
 
     async def to(self, peer_id: str) -> str:
         """The "host:port" that leads to gRPC of a peer; "" if others can dial it."""
-        advert = self._advert_of(peer_id)
-        if advert is None or not advert.capabilities.relays:
+        member_record = self._member_record_of(peer_id)
+        if member_record is None or not member_record.capabilities.relays:
             return ""
         if peer_id not in self._open:
             listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
@@ -86,11 +86,11 @@ class Doors:
 
     async def _dial(self, peer_id: str) -> trio.SocketStream:
         """Connects by the best way that works now."""
-        advert = self._advert_of(peer_id)
-        if advert is None:
+        member_record = self._member_record_of(peer_id)
+        if member_record is None:
             raise UnreachableError("it is no member any more")
-        relays = len(advert.capabilities.relays)
-        near = near_targets(advert.grpc_targets[relays:])
+        relays = len(member_record.capabilities.relays)
+        near = near_targets(member_record.grpc_targets[relays:])
         if (stream := await _first(peer_id, near)) is not None:
             return stream
         if trio.current_time() >= self._meet_at.get(peer_id, -math.inf):
@@ -100,7 +100,7 @@ class Doors:
                 except RemoteError as error:
                     logger.info("%s", error)
             keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, DOORS_MAX)
-        if (stream := await _first(peer_id, advert.grpc_targets[:relays])) is None:
+        if (stream := await _first(peer_id, member_record.grpc_targets[:relays])) is None:
             raise UnreachableError("its relays do not answer")
         return stream
 

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.log.jobs import OpenJob
-from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.server import Method
 from p2pnet.node.bandwidth_probe import LineService
 from p2pnet.node.event_bus import Tracing
 from p2pnet.orchestrator.leader_takeover import sightings_of
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
-from p2pnet.storage.dataset_service import DatasetKeeper
+from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.host_shell import Host
 
@@ -34,13 +34,13 @@ class Roles:
         self.faults = (config.faults or no_faults)(events.emit)
         self.gateways = AttachedGateways(node.gateways_changed)
         self.store = BlobStore(directory / "blobs", config.disk_bytes)
-        self.blobs = BlobKeeper(self.store, peers, directory / "guards", directory / "blob_owners")
+        self.blobs = BlobService(self.store, peers, directory / "guards", directory / "blob_owners")
         self.host = Host(
             peers,
             node.compute,
             self.blobs,
             self.faults,
-            memory_bytes=node.advert.capabilities.memory_bytes,
+            memory_bytes=node.member_record.capabilities.memory_bytes,
             hosting=not config.client,
             state_url=config.state_url,
             directory=directory / "hosting",
@@ -48,15 +48,15 @@ class Roles:
             service=lambda: str((scope.describe() or {"id": ""})["id"]),
             neighbours=self.gateways,
         )
-        self.keeper = KeeperService(peers.keypair, directory / "keeper", events.emit)
+        self.log_replica = LogReplicaService(peers.keypair, directory / "keeper", events.emit)
         self.orchestrator = Orchestrator(
             peers,
             config.state_url,
-            sightings=lambda: sightings_of(self.keeper, self.host),
+            sightings=lambda: sightings_of(self.log_replica, self.host),
             serves=scope.serves,
             records=None if config.client else directory / "hosts",
         )
-        self.datasets = DatasetKeeper(
+        self.datasets = DatasetService(
             peers,
             self.blobs,
             directory / "datasets",
@@ -68,7 +68,7 @@ class Roles:
 
     def services(self) -> Iterator[tuple[str, Mapping[str, Method]]]:
         """The methods that peers may call, by service."""
-        serving = (self.host, self.blobs, self.datasets, self.orchestrator, self.keeper)
+        serving = (self.host, self.blobs, self.datasets, self.orchestrator, self.log_replica)
         for role in (*serving, self.tracing, self.line):
             yield from role.services().items()
 
@@ -81,7 +81,7 @@ class Roles:
 
     def orchestrators(self) -> Iterator[str]:
         """The orchestrators of the networks whose logs this node keeps."""
-        return (log.orchestrator for log in self.keeper.histories() if log.closing is None)
+        return (log.orchestrator for log in self.log_replica.histories() if log.closing is None)
 
     async def close(self) -> None:
         """Ends everything under way."""

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.keys import ACCEPTANCE, short, verify
 from p2pnet.errors import MalformedError, RefusedError, RemoteError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.shards import Copies, others
+from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
@@ -40,14 +40,14 @@ def allocate_requests(
     `history` ends with the claim; `step` and `states` are the cut to start from.
     """
     terms = history.terms.signed
-    rows, followed = locations(history.epoch, copies), by_host(others(copies))
+    rows, followed = locations(history.term, copies), by_host(others(copies))
     requests: dict[str, pnode_pb2.AllocateRequest] = {}
     for host, both in by_host(copies).items():
         following = followed.get(host, ())
         vnodes = [vnode for vnode in both if vnode not in following]
         requests[host] = pnode_pb2.AllocateRequest(
             network_id=history.network_id,
-            epoch=history.epoch,
+            epoch=history.term,
             manifest=history.manifest,
             graph=graph.to_json(),
             vnodes=vnodes,
@@ -67,7 +67,7 @@ def allocate_requests(
 
 def check_accepted(
     network_id: str,
-    epoch: int,
+    term: int,
     host: str,
     acceptances: Sequence[common_pb2.Signed],
     copies: Copies,
@@ -86,7 +86,7 @@ def check_accepted(
             raise MalformedError("the host signed something other than an allocation") from None
         said.append((it.network_id, it.vnode, it.host, it.epoch, tuple(it.standbys)))
     if sorted(said) != [
-        (network_id, vnode, host, epoch, copies[vnode][1:])
+        (network_id, vnode, host, term, copies[vnode][1:])
         for vnode in sorted(copies)
         if copies[vnode][0] == host
     ]:
@@ -157,15 +157,15 @@ class PendingPlacement:
             m.AskHost(host, request, ALLOCATE_TIMEOUT_S) for host, request in requests.items()
         ]
 
-    def awaits(self, host: str, epoch: int) -> bool:
+    def awaits(self, host: str, term: int) -> bool:
         """Whether this answer is awaited."""
-        return epoch == self._network.epoch and host in self._asked
+        return term == self._network.term and host in self._asked
 
     def accepted(self, host: str, acceptances: Sequence[common_pb2.Signed]) -> bool:
         """A host has agreed. Returns whether that was the last answer."""
         network = self._network
         try:
-            check_accepted(network.network_id, network.epoch, host, acceptances, self.copies)
+            check_accepted(network.network_id, network.term, host, acceptances, self.copies)
         except RemoteError as error:
             return self.refused(host, str(error), 0)
         self._acceptances += acceptances
@@ -177,7 +177,7 @@ class PendingPlacement:
         network = self._network
         if code == STATE_LOST:
             why = f"peer {short(host)}: {reason}"
-            network.lost.reported(network.committed_step, network.epoch, why, network.now)
+            network.lost.reported(network.committed_step, network.term, why, network.now)
         elif code != BUSY or host in self._busy:  # busy: try again soon, but only once
             network.hosts.shun(host, network.now)
         if code == BUSY:
@@ -186,7 +186,7 @@ class PendingPlacement:
             self.why_not = self.why_not or f"peer {short(host)} did not agree: {reason}"
         else:
             self.without[host] = None
-        network.note("refused", host=host, epoch=network.epoch, reason=reason)
+        network.note("refused", host=host, epoch=network.term, reason=reason)
         return self._answered(host)
 
     def gone(self, host: str, reason: str) -> bool:
@@ -207,8 +207,8 @@ class PendingPlacement:
         network = self._network
         network.hosts.lost(network.hosts_now, self.hosts)
         network.placed(self.copies)
-        acceptances, keepers = tuple(self._acceptances), network.history.keepers
-        network.out.append(m.Publish(network.epoch, acceptances, keepers))
+        acceptances, log_replicas = tuple(self._acceptances), network.history.log_replicas
+        network.out.append(m.Publish(network.term, acceptances, log_replicas))
 
     def fail(self) -> None:
         """The placement failed. Hosts that agreed must release their VNodes."""

@@ -26,8 +26,8 @@ from p2pnet.base.keys import KeyPair, short
 from p2pnet.features.diloco.verified_rounds import CheckedRounds
 from p2pnet.features.verification.verifier import Checks
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.shards import copies_of
-from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_EPOCH
+from p2pnet.graph.data_parallel import copies_of
+from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
 from p2pnet.log.history import History, open_charter
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ConductorState, Phase
@@ -138,7 +138,7 @@ class Conductor:
     def needs(self, peer_id: str) -> bool:
         """Whether a peer hosts or follows a VNode, will do so, or is a log keeper."""
         hosts = (*self.network.hosts_now, *self._recovery.pending.hosts)
-        return peer_id in hosts or peer_id in self.network.history.keepers
+        return peer_id in hosts or peer_id in self.network.history.log_replicas
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
         """How much goes between VNodes, as their hosts have said lately."""
@@ -151,7 +151,7 @@ class Conductor:
             network_id=network.network_id,
             name=network.graph.name,
             state=network.state,
-            epoch=network.epoch,
+            epoch=network.term,
             step=training.step,
             committed_step=network.committed_step,
             orchestrator=network.key.peer_id,
@@ -195,12 +195,12 @@ class Conductor:
                 self.network.hosts.gone(event.peer_id)
                 why = f"peer {short(event.peer_id)} {event.why}"
                 self._recovery.member_gone(event.peer_id, why)
-                self._moves.replace_keepers(patient=True)
+                self._moves.replace_log_replicas(patient=True)
             case m.MemberCame():
                 self.network.hosts.came(event.peer_id, event.member)
                 self._holder_back |= self.network.is_holder(event.peer_id)
                 self._recovery.member_came(event.peer_id)
-                self._moves.replace_keepers(patient=True)
+                self._moves.replace_log_replicas(patient=True)
             case m.Request():
                 self._requested(event)
             case Tick():
@@ -217,7 +217,7 @@ class Conductor:
                     self._look_for_claims(failed)
                     self._recovery.host_replied(event)
             case pnode_pb2.HeartbeatRequest() as asked:
-                if asked.epoch == network.epoch and network.ready:
+                if asked.epoch == network.term and network.ready:
                     self._heartbeats.host_replied(event)
                     self._look_for_claims(failed)
             case pnode_pb2.ReadyRequest():
@@ -236,7 +236,7 @@ class Conductor:
 
     def _refuse(self, event: m.Event) -> None:
         """Refuses requests that arrive after the end."""
-        code = STALE_EPOCH if self.network.history.closing is None else CLOSED
+        code = STALE_TERM if self.network.history.closing is None else CLOSED
         match event:
             case m.FeederCame():
                 self.network.out.append(m.Tell(event.feeder, refused(code, self.network.detail)))
@@ -271,7 +271,7 @@ class Conductor:
         self._improve_at = network.now + IMPROVE_S
         self._moves.begin_epoch()
         self._heartbeats.begin_epoch()
-        network.note("placed", epoch=network.epoch, placement=dict(network.placement))
+        network.note("placed", epoch=network.term, placement=dict(network.placement))
         self._training.begin_epoch()
         if self._recovery.pending.terms != network.history.terms:  # they came in the meantime
             self._training.terms_changed()
@@ -290,7 +290,7 @@ class Conductor:
             self._closed()
         elif self._begin is not None:
             self._begin_with_log(self._begin)
-        elif self._log.taken_after(self.network.epoch):
+        elif self._log.taken_after(self.network.term):
             self._lost()
         elif self._log.committed_after(commit):
             self._committed(states)  # our own commit, whose append was never confirmed
@@ -300,22 +300,22 @@ class Conductor:
         if self._begin is None:
             return  # only a check for newer entries; the next append shows them, too
         self._log.waits()
-        if self._begin.epoch == 0:
+        if self._begin.term == 0:
             self._over(FAILED, f"the network's log cannot be reached: {reason}")
         else:
             self._recovery.wait(f"the network's log cannot be read: {reason}")
 
     def _begin_with_log(self, begin: m.Begin) -> None:
         network, history = self.network, self.network.history
-        if self._log.taken_after(begin.epoch):
+        if self._log.taken_after(begin.term):
             self._lost()
             return
         self._begin = None
         network.placed(copies_of(history.placement, history.standbys))
         network.verdicts_changed()
         self._recovery.relocations.take_over(history)
-        if history.epoch:
-            network.taken_over = history.epoch + 1
+        if history.term:
+            network.taken_over = history.term + 1
             network.note(
                 "taken_over",
                 epoch=network.taken_over,
@@ -334,7 +334,7 @@ class Conductor:
             pass
         elif history.closing is not None:
             self._closed()
-        elif self._log.taken_after(written.epoch):
+        elif self._log.taken_after(written.term):
             self._lost()
         elif written.ours and written.void:
             self._over(FAILED, f"an entry of the log does not count: {written.void}")
@@ -422,15 +422,15 @@ class Conductor:
     def _serve_requests(self) -> None:
         """Serves pending requests as far as possible now."""
         requests = self._requests
-        requests.serve_cuts(self._training)
+        requests.serve_snapshots(self._training)
         leaving = requests.serve_leaves()
         if requests.leaves and not leaving:  # it only keeps the log
-            self._moves.replace_keepers(patient=False)
+            self._moves.replace_log_replicas(patient=False)
             return
         if leaving:
             self._moves.empty(leaving)
         if requests.resigns and not leaving and not self._moves.busy:
-            self._training.last_cut()
+            self._training.last_snapshot()
             if requests.resigns and not self._training.undecided_work:
                 self._resign()
 
@@ -442,7 +442,7 @@ class Conductor:
 
     def _lost(self) -> None:
         who = self.network.history.orchestrator
-        self._over(STALE_EPOCH, f"another orchestrator, {short(who)}, has taken the network", who)
+        self._over(STALE_TERM, f"another orchestrator, {short(who)}, has taken the network", who)
 
     def _closed(self) -> None:
         closing = self.network.history.closing
@@ -455,10 +455,10 @@ class Conductor:
         network.phase, network.why = Phase.OVER, reason
         self._recovery.stop()
         self._log.forget()
-        self._training.end(STALE_EPOCH if code == DRAINING else code, reason)
+        self._training.end(STALE_TERM if code == DRAINING else code, reason)
         self._requests.refuse_all(code, reason)
-        if code in (CLOSED, STALE_EPOCH):  # our hosts may not know yet
-            epoch = network.history.epoch if code == CLOSED else network.epoch
-            network.out += [network.release(host, epoch) for host in network.hosts_now]
+        if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
+            term = network.history.term if code == CLOSED else network.term
+            network.out += [network.release(host, term) for host in network.hosts_now]
         network.note("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
         network.out.append(m.Over(code, reason, orchestrator))

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from typing import Any
 
 from p2pnet.base.core import Tick
-from p2pnet.graph.shards import Copies
+from p2pnet.graph.data_parallel import Copies
 from p2pnet.hops.peers import MemberView
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
@@ -39,7 +39,7 @@ class Begin:
     """
 
     reason: str
-    epoch: int = 0
+    term: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class CutAsked(Request):
+class SnapshotRequested(Request):
     """Commit the network's present state."""
 
 
@@ -262,9 +262,9 @@ class AskHost:
 class Publish:
     """Put the records of an epoch into the DHT and keep renewing them; they are hints."""
 
-    epoch: int
+    term: int
     acceptances: tuple[common_pb2.Signed, ...]
-    keepers: tuple[str, ...]
+    log_replicas: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

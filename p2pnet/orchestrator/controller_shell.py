@@ -111,33 +111,33 @@ class Publisher:
         self._ttl_s = ttl_s
         self._records = OwnRecords(swarm.keypair)
         self._keys: dict[bytes, None] = {}
-        self._epoch, self._network = 0, b""  # the newest network record
+        self._term, self._network = 0, b""  # the newest network record
 
     async def publish(
         self,
-        epoch: int,
+        term: int,
         acceptances: Sequence[common_pb2.Signed],
         vnodes: Sequence[str],
-        keepers: Sequence[str],
+        log_replicas: Sequence[str],
     ) -> None:
         """Puts the records of an epoch, and renews them until the next epoch's."""
         network = records_pb2.NetworkRecord(
             network_id=self._network_id,
             name=self._name,
             manifest=self._manifest,
-            epoch=epoch,
+            epoch=term,
             orchestrator=self._swarm.keypair.peer_id,
             vnodes=vnodes,
             state_url=self._state_url,
-            keepers=keepers,
+            keepers=log_replicas,
         ).SerializeToString(deterministic=True)
-        self._epoch, self._network = epoch, network
+        self._term, self._network = term, network
         jobs = self._network_jobs()
         for accepted in acceptances:
             allocation = records_pb2.Allocation.FromString(accepted.payload)
             key = vnode_key(self._network_id, allocation.vnode)
             body = accepted.SerializeToString(deterministic=True)
-            jobs.append((key, self._maker(key, records_pb2.RECORD_KIND_ALLOCATION, epoch, body)))
+            jobs.append((key, self._maker(key, records_pb2.RECORD_KIND_ALLOCATION, term, body)))
         self._keys.update(dict.fromkeys(key for key, _ in jobs))
         await self._put(jobs)
 
@@ -151,7 +151,7 @@ class Publisher:
     def _network_jobs(self) -> list[tuple[bytes, Callable[[], common_pb2.Signed]]]:
         keys = (name_key(self._name), network_key(self._network_id))
         kind = records_pb2.RECORD_KIND_NETWORK
-        return [(key, self._maker(key, kind, self._epoch, self._network)) for key in keys]
+        return [(key, self._maker(key, kind, self._term, self._network)) for key in keys]
 
     async def _put(self, jobs: Sequence[tuple[bytes, Callable[[], common_pb2.Signed]]]) -> None:
         puts = [asyncio.ensure_future(self._swarm.keep_record(*job)) for job in jobs]
@@ -171,7 +171,7 @@ class Publisher:
                 logger.info("a record could not be withdrawn from the DHT: %s", error)
 
     def _maker(
-        self, key: bytes, kind: records_pb2.RecordKind, epoch: int, body: bytes
+        self, key: bytes, kind: records_pb2.RecordKind, term: int, body: bytes
     ) -> Callable[[], common_pb2.Signed]:
         """Signs the record afresh each time: only that restarts its TTL."""
         since = self._swarm.now()
@@ -180,7 +180,7 @@ class Publisher:
             held_s = int(self._swarm.now() - since)
             ttl_s = max(self._ttl_s, min(held_s, SETTLED_TTL_S_MAX))
             return self._records.sign(
-                key, kind, epoch=epoch, ttl_s=ttl_s, now_ms=wall_ms(), body=body
+                key, kind, term=term, ttl_s=ttl_s, now_ms=wall_ms(), body=body
             )
 
         return make
@@ -349,7 +349,9 @@ class ConductedNetwork:
     async def _publish(self, effect: m.Publish) -> None:
         vnodes = self.state.graph.vnodes()
         try:
-            await self._publisher.publish(effect.epoch, effect.acceptances, vnodes, effect.keepers)
+            await self._publisher.publish(
+                effect.term, effect.acceptances, vnodes, effect.log_replicas
+            )
         finally:
             self.settled.set()  # its submitter may look up its VNodes at once
 

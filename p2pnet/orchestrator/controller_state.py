@@ -8,11 +8,11 @@ from enum import Enum, auto
 
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.shards import Copies, Lineup
+from p2pnet.graph.data_parallel import Copies, Lineup
 from p2pnet.log.entries import condemned, open_access
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
-from p2pnet.log.replication.quorum import next_keepers
+from p2pnet.log.replication.quorum import next_log_replicas
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.host_health import RELEASE_TIMEOUT_S, HostHealth
 from p2pnet.orchestrator.lost_states import LostStates
@@ -76,7 +76,7 @@ class ConductorState:
     log_is_free: Callable[[], None]
     submitted_step: int = 0
     phase: Phase = Phase.READING
-    epoch: int = 0
+    term: int = 0
     taken_over: int = 0
     hindered: bool = False
     why: str = ""
@@ -166,40 +166,42 @@ class ConductorState:
         return self.submitted if self.history.genesis is None else self.history.states
 
     @property
-    def next_keepers(self) -> tuple[str, ...]:
+    def next_log_replicas(self) -> tuple[str, ...]:
         """The keepers of the slot after the next one; none for a log in a store."""
         charter, history = self.charter, self.history
         if charter.state_url:
             return ()
         staying = [peer for peer in self.hosts.alive if not self.hosts.is_leaving(peer)]
-        return next_keepers(
+        return next_log_replicas(
             history.network_id,
-            history.keepers or charter.keepers,
+            history.log_replicas or charter.keepers,
             staying or [self.key.peer_id],
             () if charter.any_orchestrator else charter.orchestrators,
             self.hosts.relayed,
         )
 
     @property
-    def lost_keeper(self) -> str:
+    def lost_log_replica(self) -> str:
         """A keeper that is gone or leaving and can be replaced; "" if there is none."""
-        keepers = self.history.keepers
-        if not keepers or self.next_keepers == keepers:
+        log_replicas = self.history.log_replicas
+        if not log_replicas or self.next_log_replicas == log_replicas:
             return ""
-        staying = self.next_keepers
-        return next((peer for peer in keepers if peer not in staying), "")
+        staying = self.next_log_replicas
+        return next((peer for peer in log_replicas if peer not in staying), "")
 
     @property
-    def lacks_keepers(self) -> bool:
+    def lacks_log_replicas(self) -> bool:
         """Whether more peers could keep the log than do, and the owner does not count claims."""
-        now = len(self.history.keepers)
-        return 0 < now < len(self.next_keepers) and not self.charter.limits.claims_max
+        now = len(self.history.log_replicas)
+        return 0 < now < len(self.next_log_replicas) and not self.charter.limits.claims_max
 
     @property
     def log_has_majority(self) -> bool:
         """Whether a majority of the keepers is alive."""
-        keepers = self.history.keepers
-        return 2 * sum(keeper in self.hosts.alive for keeper in keepers) > len(keepers)
+        log_replicas = self.history.log_replicas
+        return 2 * sum(log_replica in self.hosts.alive for log_replica in log_replicas) > len(
+            log_replicas
+        )
 
     @property
     def job(self) -> Job | None:
@@ -239,17 +241,17 @@ class ConductorState:
 
     def locations(self) -> list[pnode_pb2.Location]:
         """The host of every VNode, then those of its other copies."""
-        rows = locations(self.epoch, self.lineup.left)
+        rows = locations(self.term, self.lineup.left)
         if self.graph.lanes > 1:
-            lanes = range(self.graph.lanes)
+            shards = range(self.graph.lanes)
             for row in rows:
-                mine = (lane for lane in lanes if self.lineup.host(row.vnode, lane) == row.host)
+                mine = (shard for shard in shards if self.lineup.host(row.vnode, shard) == row.host)
                 row.lanes.extend(mine)
         return rows
 
     def claimed_locations(self) -> list[pnode_pb2.Location]:
         """The same as of the claim, from which all know who computes what."""
-        return locations(self.epoch, self.lineup.copies)
+        return locations(self.term, self.lineup.copies)
 
     @property
     def placement(self) -> Mapping[str, str]:
@@ -297,7 +299,7 @@ class ConductorState:
         for host in suspects:
             if host != self.key.peer_id:
                 self.hosts.shun(host, self.now)
-        self.note("disputed", step=step, epoch=self.epoch, hosts=list(suspects))
+        self.note("disputed", step=step, epoch=self.term, hosts=list(suspects))
         who = " and ".join(map(short, suspects))
         self.trouble(f"peers {who} have different results of step {step}", "")
 
@@ -305,7 +307,7 @@ class ConductorState:
         """Others have shown that a host lied."""
         self.verdicts.append(verdict)
         self.verdicts_changed()
-        self.note("condemned", peer=verdict.host, step=verdict.step, epoch=self.epoch)
+        self.note("condemned", peer=verdict.host, step=verdict.step, epoch=self.term)
         self.log_is_free()
 
     def verdicts_changed(self) -> None:
@@ -314,9 +316,9 @@ class ConductorState:
         step = self.committed_step
         self.hosts.condemned = {host: None for host in until if step < until[host]}
 
-    def release(self, host: str, epoch: int) -> m.AskHost:
+    def release(self, host: str, term: int) -> m.AskHost:
         """Has a former host drop its VNodes of all epochs up to this one."""
-        request = pnode_pb2.DropRequest(network_id=self.network_id, epoch=epoch)
+        request = pnode_pb2.DropRequest(network_id=self.network_id, epoch=term)
         return m.AskHost(host, request, RELEASE_TIMEOUT_S)
 
     def answer(self, ask: int, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
@@ -325,10 +327,10 @@ class ConductorState:
         self.out.append(m.Answer(ask, refusal))
 
 
-def locations(epoch: int, copies: Copies) -> list[pnode_pb2.Location]:
+def locations(term: int, copies: Copies) -> list[pnode_pb2.Location]:
     """The first host of every VNode under an epoch, followed by all others."""
     return [
-        pnode_pb2.Location(vnode=vnode, host=host, epoch=epoch, standby=standby)
+        pnode_pb2.Location(vnode=vnode, host=host, epoch=term, standby=standby)
         for standby in (False, True)
         for vnode in sorted(copies)
         for host in (copies[vnode][1:] if standby else copies[vnode][:1])

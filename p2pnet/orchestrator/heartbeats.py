@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
-from p2pnet.hops.refusals import CLOSED, STALE_EPOCH, UNKNOWN_EPOCH
+from p2pnet.hops.refusals import CLOSED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.hops.traffic import EDGES_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ConductorState, by_host
@@ -23,7 +23,7 @@ IDLE_AFTER_S = 60.0
 IDLE_HEARTBEAT_S = 5
 # Refusals by a host that knows another claim than ours: the log knows which counts. This is not
 # what a refusal means to callers (`hops.refusals`): a host that is full has the same claim.
-LOOK_INTO_THE_LOG = STALE_EPOCH, UNKNOWN_EPOCH, CLOSED
+LOOK_INTO_THE_LOG = STALE_TERM, UNKNOWN_TERM, CLOSED
 TRAFFIC_S = 10.0  # longer than between two heartbeats
 HOSTS_MAX = 1024
 
@@ -85,7 +85,7 @@ class Heartbeats:
         self._beating[host] = None
         request = pnode_pb2.HeartbeatRequest(
             network_id=network.history.network_id,
-            epoch=network.epoch,
+            epoch=network.term,
             lease_s=LEASE_S,
             every_s=every_s,
             moved=network.lineup.to_proto() if network.lineup.number else None,
@@ -143,4 +143,4 @@ class Heartbeats:
         """Tells living former hosts to drop their VNodes; others when they return."""
         network = self._network
         for host in network.hosts.to_release():
-            network.out.append(network.release(host, network.epoch - 1))
+            network.out.append(network.release(host, network.term - 1))

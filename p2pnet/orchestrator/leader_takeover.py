@@ -49,9 +49,9 @@ class Known:
     network_id: str
     manifest: common_pb2.Signed
     charter: records_pb2.Manifest
-    epoch: int
+    term: int
     orchestrator: str
-    keepers: tuple[str, ...]
+    log_replicas: tuple[str, ...]
     hosts: tuple[str, ...]
     closed: bool = False
     why: str = ""  # the owner's reason for closing it
@@ -59,7 +59,7 @@ class Known:
     @cached_property
     def candidates(self) -> tuple[str, ...]:
         """The keepers and hosts that the owner allows to orchestrate it, sorted."""
-        peers = sorted({*self.keepers, *self.hosts})
+        peers = sorted({*self.log_replicas, *self.hosts})
         return tuple(peer for peer in peers if grants(self.charter, peer))
 
 
@@ -92,7 +92,7 @@ class TakeOver:
     """Claim the network; `epoch` is that of the lapsed claim."""
 
     network_id: str
-    epoch: int
+    term: int
     reason: str
 
 
@@ -177,11 +177,11 @@ class Succession:
         watched = self._networks.get(known.network_id)
         if watched is None and len(self._networks) >= NETWORKS_MAX:
             return
-        if watched is None or (known.epoch > watched.known.epoch and not watched.known.closed):
+        if watched is None or (known.term > watched.known.term and not watched.known.closed):
             # Its orchestrator may still be allocating, so ask later.
             self._networks[known.network_id] = _Watched(known, now, ask_at=now + ASK_EVERY_S)
         elif known.closed or (
-            known.epoch == watched.known.epoch and known.keepers and not watched.known.closed
+            known.term == watched.known.term and known.log_replicas and not watched.known.closed
         ):
             watched.known = known
 
@@ -251,7 +251,7 @@ class Succession:
     def _try(self, watched: _Watched, now: float) -> list[Effect]:
         watched.trying_until = now + TRY_S
         known = watched.known
-        return [TakeOver(known.network_id, known.epoch, watched.reason)]
+        return [TakeOver(known.network_id, known.term, watched.reason)]
 
     def _turn(self, watched: _Watched) -> float:
         assert watched.lapsed_at is not None
@@ -295,13 +295,13 @@ def closed_by_owner(name: str, why: str) -> str:
     return f"its owner has closed {name}" + (f": {why}" if why else "")
 
 
-def sightings_of(keeper: Keeping, host: Hosting) -> list[Known]:
+def sightings_of(log_replica: Keeping, host: Hosting) -> list[Known]:
     """All networks that a node keeps or hosts; twice if the host has newer news of one."""
-    seen = [it for history in keeper.histories() if (it := of_history(history)) is not None]
-    kept = {it.network_id: (it.epoch, it.closed) for it in seen}
+    seen = [it for history in log_replica.histories() if (it := of_history(history)) is not None]
+    kept = {it.network_id: (it.term, it.closed) for it in seen}
     for signed, closed in host.claims():
         hosted = of_claim(signed, closed=closed)
-        if hosted is not None and (hosted.epoch, closed) > kept.get(hosted.network_id, (-1, False)):
+        if hosted is not None and (hosted.term, closed) > kept.get(hosted.network_id, (-1, False)):
             seen.append(hosted)
     return seen
 
@@ -314,9 +314,9 @@ def of_history(history: History) -> Known | None:
         history.network_id,
         history.manifest,
         history.charter,
-        history.epoch,
+        history.term,
         history.orchestrator,
-        history.keepers,
+        history.log_replicas,
         tuple(sorted({*history.placement.values()})),
         history.closing is not None,
         "" if history.closing is None else history.closing.reason,
@@ -344,9 +344,9 @@ def _of_entry(payload: bytes, closed: bool) -> Known | None:
 
 def of_manifest(
     manifest: common_pb2.Signed,
-    epoch: int,
+    term: int,
     orchestrator: str,
-    keepers: Sequence[str],
+    log_replicas: Sequence[str],
     hosts: Sequence[str] = (),
     *,
     closed: bool = False,
@@ -360,9 +360,9 @@ def of_manifest(
         network_id_of(manifest),
         manifest,
         charter,
-        epoch,
+        term,
         orchestrator,
-        tuple(keepers),
+        tuple(log_replicas),
         tuple(hosts),
         closed,
     )

@@ -163,7 +163,7 @@ class SuccessionShell:
 
     async def _claim(self, effect: leader_takeover.TakeOver) -> None:
         sighting = self.known(effect.network_id)
-        if sighting is None or sighting.epoch != effect.epoch or self._holds(effect.network_id):
+        if sighting is None or sighting.term != effect.term or self._holds(effect.network_id):
             return  # another orchestrator has claimed it meanwhile
         try:
             await self._take_over(sighting, effect.reason)

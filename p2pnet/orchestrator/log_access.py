@@ -41,7 +41,7 @@ class Written:
     what: Entry
     ours: bool
     void: str
-    epoch: int
+    term: int
     commit: log_pb2.Commit | None
     states: dict[str, common_pb2.BlobRef]
 
@@ -65,10 +65,10 @@ class LogAccess:
         """Whether writes succeed, or have failed only for a short time."""
         return self._waits_since is None or now < self._waits_since + PATIENCE_S
 
-    def taken_after(self, epoch: int) -> bool:
+    def taken_after(self, term: int) -> bool:
         """Whether another orchestrator has claimed the network after that epoch."""
         network, history = self._network, self._network.history
-        return history.epoch > epoch and history.orchestrator != network.key.peer_id
+        return history.term > term and history.orchestrator != network.key.peer_id
 
     def committed_after(self, commit: log_pb2.Commit | None) -> bool:
         """Whether the last commit is ours, and of a later step than this one."""
@@ -82,7 +82,7 @@ class LogAccess:
         if not history.is_long or history.next_slot < self._shorten_at:
             return None
         self._shorten_at = history.next_slot + compaction.ENTRIES_MAX // 2  # if it fails
-        if any(peer in network.hosts.earlier for peer in (*history.keepers, *network.needed)):
+        if any(peer in network.hosts.earlier for peer in (*history.log_replicas, *network.needed)):
             return None
         return new_checkpoint(history, network.key)
 
@@ -136,13 +136,13 @@ class LogAccess:
             return None
         what, sent = self._appending
         history, states = self._network.history, dict(self._network.states)
-        epoch, commit = history.epoch, history.commit
+        term, commit = history.term, history.commit
         try:
             void = history.add(winner)
         except RemoteError as error:
             return str(error)
         self._appending = self._waits_since = None
-        return Written(what, winner.payload == sent.payload, void, epoch, commit, states)
+        return Written(what, winner.payload == sent.payload, void, term, commit, states)
 
     def was_not_appended(self) -> Entry | None:
         """The append failed, though the entry may be in the log; returns its kind."""

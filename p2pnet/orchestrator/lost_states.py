@@ -24,12 +24,12 @@ class LostStates:
     _first_at: float = 0.0
     _epochs: dict[int, None] = field(default_factory=dict)
 
-    def reported(self, step: int, epoch: int, why: str, now: float) -> None:
+    def reported(self, step: int, term: int, why: str, now: float) -> None:
         """A host reports in `epoch` that it found no holder of a state of the commit of `step`."""
         if step != self._step:
             self.forget()
             self._step, self._first_at = step, now
-        self._epochs[epoch] = None
+        self._epochs[term] = None
         self.why = why
 
     def certain(self, step: int, now: float) -> bool:

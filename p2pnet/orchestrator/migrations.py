@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
-from p2pnet.graph.shards import Copies, Lineup
+from p2pnet.graph.data_parallel import Copies, Lineup
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.history import claims_left
 from p2pnet.orchestrator import controller_events as m
@@ -23,8 +23,9 @@ from p2pnet.v1 import pnode_pb2
 
 TRIES = 3
 READY_TIMEOUT_S = 30.0
-KEEPER_GONE_S = 30.0
-MORE_KEEPERS_S = 300.0  # how long peers must be there before the log of an idle network gets them
+LOG_REPLICA_GONE_S = 30.0
+# how long peers must be there before the log of an idle network gets them
+MORE_LOG_REPLICAS_S = 300.0
 
 
 @dataclass(slots=True)
@@ -98,7 +99,7 @@ class Moves:
         self._requests = requests
         self._recovery = recovery
         self._move: Move | None = None
-        self._keepers_at: float | None = None  # when a lost keeper is replaced
+        self._log_replicas_at: float | None = None  # when a lost keeper is replaced
 
     @property
     def busy(self) -> bool:
@@ -107,17 +108,17 @@ class Moves:
 
     def begin_epoch(self) -> None:
         """The network has been placed, which ends any move."""
-        self._move = self._keepers_at = None
+        self._move = self._log_replicas_at = None
 
     def deadline(self) -> float | None:
         """When `tick` must be called next, while the network is ready."""
-        return self._keepers_at
+        return self._log_replicas_at
 
     def tick(self) -> None:
         """Replaces keepers that have stayed away, and adds new ones."""
-        if self._keepers_at is not None and self._network.now >= self._keepers_at:
-            self._keepers_at = None
-            self.replace_keepers(patient=False)
+        if self._log_replicas_at is not None and self._network.now >= self._log_replicas_at:
+            self._log_replicas_at = None
+            self.replace_log_replicas(patient=False)
 
     def improve(self) -> None:
         """Looks for a better placement."""
@@ -148,7 +149,7 @@ class Moves:
         now, copies = network.lineup, event.copies
         if copies is None or (
             not event.reason
-            and Lineup(now.lanes, copies).placement == now.placement
+            and Lineup(now.shards, copies).placement == now.placement
             and count(copies) == count(now.left)
         ):
             self._move = None
@@ -175,7 +176,7 @@ class Moves:
             if move.purpose is m.Purpose.MOVE:
                 self._requests.nowhere_to_go("" if failed is None else failed.reason)
         elif move.cutting:
-            self._training.last_cut(move.newcomers(network))
+            self._training.last_snapshot(move.newcomers(network))
             self.go_on()
 
     def go_on(self) -> None:
@@ -188,7 +189,7 @@ class Moves:
         else:
             self._recovery.start(move.reason)
 
-    def replace_keepers(self, *, patient: bool) -> None:
+    def replace_log_replicas(self, *, patient: bool) -> None:
         """Replaces keepers that are gone, while there is still a majority to do so.
 
         And adds some, if there were too few peers before. Every log entry does that in passing. An
@@ -196,18 +197,20 @@ class Moves:
         only if that does not change for a while.
         """
         network = self._network
-        lost = network.lost_keeper
-        if not network.ready or not (lost or network.lacks_keepers):
+        lost = network.lost_log_replica
+        if not network.ready or not (lost or network.lacks_log_replicas):
             return
         if patient or not network.log_has_majority:
-            at = network.now + (KEEPER_GONE_S if lost else MORE_KEEPERS_S)
-            self._keepers_at = at if self._keepers_at is None else min(at, self._keepers_at)
+            at = network.now + (LOG_REPLICA_GONE_S if lost else MORE_LOG_REPLICAS_S)
+            self._log_replicas_at = (
+                at if self._log_replicas_at is None else min(at, self._log_replicas_at)
+            )
         elif self._training.feeding:
-            self._training.cut_soon()
+            self._training.snapshot_soon()
         elif self._move is None and self._claims_left:
             reason = "more peers can keep its log"
             if lost:
                 reason = f"keeper {short(lost)} of the log is gone"
             self._move = Move(m.Purpose.MOVE, reason, network.lineup.left, cutting=True)
-            self._training.last_cut()
+            self._training.last_snapshot()
             self.go_on()

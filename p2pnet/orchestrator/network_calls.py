@@ -12,7 +12,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_EPOCH
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
 from p2pnet.log.tickets import ticketed
 from p2pnet.net.rpc.server import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
@@ -70,10 +70,10 @@ class NetworkCalls:
         network = self._find(request.id.network_id)
         state = network.state
         known = state.computes(caller.peer_id, [request.vnode])
-        if not known or request.id.epoch < state.epoch:
+        if not known or request.id.epoch < state.term:
             # a host that lost the VNode meanwhile, or a peer that never had it
             raise RefusedError(
-                "that VNode has another host or a newer epoch", code=STALE_EPOCH, epoch=state.epoch
+                "that VNode has another host or a newer epoch", code=STALE_TERM, epoch=state.term
             )
         network.feed(m.ReportArrived(caller.peer_id, request, request.ByteSize()))
         return pb.ReportReply()
@@ -83,7 +83,7 @@ class NetworkCalls:
         state = network.state
         if why := _refuse_use(state, EXPORT, caller):
             raise RefusedError(why, code=NO_ACCESS)
-        await network.ask(m.CutAsked, COMMIT_TIMEOUT_S)
+        await network.ask(m.SnapshotRequested, COMMIT_TIMEOUT_S)
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
@@ -104,7 +104,7 @@ class NetworkCalls:
         terms = log_pb2.AccessTerms.FromString(signed.payload)
         if not (terms.export or terms.revert_to or terms.revoked):
             return ""
-        needed = dict.fromkeys((*state.history.keepers, *state.hosts_now))
+        needed = dict.fromkeys((*state.history.log_replicas, *state.hosts_now))
         old = [it.peer_id for it in self._swarm.members() if it.peer_id in needed and not it.guards]
         if not old:
             return ""

@@ -189,7 +189,7 @@ class Orchestrator:
             state = await self._start_submitted(request)
         return pb.SubmitReply(
             network_id=state.network_id,
-            epoch=state.epoch,
+            epoch=state.term,
             locations=state.locations(),
         )
 
@@ -246,7 +246,7 @@ class Orchestrator:
         if (network := self._networks.get(network_id)) is not None:
             return network
         network = self._conduct(sighting.manifest, sighting.charter, graph, history, {})
-        network.feed(m.Begin(reason, history.epoch if handed_by else sighting.epoch))
+        network.feed(m.Begin(reason, history.term if handed_by else sighting.term))
         return network
 
     async def _read(self, sighting: Known) -> History:
@@ -267,7 +267,9 @@ class Orchestrator:
             del self._logs[idle]
         log = self._logs.get(network_id)
         if log is None:
-            log = open_log(self._swarm, network_id, sighting.manifest, keepers=sighting.keepers)
+            log = open_log(
+                self._swarm, network_id, sighting.manifest, log_replicas=sighting.log_replicas
+            )
             self._logs[network_id] = log
         self._reading[network_id] = None
         try:
@@ -366,7 +368,7 @@ class Orchestrator:
     def _holds(self, network_id: str) -> int:
         """The epoch under which this node orchestrates a network; 0 if it does not."""
         network = self._networks.get(network_id)
-        return 0 if network is None else max(1, network.state.epoch)
+        return 0 if network is None else max(1, network.state.term)
 
     # Handing networks over
 
@@ -386,8 +388,8 @@ class Orchestrator:
             return True
         request = pb.SucceedRequest(
             network_id=state.network_id,
-            epoch=state.history.epoch,
-            keepers=state.history.keepers,
+            epoch=state.history.term,
+            keepers=state.history.log_replicas,
             manifest=state.manifest,
         )
         for peer_id in self._succession.successors(state.history)[:SUCCESSORS_ASKED]:
@@ -404,20 +406,20 @@ class Orchestrator:
         if sighting is None or sighting.network_id != request.network_id:
             raise RefusedError("the manifest is not that network's", code=BAD_REQUEST)
         known = self._succession.known(request.network_id)
-        if known is not None and known.epoch > request.epoch:
+        if known is not None and known.term > request.epoch:
             raise RefusedError("another orchestrator has that network", code=BAD_REQUEST)
         with _refusing():
             reason = f"orchestrator {short(caller.peer_id)} hands it over"
             network = await self._take_over(sighting, reason, handed_by=caller.peer_id)
         with suppress(TimeoutError):  # it keeps trying
             await asyncio.wait_for(network.settled.wait(), SUCCEED_TIMEOUT_S)
-        return pb.SucceedReply(epoch=network.state.epoch)
+        return pb.SucceedReply(epoch=network.state.term)
 
     async def _lease(self, request: pb.LeaseRequest, caller: Caller) -> pb.LeaseReply:
         network = self._find(request.network_id)
         if not network.core.holds(self._swarm.now()):
             raise RefusedError("this orchestrator cannot write the network's log", code=BUSY)
-        return pb.LeaseReply(epoch=network.state.epoch, lease_s=LEASE_S)
+        return pb.LeaseReply(epoch=network.state.term, lease_s=LEASE_S)
 
     async def _leaving(self, request: pb.LeavingRequest, caller: Caller) -> pb.LeavingReply:
         return pb.LeavingReply(moved=await self.move_away(caller.peer_id))
@@ -453,12 +455,12 @@ class Orchestrator:
                 state.graph.name,
                 state.graph.vnodes(),
                 state.manifest,
-                state.epoch,
+                state.term,
                 job,
                 partial(waits, network),
             )
             for network_id, network in self._networks.items()
-            if (job := (state := network.state).job) is not None and state.epoch
+            if (job := (state := network.state).job) is not None and state.term
         ]
 
     def _find(self, network_id: str) -> ConductedNetwork:
@@ -476,7 +478,7 @@ class Orchestrator:
             detail += f" any more: {over.reason}"
         if known is None or known.orchestrator == self._swarm.keypair.peer_id:
             raise RefusedError(detail, code=UNKNOWN_NETWORK)
-        raise RefusedError(detail, code=UNKNOWN_NETWORK, epoch=known.epoch, host=known.orchestrator)
+        raise RefusedError(detail, code=UNKNOWN_NETWORK, epoch=known.term, host=known.orchestrator)
 
 
 @contextmanager

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from p2pnet.errors import RemoteError
+from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.shards import Copies, others
 from p2pnet.hops.refusals import FAILED
 from p2pnet.log.entries import REASON_CHARS_MAX, placement_of
 from p2pnet.log.history import History, check_entry
@@ -143,7 +143,7 @@ class Recovery:
             self._noticed_at = network.now
         self._reason = reason[:REASON_CHARS_MAX]
         network.phase, network.hindered = Phase.PLANNING, False
-        network.note("recovering", reason=self._reason, epoch=network.epoch)
+        network.note("recovering", reason=self._reason, epoch=network.term)
         self._training.interrupt(self._reason)
 
     @property
@@ -203,7 +203,7 @@ class Recovery:
         if event.purpose is not m.Purpose.PLACE or network.phase is not Phase.PLANNING:
             return
         if event.copies is None:
-            if network.history.epoch == 0:
+            if network.history.term == 0:
                 self._over(FAILED, event.reason)
             else:
                 self.wait(event.reason)
@@ -240,7 +240,7 @@ class Recovery:
             network.manifest,
             placement={vnode: hosts[0] for vnode, hosts in self.pending.copies.items()},
             standbys=others(self.pending.copies),
-            keepers=network.next_keepers,
+            log_replicas=network.next_log_replicas,
             reason=self._reason,
             genesis=genesis,
             from_step=from_step,
@@ -248,7 +248,7 @@ class Recovery:
         try:
             check_entry(entry, history)
         except RemoteError as error:  # not granted, or beyond the owner's limits
-            if network.epoch:
+            if network.term:
                 self.wait(str(error), LIMITED_S)
             else:
                 self._over(FAILED, str(error))
@@ -271,9 +271,9 @@ class Recovery:
     def claimed(self, entry: common_pb2.Signed) -> None:
         """The log has our claim: asks all hosts."""
         network = self._network
-        network.epoch, network.returns = network.history.epoch, False
+        network.term, network.returns = network.history.term, False
         slot = network.history.next_slot - 1
-        network.note("claimed", epoch=network.epoch, slot=slot, reason=self._reason)
+        network.note("claimed", epoch=network.term, slot=slot, reason=self._reason)
         self._note_rollback()
         network.phase = Phase.ALLOCATING
         self.pending.ask(entry)
@@ -285,9 +285,9 @@ class Recovery:
         self._setback = f"back to step {network.committed_step}"
         if network.lost.why:
             self._setback += f": states of a later one are lost: {network.lost.why}"
-        step, epoch = network.committed_step, network.epoch
+        step, term = network.committed_step, network.term
         why = network.lost.why or self._reason
-        network.note("rolled_back", step=step, epoch=epoch, reason=why)
+        network.note("rolled_back", step=step, epoch=term, reason=why)
         network.lost.forget()
 
     # Hosts
@@ -333,38 +333,38 @@ class Relocations:
     def take_over(self, history: History) -> None:
         """Reads earlier relocations from the log, which does not tell their durations."""
         before: dict[str, str] = {}
-        epoch = 0
+        term = 0
         for _, claim in history.claims:
             now = placement_of(claim)
-            if claim.epoch == epoch + 1:  # else the log has forgotten the placement before it
+            if claim.epoch == term + 1:  # else the log has forgotten the placement before it
                 for vnode, host in _moved(before, now):
                     self._add(vnode, before[vnode], host, claim.epoch, claim.reason)
-            before, epoch = now, claim.epoch
+            before, term = now, claim.epoch
 
     def note(self, network: ConductorState, copies: Copies, reason: str, since: float) -> None:
         """Records a move to a placement; its cause was noticed at `since`."""
         now = {vnode: hosts[0] for vnode, hosts in copies.items()}
         for vnode, host in _moved(network.placement, now):
             before = network.placement[vnode]
-            self._add(vnode, before, host, network.epoch, reason, network.now - since)
+            self._add(vnode, before, host, network.term, reason, network.now - since)
             network.note(
                 "relocated",
                 vnode=vnode,
                 from_host=before,
                 to_host=host,
-                epoch=network.epoch,
+                epoch=network.term,
                 reason=reason,
             )
 
     def _add(
-        self, vnode: str, before: str, host: str, epoch: int, reason: str, seconds: float = 0.0
+        self, vnode: str, before: str, host: str, term: int, reason: str, seconds: float = 0.0
     ) -> None:
         self.rows.append(
             orchestrator_pb2.Relocation(
                 vnode=vnode,
                 from_host=before,
                 to_host=host,
-                epoch=epoch,
+                epoch=term,
                 reason=reason,
                 seconds=seconds,
             )

@@ -20,7 +20,7 @@ from p2pnet.orchestrator.training.synchronous import Training
 from p2pnet.records.access import TRAIN
 from p2pnet.v1 import common_pb2
 
-CUT_S = 30.0
+SNAPSHOT_S = 30.0
 
 
 RequestT = TypeVar("RequestT", bound=m.Request)
@@ -32,7 +32,7 @@ class PendingRequests:
     def __init__(self, network: ConductorState) -> None:
         self._network = network
         self._waiting: dict[int, m.Request] = {}
-        self._cuts_until: dict[int, float] = {}  # by request
+        self._snapshots_until: dict[int, float] = {}  # by request
 
     def add(self, event: m.Request) -> None:
         """A new request has come in."""
@@ -41,8 +41,8 @@ class PendingRequests:
             network.answer(event.ask, BUSY, "it is being cancelled already")
             return
         self._waiting[event.ask] = event
-        if isinstance(event, m.CutAsked):
-            self._cuts_until[event.ask] = network.now + CUT_S
+        if isinstance(event, m.SnapshotRequested):
+            self._snapshots_until[event.ask] = network.now + SNAPSHOT_S
         elif isinstance(event, m.HostLeaves):
             network.hosts.leaves(event.peer_id)
             copies = event.peer_id in network.hosts_now
@@ -59,25 +59,25 @@ class PendingRequests:
         self, asked: m.Request, code: common_pb2.RefusalCode | None = None, why: str = ""
     ) -> None:
         del self._waiting[asked.ask]
-        self._cuts_until.pop(asked.ask, None)
+        self._snapshots_until.pop(asked.ask, None)
         self._network.answer(asked.ask, code, why)
 
     def deadline(self) -> float | None:
         """When the next request for a cut times out."""
-        return min(self._cuts_until.values(), default=None)
+        return min(self._snapshots_until.values(), default=None)
 
     def tick(self) -> None:
         """Answers requests for cuts that have timed out."""
         network = self._network
-        for asked in self._all(m.CutAsked):
-            if network.now >= self._cuts_until[asked.ask]:
+        for asked in self._all(m.SnapshotRequested):
+            if network.now >= self._snapshots_until[asked.ask]:
                 why = f"{network.graph.name} is {network.state}: {network.detail}"
                 self._answer(asked, BUSY, why)
 
-    def serve_cuts(self, training: Training) -> None:
+    def serve_snapshots(self, training: Training) -> None:
         """Makes the requested cuts, or confirms finished ones. The network is ready."""
         network, committed = self._network, self._network.history.commit is not None
-        for asked in self._all(m.CutAsked):
+        for asked in self._all(m.SnapshotRequested):
             if training.feeding and not committed:
                 why = (
                     f"{network.graph.name} has no cut yet: ask again when it has trained for "
@@ -87,7 +87,7 @@ class PendingRequests:
             elif committed and (training.feeding or not training.undecided_work):
                 self._answer(asked)
             else:
-                training.cut_now()
+                training.snapshot_now()
 
     @property
     def leaves(self) -> bool:
@@ -98,7 +98,7 @@ class PendingRequests:
         """Answers peers that may leave; returns one that still hosts something, or ""."""
         network = self._network
         hosts = {*network.placement.values()}
-        kept_by = network.history.keepers if network.lost_keeper else ()
+        kept_by = network.history.log_replicas if network.lost_log_replica else ()
         for asked in self._all(m.HostLeaves):
             if asked.peer_id not in hosts and asked.peer_id not in kept_by:
                 self._answer(asked)
@@ -114,7 +114,7 @@ class PendingRequests:
                 return Entry.CLOSING, entry
             except RemoteError as error:
                 self.closed(NOT_GRANTED, str(error))
-        for asked in self._all(m.StatementAsked) if network.epoch else ():
+        for asked in self._all(m.StatementAsked) if network.term else ():
             try:
                 return Entry.STATEMENT, self._statement(asked)
             except RemoteError as error:

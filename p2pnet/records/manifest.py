@@ -16,7 +16,7 @@ from p2pnet.v1 import common_pb2, records_pb2
 MANIFEST_BYTES_MAX = 8 << 10
 NAME_CHARS_MAX = 64
 ORCHESTRATORS_MAX = 64
-KEEPERS_MAX = 9
+LOG_REPLICAS_MAX = 9
 STATE_URL_CHARS_MAX = 512
 STATE_SCHEMES = ("file://", "s3://")
 _WALL_MS_MAX = 2**53
@@ -60,7 +60,7 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
         raise MalformedError(f"a manifest names more than {ORCHESTRATORS_MAX} orchestrators")
     for peer_id in manifest.orchestrators:
         keys.public_key_of(peer_id)
-    check_keepers(manifest.keepers)
+    check_log_replicas(manifest.keepers)
     check_state_url(manifest.state_url)
     if manifest.keepers and manifest.state_url:
         raise MalformedError("a manifest names both keepers and a store for the log")
@@ -69,11 +69,13 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
     return manifest
 
 
-def check_keepers(keepers: Sequence[str]) -> None:
+def check_log_replicas(log_replicas: Sequence[str]) -> None:
     """Raises MalformedError unless these are at most 9 peer ids, sorted and unique."""
-    if len(keepers) > KEEPERS_MAX or sorted(dict.fromkeys(keepers)) != list(keepers):
-        raise MalformedError(f"a log has up to {KEEPERS_MAX} keepers, sorted, each once")
-    for peer_id in keepers:
+    if len(log_replicas) > LOG_REPLICAS_MAX or sorted(dict.fromkeys(log_replicas)) != list(
+        log_replicas
+    ):
+        raise MalformedError(f"a log has up to {LOG_REPLICAS_MAX} keepers, sorted, each once")
+    for peer_id in log_replicas:
         keys.public_key_of(peer_id)
 
 
@@ -161,7 +163,7 @@ def new_manifest(
     graph: CompiledGraph,
     terms: Terms,
     *,
-    keepers: Sequence[str],
+    log_replicas: Sequence[str],
     state_url: str,
     now_ms: int,
     nonce: bytes,
@@ -183,7 +185,7 @@ def new_manifest(
         nonce=terms.pin or nonce,
         micro_batches=graph.micro_batches,
         compute_threads=1,
-        keepers=() if state_url else sorted(keepers),
+        keepers=() if state_url else sorted(log_replicas),
         state_url=state_url,
         limits=limits if limits.ByteSize() else None,
     )

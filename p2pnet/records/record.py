@@ -37,7 +37,7 @@ REPLAY_MS = 2 * 3600 * 1000  # how wrong wall clocks may be
 VNODE_CHARS_MAX = 128
 _ADDRS_MAX = 16
 _TEXT_CHARS_MAX = 512
-_KEEPERS_MAX = 32
+_LOG_REPLICAS_MAX = 32
 _STANDBYS_MAX = 15
 _SET_VERSION = 1
 _COUNTER_MAX = (1 << 63) - 1
@@ -59,7 +59,7 @@ class OpenRecord:
     key: bytes
     author: str  # peer id
     kind: int
-    epoch: int
+    term: int
     sequence: int
     ttl_s: int
     issued_at_ms: int
@@ -71,7 +71,7 @@ class OpenRecord:
     @property
     def rank(self) -> tuple[int, int, bytes]:
         """Higher is newer. The payload only decides if an author contradicts itself."""
-        return (self.epoch, self.sequence, self.signed.payload)
+        return (self.term, self.sequence, self.signed.payload)
 
     @property
     def subject(self) -> str | None:
@@ -101,7 +101,7 @@ def make_record(
     key: bytes,
     kind: int,
     *,
-    epoch: int,
+    term: int,
     sequence: int,
     ttl_s: int,
     issued_at_ms: int,
@@ -115,7 +115,7 @@ def make_record(
     record = records_pb2.Record(
         key=key,
         kind=records_pb2.RecordKind.Name(kind),
-        epoch=epoch,
+        epoch=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=issued_at_ms,
@@ -140,13 +140,13 @@ class OwnRecords:
         self._sequence = 0
 
     def sign(
-        self, key: bytes, kind: int, *, epoch: int, ttl_s: int, now_ms: int, body: bytes
+        self, key: bytes, kind: int, *, term: int, ttl_s: int, now_ms: int, body: bytes
     ) -> common_pb2.Signed:
         """A record that is issued now, by the wall clock."""
         sequence = self._sequence = next_sequence(self._sequence, now_ms)
         return make_record(
             self._keypair, key, kind,
-            epoch=epoch, sequence=sequence, ttl_s=ttl_s, issued_at_ms=now_ms, body=body,
+            term=term, sequence=sequence, ttl_s=ttl_s, issued_at_ms=now_ms, body=body,
         )  # fmt: skip
 
 
@@ -188,7 +188,7 @@ def open_record(
         key=key,
         author=author,
         kind=record.kind,
-        epoch=record.epoch,
+        term=record.epoch,
         sequence=record.sequence,
         ttl_s=record.ttl_s,
         issued_at_ms=record.issued_at_ms,
@@ -231,7 +231,7 @@ def _open_network(record: records_pb2.Record, author: str) -> records_pb2.Networ
     for vnode in network.vnodes:
         check_name("VNode", vnode, VNODE_CHARS_MAX)
     _check_texts("state URLs", [network.state_url], 1)
-    _check_texts("keepers", network.keepers, _KEEPERS_MAX)
+    _check_texts("keepers", network.keepers, _LOG_REPLICAS_MAX)
     if network.orchestrator != author:
         raise ForgedError("a network's record was not published by its orchestrator")
     if network.epoch != record.epoch:
@@ -264,14 +264,14 @@ def _open_dataset(record: records_pb2.Record) -> OpenDataset:
 
 
 def _check_manifest(
-    signed: common_pb2.Signed, network_id: str, claimant: str, epoch: int
+    signed: common_pb2.Signed, network_id: str, claimant: str, term: int
 ) -> records_pb2.Manifest:
     if len(signed.payload) > MANIFEST_BYTES_MAX or network_id_of(signed) != network_id:
         raise ForgedError("a record has the manifest of another network")
     manifest = open_manifest(signed)
     if not grants(manifest, claimant):
         raise ForgedError(f"the network's owner does not let {keys.short(claimant)} orchestrate it")
-    if 0 < manifest.limits.claims_max < epoch:  # each claim takes one epoch
+    if 0 < manifest.limits.claims_max < term:  # each claim takes one epoch
         raise ForgedError(f"the network's owner allows only {manifest.limits.claims_max} claims")
     return manifest
 
@@ -293,7 +293,7 @@ def merge(records: Iterable[OpenRecord]) -> list[OpenRecord]:
         known = newest.get(record.author)
         if known is None or (known.rank, known.age_s) < (record.rank, record.age_s):
             newest[record.author] = record
-    in_order = sorted(newest.values(), key=lambda r: (r.epoch, r.sequence, r.author), reverse=True)
+    in_order = sorted(newest.values(), key=lambda r: (r.term, r.sequence, r.author), reverse=True)
     return in_date(in_order)[:AUTHORS_MAX]
 
 
@@ -303,8 +303,8 @@ def in_date(records: Iterable[OpenRecord]) -> list[OpenRecord]:
     highest: dict[str, int] = {}
     for record in all_of:
         if record.subject is not None:
-            highest[record.subject] = max(record.epoch, highest.get(record.subject, 0))
-    return [r for r in all_of if r.subject is None or r.epoch == highest[r.subject]]
+            highest[record.subject] = max(record.term, highest.get(record.subject, 0))
+    return [r for r in all_of if r.subject is None or r.term == highest[r.subject]]
 
 
 def serialise_set(records: Iterable[OpenRecord]) -> bytes:

@@ -44,8 +44,8 @@ class Numbering:
         """
         if record.author != self.author.peer_id:
             return None
-        epoch, last = known
-        last = max(last if epoch == record.epoch else 0, self._ahead.get(record.key, 0))
+        term, last = known
+        last = max(last if term == record.term else 0, self._ahead.get(record.key, 0))
         if record.sequence > last:
             self._ahead.pop(record.key, None)
             return None
@@ -54,7 +54,7 @@ class Numbering:
             self.author,
             record.key,
             record.kind,
-            epoch=record.epoch,
+            term=record.term,
             sequence=last + 1,
             ttl_s=record.ttl_s,
             issued_at_ms=record.issued_at_ms,

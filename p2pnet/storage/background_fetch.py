@@ -20,7 +20,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import NO_MEMORY
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.manifest import check_network_id
-from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobKeeper
+from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
 from p2pnet.v1 import common_pb2, data_pb2
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class PromisedStates:
         lends: whether this node keeps anything for others.
     """
 
-    def __init__(self, swarm: Peers, blobs: BlobKeeper, directory: Path, *, lends: bool) -> None:
+    def __init__(self, swarm: Peers, blobs: BlobService, directory: Path, *, lends: bool) -> None:
         self._swarm = swarm
         self._blobs = blobs
         self._directory = directory

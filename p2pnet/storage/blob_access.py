@@ -188,8 +188,8 @@ class Guards:
             if known.rights is not None and known.read_at >= at_least:
                 return known.rights
             if known.log is None:
-                keepers = await self._keepers(network_id)
-                known.log = open_log(self._swarm, network_id, manifest, keepers=keepers)
+                log_replicas = await self._log_replicas(network_id)
+                known.log = open_log(self._swarm, network_id, manifest, log_replicas=log_replicas)
             now = self._swarm.now()
             history = await known.log.history()
             if known.by_spec is None:
@@ -201,7 +201,7 @@ class Guards:
             known.slot, known.read_at = history.next_slot, now
             return known.rights
 
-    async def _keepers(self, network_id: str) -> Sequence[str]:
+    async def _log_replicas(self, network_id: str) -> Sequence[str]:
         """The log's newest keepers, by the DHT: the first ones may be gone."""
         try:
             found = await self._swarm.find_records(

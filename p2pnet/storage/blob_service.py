@@ -59,7 +59,7 @@ UNCHANGED_HOLDERS = 3  # of a state that commits name again and again
 CheckClaimant = Callable[[str, str, common_pb2.Signed], Awaitable[None]]
 
 
-class BlobKeeper:
+class BlobService:
     """The blobs of this node.
 
     Lives on the gRPC thread; worker threads do file access and hashing.

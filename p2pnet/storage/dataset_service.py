@@ -29,7 +29,7 @@ from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.records.service import Serves, anything
 from p2pnet.storage.background_fetch import PromisedStates
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, data_pb2
 from p2pnet.vnode.hosting.hosted_network import refusal
 
@@ -47,7 +47,7 @@ STATES_DIRECTORY = "promised"  # beside that of datasets
 _DROPPED = ".dropped"  # ends the name of a file
 
 
-class DatasetKeeper:
+class DatasetService:
     """The datasets that this node keeps. Lives on the gRPC thread.
 
     Files: `<dir>/<dataset id>`, a Signed; once its owner has given it up `<dataset id>.dropped`
@@ -60,7 +60,7 @@ class DatasetKeeper:
     def __init__(
         self,
         swarm: Peers,
-        blobs: BlobKeeper,
+        blobs: BlobService,
         directory: Path,
         *,
         lends: bool = True,
@@ -256,17 +256,17 @@ class DatasetKeeper:
         found = await self._swarm.find_records(key, timeout_s=LOOKUP_TIMEOUT_S)
         members = {member.peer_id: member for member in self._swarm.members() if member.alive}
         me = self._swarm.keypair.peer_id
-        keepers = sorted({me, *(it.author for it in found if it.author in members)})
-        if me not in nearest(dataset.dataset_id, keepers)[:COPIES]:
+        holders = sorted({me, *(it.author for it in found if it.author in members)})
+        if me not in nearest(dataset.dataset_id, holders)[:COPIES]:
             now = self._swarm.now()
             if now > self._asked_at.setdefault(dataset.dataset_id, now) + SPARE_S:
                 await self._delete(dataset)
             return
-        if len(keepers) >= COPIES or keepers[0] != me:
+        if len(holders) >= COPIES or holders[0] != me:
             return
-        others = [peer for peer, it in members.items() if it.hosting and peer not in keepers]
+        others = [peer for peer, it in members.items() if it.hosting and peer not in holders]
         for peer_id in nearest(dataset.dataset_id, others)[:COPIES]:
-            request = data_pb2.KeepRequest(dataset=dataset.signed, holders=keepers)
+            request = data_pb2.KeepRequest(dataset=dataset.signed, holders=holders)
             reply = await self._swarm.call(peer_id, request, timeout_s=KEEP_TIMEOUT_S)
             if reply.HasField("dropped"):
                 await self._give_up(reply.dropped)
@@ -279,7 +279,7 @@ class DatasetKeeper:
 
         def make(key: bytes) -> common_pb2.Signed:
             now_ms = wall_ms()
-            return self._records.sign(key, DATASET, epoch=1, ttl_s=TTL_S, now_ms=now_ms, body=body)
+            return self._records.sign(key, DATASET, term=1, ttl_s=TTL_S, now_ms=now_ms, body=body)
 
         for key in dataset.keys:
             try:

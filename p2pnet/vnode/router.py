@@ -137,11 +137,11 @@ class Courier:
             until = self._swarm.now() + _busy_limit_s(net, request)
             backoff = Backoff(_BUSY_PAUSE_S)
             while (refusal := await self._deliver(net, host, request, payload, None)) is not None:
-                if refusal.epoch > net.epoch:
+                if refusal.epoch > net.term:
                     raise EpochOver
                 means = meaning(refusal.code)
                 # A host that does not know our epoch yet hears of it in a moment.
-                early = means is Meaning.ELSEWHERE and refusal.epoch < net.epoch
+                early = means is Meaning.ELSEWHERE and refusal.epoch < net.term
                 if not (early or means is Meaning.AGAIN) or self._swarm.now() >= until:
                     raise HopFailed(host, refusal.detail)
                 await asyncio.sleep(min(backoff.failed(), _BUSY_PAUSE_S_MAX))
@@ -165,15 +165,15 @@ class Courier:
         self, net: HostedNetwork, request: Hop, payload: Buffer | None, here: Here
     ) -> str:
         vnode = net.graph.home(request.vnode)
-        epoch = net.epoch
+        term = net.term
         there = _known_host(net, vnode, request)
         loop = asyncio.get_running_loop()
         tries, busy_until = 0, loop.time() + _busy_limit_s(net, request)
         busy, behind = Backoff(_BUSY_PAUSE_S, _BUSY_PAUSE_S_MAX), Backoff(2 * _BUSY_PAUSE_S)
         while tries < _TRIES:
             if not there:
-                there, found = await self.locate(net, vnode, epoch)
-                epoch = _follow(request, net, found)
+                there, found = await self.locate(net, vnode, term)
+                term = _follow(request, net, found)
             refusal = await self._deliver(net, there, request, payload, here)
             if refusal is None:
                 return there
@@ -183,28 +183,28 @@ class Courier:
                 continue
             # Without a lease a host has its VNode still, until there is a newer epoch.
             expired = refusal.code == LEASE_EXPIRED
-            stays = (expired and refusal.epoch <= epoch) or getattr(request, "replica", 0) > 0
+            stays = (expired and refusal.epoch <= term) or getattr(request, "replica", 0) > 0
             if means is not Meaning.ELSEWHERE or stays:
                 raise HopFailed(there, refusal.detail)  # who asks tries another replica
             tries += 1
             net.locations.pop(vnode, None)
             there = ""
-            if refusal.epoch > epoch:
-                epoch = _follow(request, net, refusal.epoch)
+            if refusal.epoch > term:
+                term = _follow(request, net, refusal.epoch)
                 there = refusal.host
             elif refusal.code == NOT_HOSTED:
-                if refusal.host and refusal.epoch == epoch:
+                if refusal.host and refusal.epoch == term:
                     there = refusal.host
             else:
                 # Older than ours: that host hears of ours in a moment, or was left out of it.
                 await asyncio.sleep(behind.failed())
-            if there and epoch == net.epoch:
+            if there and term == net.term:
                 net.locations[vnode] = there
         raise HopFailed(
             net.locations.get(vnode, ""), f"the host of {vnode} was not found after {_TRIES} tries"
         )
 
-    async def locate(self, net: HostedNetwork, vnode: str, epoch: int) -> tuple[str, int]:
+    async def locate(self, net: HostedNetwork, vnode: str, term: int) -> tuple[str, int]:
         """Looks up a VNode's host in the DHT; returns it with its epoch, `epoch` or a newer one.
 
         The result is cached if it is of the network's own epoch.
@@ -218,23 +218,23 @@ class Courier:
             )
         except P2PNetError as error:
             raise HopFailed("", f"could not look up the host of {vnode}: {error}") from None
-        if found and found[0].epoch > max(epoch, net.epoch):
+        if found and found[0].epoch > max(term, net.term):
             return str(found[0].host), int(found[0].epoch)
         for allocation in found:
-            ours = allocation.claimant == net.claimant or epoch != net.epoch
-            if allocation.epoch == epoch and ours:
+            ours = allocation.claimant == net.claimant or term != net.term
+            if allocation.epoch == term and ours:
                 logger.debug("found %s on %s in the DHT", vnode, short(allocation.host))
                 self._swarm.emit(
                     "located",
                     network=net.graph.name,
                     network_id=net.network_id,
-                    epoch=epoch,
+                    epoch=term,
                     vnode=vnode,
                     host=allocation.host,
                 )
-                if epoch == net.epoch:
+                if term == net.term:
                     net.locations[vnode] = allocation.host
-                return str(allocation.host), epoch
+                return str(allocation.host), term
         raise HopFailed("", f"the DHT has no record of the host of {vnode}")
 
     async def _deliver(
@@ -330,10 +330,10 @@ def _known_host(net: HostedNetwork, vnode: str, request: Hop) -> str:
     raise HopFailed("", f"{vnode} has no copy number {replica}")
 
 
-def _follow(request: Hop, net: HostedNetwork, epoch: int) -> int:
+def _follow(request: Hop, net: HostedNetwork, term: int) -> int:
     """Moves an inference request to a newer epoch; raises EpochOver for training messages."""
-    if epoch > net.epoch:
+    if term > net.term:
         if not isinstance(request, vnode_pb2.ForwardRequest):
             raise EpochOver
-        request.epoch = epoch
-    return epoch
+        request.epoch = term
+    return term

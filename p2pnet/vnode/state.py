@@ -28,7 +28,7 @@ from safetensors import SafetensorError
 from p2pnet.errors import MalformedError, NewerError
 from p2pnet.features.language.kernels.quantization import plain
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT, PART_GRADIENTS_KEPT
-from p2pnet.graph.shards import Span, covers, fold
+from p2pnet.graph.data_parallel import Span, covers, fold
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array, raw_bytes
 
@@ -169,7 +169,7 @@ def _step_of(data: bytes) -> int:
 
 
 @dataclass(slots=True)
-class LaneSum:
+class ShardSum:
     """The gradients of a VNode's parameters, summed over micro-batches in order.
 
     With several entries (tied weights), the gradients of one micro-batch are summed first, from
@@ -206,7 +206,7 @@ class LaneSum:
                     whole = [one + other for one, other in zip(whole, part, strict=True)]
             self._fold(whole)
 
-    def plus(self, other: LaneSum) -> LaneSum:
+    def plus(self, other: ShardSum) -> ShardSum:
         """Adds the sum of later lanes to this one."""
         self._add(other.total)
         return self
@@ -235,24 +235,24 @@ class Held:
 
     entries: int = 0
     micro_batches: int = 0
-    lanes: int = 1
+    shards: int = 1
     apart: bool = False  # keep the sum of each lane, to be rounded
-    sums: dict[Span, LaneSum] = field(default_factory=dict)  # of complete lanes
+    sums: dict[Span, ShardSum] = field(default_factory=dict)  # of complete lanes
     bound: float = 0.0  # an upper bound of the values in `sums`, up to rounding
     buffers: dict[str, Tensor] = field(default_factory=dict)
     shared: dict[int, None] = field(default_factory=dict)  # lanes that other copies were given
     taken: bool = False  # the sum over all lanes came from the exchange
-    _open: dict[int, LaneSum] = field(default_factory=dict)  # lanes that are not complete
+    _open: dict[int, ShardSum] = field(default_factory=dict)  # lanes that are not complete
 
     @property
     def complete(self) -> bool:
         """Whether all micro-batches are summed."""
-        return not self.micro_batches or (0, self.lanes) in self.sums
+        return not self.micro_batches or (0, self.shards) in self.sums
 
     @property
     def total(self) -> list[Tensor]:
         """The sum; empty if there is none."""
-        whole = self.sums.get((0, self.lanes))
+        whole = self.sums.get((0, self.shards))
         return [] if whole is None else whole.total
 
     def add(
@@ -263,28 +263,28 @@ class Held:
         A gradient may share memory with one of `others`; then it is not overwritten.
         """
         if not self.micro_batches:
-            self.sums.setdefault((0, 1), LaneSum(0, 0)).add(0, entry, gradients, others)
+            self.sums.setdefault((0, 1), ShardSum(0, 0)).add(0, entry, gradients, others)
             return
-        in_lane = self.micro_batches // self.lanes
-        lane = micro_batch // in_lane
-        if lane in self.shared or covers(self.sums, (lane, lane + 1)):
+        in_shard = self.micro_batches // self.shards
+        shard = micro_batch // in_shard
+        if shard in self.shared or covers(self.sums, (shard, shard + 1)):
             return  # computed again for others
-        part = self._open.setdefault(lane, LaneSum(self.entries, lane * in_lane))
+        part = self._open.setdefault(shard, ShardSum(self.entries, shard * in_shard))
         part.add(micro_batch, entry, gradients, others)
-        if part.next == (lane + 1) * in_lane:
-            self.sums[lane, lane + 1] = self._open.pop(lane)
+        if part.next == (shard + 1) * in_shard:
+            self.sums[shard, shard + 1] = self._open.pop(shard)
             if not self.apart:
-                fold(self.sums, self.lanes, LaneSum.plus)
+                fold(self.sums, self.shards, ShardSum.plus)
 
-    def restart(self, lanes: Iterable[int]) -> None:
+    def restart(self, shards: Iterable[int]) -> None:
         """Drops lanes that are not complete."""
-        for lane in lanes:
-            self._open.pop(lane, None)
+        for shard in shards:
+            self._open.pop(shard, None)
 
     def share(self, here: Collection[int]) -> dict[Span, Array]:
         """Removes and returns the sums as rows of numbers, once all lanes `here` are complete."""
-        done = {lane for first, end in self.sums for lane in range(first, end)}
-        open = any(lane not in done and lane not in self.shared for lane in here)
+        done = {shard for first, end in self.sums for shard in range(first, end)}
+        open = any(shard not in done and shard not in self.shared for shard in here)
         if self.taken or not done or open:
             return {}
         self.shared |= dict.fromkeys(sorted(done))
@@ -298,7 +298,7 @@ class Held:
         for tensor in like:
             total.append(whole[at : at + tensor.numel()].view(tensor.shape))
             at += tensor.numel()
-        self.sums, self.taken = {(0, self.lanes): LaneSum(self.entries, 0, total)}, True
+        self.sums, self.taken = {(0, self.shards): ShardSum(self.entries, 0, total)}, True
 
 
 def flat(tensors: Sequence[Tensor]) -> Array:

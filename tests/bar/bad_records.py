@@ -32,14 +32,14 @@ def _manifest(
     *orchestrators: str,
     owner: KeyPair = OWNER,
     name: str = "net",
-    keepers: tuple[str, ...] = (),
+    log_replicas: tuple[str, ...] = (),
     state_url: str = "",
     claims_max: int = 0,
 ) -> common_pb2.Signed:
     body = records_pb2.Manifest(
         owner=owner.public_key, name=name, spec_digest=bytes(32),
         any_orchestrator=not orchestrators, orchestrators=orchestrators,
-        keepers=keepers, state_url=state_url,
+        keepers=log_replicas, state_url=state_url,
     )  # fmt: skip
     if claims_max:
         body.limits.claims_max = claims_max
@@ -76,7 +76,7 @@ def make(
     *,
     key: bytes | None = None,
     kind: int = ALLOCATION,
-    epoch: int = 1,
+    term: int = 1,
     sequence: int = 1,
     ttl_s: int = TTL_S,
     issued_at_ms: int = WALL_MS,
@@ -89,11 +89,11 @@ def make(
     record = records_pb2.Record(
         key=key_of(vnode) if key is None else key,
         kind=kind,  # type: ignore[arg-type]
-        epoch=epoch,
+        epoch=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=issued_at_ms,
-        body=accepted(vnode, epoch=epoch) if body is None else body,
+        body=accepted(vnode, epoch=term) if body is None else body,
     )
     return author.sign(domain, record.SerializeToString(deterministic=True) + more)
 
@@ -134,7 +134,7 @@ def network_body(manifest: common_pb2.Signed, **fields: object) -> bytes:
 def good(rng: random.Random) -> Case:
     """One that everybody takes: the test of the test."""
     vnode = f"good{rng.randrange(1 << 60)}"
-    signed = make(vnode, epoch=rng.randrange(9), sequence=rng.randrange(9),
+    signed = make(vnode, term=rng.randrange(9), sequence=rng.randrange(9),
                   body=None)  # fmt: skip
     return Case("good", key_of(vnode), signed, in_set(signed, age_ms=rng.randrange(20_000)))
 
@@ -180,7 +180,9 @@ def anothers_name(rng: random.Random) -> tuple[str, common_pb2.Signed]:
 
 def another_domain(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     vnode = _vnode(rng)
-    return vnode, make(vnode, domain=rng.choice([keys.ACCEPTANCE, keys.MANIFEST, keys.ADVERT]))
+    return vnode, make(
+        vnode, domain=rng.choice([keys.ACCEPTANCE, keys.MANIFEST, keys.MEMBER_RECORD])
+    )
 
 
 def hosts_word_by_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -201,8 +203,8 @@ def hosts_word_for_another_vnode(rng: random.Random) -> tuple[str, common_pb2.Si
 
 
 def hosts_word_for_another_epoch(rng: random.Random) -> tuple[str, common_pb2.Signed]:
-    vnode, epoch = _vnode(rng), rng.randrange(2, 99)
-    return vnode, make(vnode, epoch=epoch, body=accepted(vnode, epoch=epoch - 1))
+    vnode, term = _vnode(rng), rng.randrange(2, 99)
+    return vnode, make(vnode, term=term, body=accepted(vnode, epoch=term - 1))
 
 
 def hosts_word_to_another_claimant(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -244,12 +246,12 @@ def no_manifest(rng: random.Random) -> tuple[str, common_pb2.Signed]:
 
 
 def _under(
-    rng: random.Random, grant: common_pb2.Signed, epoch: int
+    rng: random.Random, grant: common_pb2.Signed, term: int
 ) -> tuple[str, common_pb2.Signed]:
     network_id, vnode = network_id_of(grant), _vnode(rng)
     key = vnode_key(network_id, vnode)
-    body = accepted(vnode, manifest=grant, network_id=network_id, epoch=epoch)
-    return key.hex(), make(vnode, key=key, body=body, epoch=epoch)
+    body = accepted(vnode, manifest=grant, network_id=network_id, epoch=term)
+    return key.hex(), make(vnode, key=key, body=body, term=term)
 
 
 def terms_that_cannot_be(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -306,15 +308,15 @@ def own_key_says_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
 
 
 def rolled_back(rng: random.Random) -> tuple[str, common_pb2.Signed]:
-    epoch = rng.randrange(1, NEWEST[0] + 1)
-    sequence = rng.randrange(NEWEST[1]) if epoch == NEWEST[0] else rng.randrange(1 << 60)
-    return "held", make("held", epoch=epoch, sequence=sequence)
+    term = rng.randrange(1, NEWEST[0] + 1)
+    sequence = rng.randrange(NEWEST[1]) if term == NEWEST[0] else rng.randrange(1 << 60)
+    return "held", make("held", term=term, sequence=sequence)
 
 
 def replayed_after_expiry(rng: random.Random) -> tuple[str, common_pb2.Signed]:
-    epoch = rng.randrange(1, NEWEST[0] + 1)
-    sequence = rng.randrange(NEWEST[1] + 1) if epoch == NEWEST[0] else rng.randrange(1 << 60)
-    return "gone", make("gone", epoch=epoch, sequence=sequence)
+    term = rng.randrange(1, NEWEST[0] + 1)
+    sequence = rng.randrange(NEWEST[1] + 1) if term == NEWEST[0] else rng.randrange(1 << 60)
+    return "gone", make("gone", term=term, sequence=sequence)
 
 
 def rolled_back_by_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -327,10 +329,10 @@ def replayed_claim_of_another(rng: random.Random) -> tuple[str, common_pb2.Signe
 
 
 def _by_another(vnode: str, rng: random.Random) -> common_pb2.Signed:
-    author, epoch = keypair(rng.randrange(10, 20)), rng.randrange(1, NEWEST[0])
-    body = accepted(vnode, epoch=epoch, claimant=author.peer_id)
+    author, term = keypair(rng.randrange(10, 20)), rng.randrange(1, NEWEST[0])
+    body = accepted(vnode, epoch=term, claimant=author.peer_id)
     sequence = rng.randrange(1 << 60)
-    return make(vnode, epoch=epoch, sequence=sequence, body=body, author=author)
+    return make(vnode, term=term, sequence=sequence, body=body, author=author)
 
 
 def from_long_ago(rng: random.Random) -> tuple[str, common_pb2.Signed]:

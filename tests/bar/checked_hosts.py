@@ -23,14 +23,14 @@ from p2pnet.features.verification.verifier import (
 )
 from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Lineup
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2
 
 Stated = dict[str, dict[str, bytes]]  # by host and name
 
-LAYERS, CUT_EVERY = 4, 20
+LAYERS, SNAPSHOT_EVERY = 4, 20
 ME = "honest0"  # orchestrates the network
 SHUNNED = 50  # steps for which the hosts of a dispute get nothing
 CONDEMNED = 10**9
@@ -46,7 +46,7 @@ def spec(check: str) -> dict[str, object]:
         "loss": {"id": "loss", "type": "MSELoss"},
         "optimizer": {"type": "SGD", "lr": 0.1},
         "check": check,
-        "cut_every": CUT_EVERY,
+        "cut_every": SNAPSHOT_EVERY,
     }
 
 
@@ -151,12 +151,12 @@ class CheckedNetwork:
         """Trains from the last commit until there is a dispute, or the next commit."""
         states = {(vnode, h): self._state[vnode] for vnode, on in lineup.copies.items() for h in on}
         right = dict(self._right)
-        for step in range(self._committed + 1, self._committed + CUT_EVERY + 1):
+        for step in range(self._committed + 1, self._committed + SNAPSHOT_EVERY + 1):
             point = Point(step, self._committed, 1)
             while True:
                 sums = self._compute(step, lineup, states)
                 found = self._checks.complete(
-                    point, self._committed, is_last=step == self._committed + CUT_EVERY
+                    point, self._committed, is_last=step == self._committed + SNAPSHOT_EVERY
                 )
                 if not isinstance(found, Repeat):
                     break
@@ -172,12 +172,12 @@ class CheckedNetwork:
             for (vnode, host), state in states.items():
                 states[vnode, host] = self.hosts[host].make("state", step, state, sums[vnode])
             right = self._honestly(step, right, self.hosts[lineup.copies["loss"][0]].rounds)
-        self._cut(lineup, states, right)
+        self._snapshot(lineup, states, right)
 
-    def _cut(
+    def _snapshot(
         self, lineup: Lineup, states: dict[tuple[str, str], bytes], right: dict[str, bytes]
     ) -> None:
-        point = Point(self._committed + CUT_EVERY, self._committed, 1)
+        point = Point(self._committed + SNAPSHOT_EVERY, self._committed, 1)
         for vnode, on in lineup.copies.items():
             found = {host: states[vnode, host] for host in on}
             if len(set(found.values())) > 1:
@@ -190,7 +190,7 @@ class CheckedNetwork:
         self._judge(self._checks.states_agree(point, refs, lineup.copies))
         self.out.commits += 1
         self.out.wrong += new != right
-        self._committed += CUT_EVERY
+        self._committed += SNAPSHOT_EVERY
         self._state, self._right = new, dict(new)  # only new lies count as wrong
 
     def _judge(self, verdicts: Mapping[str, bool]) -> None:

@@ -15,7 +15,7 @@ from scale import parts
 
 from p2pnet.features.sim.scenarios.log import SCENARIO as LOG
 from p2pnet.log.replication.proposer import Proposer
-from p2pnet.log.replication.replica import Keeper
+from p2pnet.log.replication.replica import LogReplica
 from p2pnet.v1 import log_pb2
 
 MUTANT_SEEDS_MAX = 60
@@ -45,18 +45,18 @@ def test_r07_keepers_that_die(seeds: range, figure: Callable[[str], None]) -> No
 
 
 def test_r07_mutant_keeper_that_forgets_at_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
-    load = Keeper.load.__func__  # type: ignore[attr-defined]
+    load = LogReplica.load.__func__  # type: ignore[attr-defined]
 
-    def forgets(cls: type[Keeper], key: Any, records: Any, *grants: Any) -> Keeper:
+    def forgets(cls: type[LogReplica], key: Any, records: Any, *grants: Any) -> LogReplica:
         decided = {
             at: data
             for at, data in records.items()
             if log_pb2.PrepareReply.FromString(data).decided
         }
-        keeper: Keeper = load(cls, key, decided, *grants)
-        return keeper
+        log_replica: LogReplica = load(cls, key, decided, *grants)
+        return log_replica
 
-    monkeypatch.setattr(Keeper, "load", classmethod(forgets))
+    monkeypatch.setattr(LogReplica, "load", classmethod(forgets))
     assert "two entries were decided" in _first_failure()
 
 
@@ -66,13 +66,13 @@ def test_r07_mutant_proposer_that_does_not_mind_what_was_accepted(
     """It proposes its own entry where it has to finish another's."""
     prepared = Proposer._on_prepare
 
-    def selfish(core: Proposer, keeper: str, request: Any, reply: Any, now: float) -> Any:
+    def selfish(core: Proposer, log_replica: str, request: Any, reply: Any, now: float) -> Any:
         blank = log_pb2.PrepareReply()
         blank.CopyFrom(reply)
         if not reply.decided:
             blank.ClearField("accepted")
             blank.ClearField("entry")
-        return prepared(core, keeper, request, blank, now)
+        return prepared(core, log_replica, request, blank, now)
 
     monkeypatch.setattr(Proposer, "_on_prepare", selfish)
     assert "two entries were decided" in _first_failure()

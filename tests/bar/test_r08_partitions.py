@@ -40,7 +40,7 @@ def test_r08(kind: int, seeds: range, scale: Any, figure: Callable[[str], None])
 def test_r08_mutant_for_whom_one_keeper_is_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (proof, proposer, reader, replica):
         if hasattr(module, "majority"):
-            monkeypatch.setattr(module, "majority", lambda keepers: 1)
+            monkeypatch.setattr(module, "majority", lambda log_replicas: 1)
     failures: list[str] = []
     for seed in range(6):
         failures += SCENARIO.play(

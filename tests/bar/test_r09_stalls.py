@@ -81,7 +81,7 @@ def test_r15_mutant_that_takes_a_repeated_report_for_the_next(
     reported = StepLedger._reported
 
     def believes(ledger: StepLedger, report: Reported, now: float) -> Any:
-        newest = replace(report, step=ledger.decided + 1, epoch=ledger.epoch)
+        newest = replace(report, step=ledger.decided + 1, term=ledger.term)
         return reported(ledger, newest, now)
 
     monkeypatch.setattr(StepLedger, "_reported", believes)

@@ -68,7 +68,7 @@ class Core:
         self.now = 0.0
         self._last_id = 0
         for vnode in ("held", "gone"):
-            signed = make(vnode, epoch=NEWEST[0], sequence=NEWEST[1])
+            signed = make(vnode, term=NEWEST[0], sequence=NEWEST[1])
             opened = open_record(signed, key_of(vnode), WALL_MS)
             if vnode == "held":  # for as long as the test takes
                 opened = dataclasses.replace(opened, ttl_s=10**9)

@@ -17,7 +17,7 @@ from statistics import median, quantiles
 from typing import TYPE_CHECKING
 
 import pytest
-from checked_hosts import CUT_EVERY, Behaviour, CheckedNetwork, Outcome
+from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 
 from p2pnet.features.verification import verifier
 from p2pnet.features.verification.attempts import Order, Statement
@@ -116,7 +116,11 @@ def now_and_then(rng: random.Random) -> dict[str, Behaviour]:
     seed = rng.random()
 
     def lies(step: int) -> bool:
-        return step > 50 and step % CUT_EVERY != 0 and random.Random(f"{seed}{step}").random() < 0.1
+        return (
+            step > 50
+            and step % SNAPSHOT_EVERY != 0
+            and random.Random(f"{seed}{step}").random() < 0.1
+        )
 
     return swarm(lambda n: Behaviour(lies, ("out", "back", "sum"), "pact"))
 

@@ -21,15 +21,15 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from s3_server import Fault, S3Server, serving
 from scale import SCALE, first
-from small_network import CUT_EVERY, batch, plain, submit, train
+from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.log.network_log import LogOnPeers
-from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.storage import object_store
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply
 from p2pnet.vnode.state import model_digest
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-STEPS = 4 * CUT_EVERY
+STEPS = 4 * SNAPSHOT_EVERY
 EVERY, STORMS = 53, 2
 WRITES: list[tuple[type[Any], str, Callable[[Any], str]]] = [
-    (BlobKeeper, "store", lambda it: it._swarm.keypair.peer_id),
-    (BlobKeeper, "_keep", lambda it: it._swarm.keypair.peer_id),
-    (KeeperService, "_persist", lambda it: it._core._me),
+    (BlobService, "store", lambda it: it._swarm.keypair.peer_id),
+    (BlobService, "_keep", lambda it: it._swarm.keypair.peer_id),
+    (LogReplicaService, "_persist", lambda it: it._core._me),
     (LogOnPeers, "append", lambda it: it._swarm.keypair.peer_id),
 ]
 
@@ -101,18 +101,18 @@ async def test_r24_a_death_at_every_write_of_a_commit(
                 digest = await outlived(tmp_path / f"{deadly}{after}", writes)
                 assert digest == plain(STEPS)[0], f"write {deadly}, {after=}"
                 deaths += bool(writes.died)
-    figure(f"{quiet.count} writes in {STEPS // CUT_EVERY} commits, {deaths} deaths")
+    figure(f"{quiet.count} writes in {STEPS // SNAPSHOT_EVERY} commits, {deaths} deaths")
     assert deaths > quiet.count // (2 * EVERY)
 
 
 async def test_r24_mutant_that_commits_what_nobody_has_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def said(keeper: BlobKeeper, data: bytes, *where: Any) -> common_pb2.BlobRef:
-        me = keeper._swarm.keypair.peer_id
+    async def said(log_replica: BlobService, data: bytes, *where: Any) -> common_pb2.BlobRef:
+        me = log_replica._swarm.keypair.peer_id
         return common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data), holders=[me])
 
-    monkeypatch.setattr(BlobKeeper, "store", said)
+    monkeypatch.setattr(BlobService, "store", said)
     with pytest.raises(TimeoutError):  # it waits for the dead, who said to have them
         async with asyncio.timeout(200):
             await outlived(tmp_path, Writes(monkeypatch, 60, after=True))

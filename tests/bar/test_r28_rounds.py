@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 import pytest
 from scale import parts
 
-from p2pnet.features.diloco import round
+from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.verified_rounds import CheckedRounds
 from p2pnet.features.sim.scenarios.apart import SCENARIO
 
@@ -41,27 +41,27 @@ def test_r28_mutant_that_believes_everybody(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch) -> None:
-    divided = round.divided
+    divided = rounds.divided
 
     def equal(size: int, speeds: Mapping[str, float], **more: int) -> dict[str, int]:
         return divided(size, dict.fromkeys(speeds, 1.0), **more)
 
-    monkeypatch.setattr(round, "divided", equal)
+    monkeypatch.setattr(rounds, "divided", equal)
     assert SCENARIO.play(100, 0).failures
 
 
 def test_r28_mutant_that_waits_for_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(round, "PATIENCE", 1e6)
+    monkeypatch.setattr(rounds, "PATIENCE", 1e6)
     assert SCENARIO.play(100, 0).failures
 
 
 def test_r28_mutant_that_needs_every_update(monkeypatch: pytest.MonkeyPatch) -> None:
-    handle = round.Round.handle
+    handle = rounds.Round.handle
 
-    def never_without(self: round.Round, event: round.Event, now: float) -> list[round.Effect]:
-        if isinstance(event, round.Folded) and event.missing:
-            event = round.Failed(event.peer, "lacks an update")
+    def never_without(self: rounds.Round, event: rounds.Event, now: float) -> list[rounds.Effect]:
+        if isinstance(event, rounds.Folded) and event.missing:
+            event = rounds.Failed(event.peer, "lacks an update")
         return handle(self, event, now)
 
-    monkeypatch.setattr(round.Round, "handle", never_without)
+    monkeypatch.setattr(rounds.Round, "handle", never_without)
     assert SCENARIO.play(100, 0).failures

@@ -25,8 +25,8 @@ from p2pnet.features.verification.comparison import Task, do_repeat, given_for
 from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.attestations import DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Lineup
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
 from p2pnet.v1 import vnode_pb2

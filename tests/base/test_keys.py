@@ -21,7 +21,7 @@ from p2pnet.v1 import common_pb2
 
 KEY = KeyPair.from_seed(bytes(range(32)))
 DOMAINS = (
-    keys.ADVERT,
+    keys.MEMBER_RECORD,
     keys.ACCUSATION,
     keys.RECORD,
     keys.ACCEPTANCE,

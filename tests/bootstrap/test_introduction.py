@@ -128,7 +128,7 @@ FORGED: dict[str, Callable[[], bytes]] = {
     "nobody's address": lambda: signed_by(1, addrs=[PUBLIC]),
     "changed": lambda: made().replace(b"198.51.99.7", b"198.51.99.8"),
     "for another purpose": lambda: keypair(1).sign(
-        keys.ADVERT, common_pb2.Signed.FromString(made()).payload
+        keys.MEMBER_RECORD, common_pb2.Signed.FromString(made()).payload
     ).SerializeToString(),
 }  # fmt: skip
 MALFORMED: dict[str, Callable[[], bytes]] = {

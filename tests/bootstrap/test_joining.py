@@ -25,7 +25,7 @@ from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import GossipConfig, State
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known
-from p2pnet.gossip.statements import Capabilities, build_advert
+from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key, vnode_key
 from p2pnet.records.manifest import network_id_of
@@ -64,7 +64,7 @@ def record(vnode: str) -> common_pb2.Signed:
     )  # fmt: skip
     accepted = host.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))
     return make_record(
-        claimant, vnode_key(body.network_id, vnode), ALLOCATION, epoch=1, sequence=1, ttl_s=3600,
+        claimant, vnode_key(body.network_id, vnode), ALLOCATION, term=1, sequence=1, ttl_s=3600,
         issued_at_ms=WALL_MS, body=accepted.SerializeToString(deterministic=True),
     )  # fmt: skip
 
@@ -292,7 +292,7 @@ async def test_with_every_bootstrap_peer_dead_a_node_finds_its_way_back() -> Non
         back = await world.start(5, [0], remembered)
         assert len(back.gossip.members()) == 6, "known before anybody was reached"
         assert back.alive() == [5]
-        assert back.gossip.advert_of(keypair(3).peer_id) is not None
+        assert back.gossip.member_record_of(keypair(3).peer_id) is not None
         await world.settle([1, 2, 3, 4, 5], 30)
         await trio.sleep(30)
         assert back.dht.stats()["peers"] == 4
@@ -305,7 +305,7 @@ async def test_of_those_it_knew_most_are_gone_and_each_costs_one_bounded_try() -
         await world.settle([0, 1, 2], 60)
         ghosts = [
             Known(
-                build_advert(
+                build_member_record(
                     keypair(n), incarnation=5, sequence=0, addrs=(addr(n).split("/p2p")[0],)
                 ),
                 wall_ms(),
@@ -383,11 +383,11 @@ async def test_a_peer_that_is_still_starting_is_no_warning(
 ) -> None:
     async with a_world() as world:
         world.fabric.network(keypair(0), addr(0))  # it listens, but serves nothing yet
-        advert = build_advert(
+        member_record = build_member_record(
             keypair(0), incarnation=5, sequence=0, addrs=(addr(0).split("/p2p")[0],)
         )
         with caplog.at_level(logging.INFO):
-            node = await world.start(1, [], [Known(advert, wall_ms())])
+            node = await world.start(1, [], [Known(member_record, wall_ms())])
             await node.joining.tried.wait()
         assert "does not serve gossip" in caplog.text
         assert "misbehaves" not in caplog.text

@@ -20,8 +20,8 @@ def lines_for(vnodes: int, moves: int = 0) -> list[str]:
         for n in range(vnodes)
     ]
     shown["relocations"] = [
-        {"vnode": f"v{n}", "to": "A", "epoch": epoch, "reason": f"reason {epoch}"}
-        for epoch in range(moves)
+        {"vnode": f"v{n}", "to": "A", "epoch": term, "reason": f"reason {term}"}
+        for term in range(moves)
         for n in range(10)
     ]
     return [" ".join(line.split()) for line in _status_text(shown)][2:]

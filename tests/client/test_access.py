@@ -10,7 +10,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import CUT_EVERY, batch, plain, plain_output, small_graph, submit, train
+from small_network import SNAPSHOT_EVERY, batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client.inference import batched
@@ -116,12 +116,12 @@ async def test_the_log_names_a_trainer_by_the_key_that_the_owner_knows(tmp_path:
         network = await submit(owner, swarm["a"].peer_id, access={"train": [FRIEND]})
         program, guest = keypair_of("program").peer_id, keypair_of("guest").peer_id
         swarm.also[program] = (FRIEND,)
-        await train(MemorySession(swarm, "program"), network, CUT_EVERY)
+        await train(MemorySession(swarm, "program"), network, SNAPSHOT_EVERY)
         swarm.also[program] = (guest,)
         ticket = new_ticket(keypair_of("owner"), network.network_id, guest, ["train"], 10**14)
         swarm.tickets[program] = (ticket.SerializeToString(),)
         session = MemorySession(swarm, "program")
-        await train(session, network, 2 * CUT_EVERY, first=CUT_EVERY + 1)
+        await train(session, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
         entries = [parse_entry(it) for it in (await swarm.log_of(network.network_id)).entries]
         fed = [it.commit.feeder for it in entries if it.HasField("commit")]
         assert list(dict.fromkeys(fed)) == [FRIEND, guest]
@@ -139,17 +139,17 @@ async def test_an_owner_takes_tickets_back(tmp_path: Path) -> None:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access={"train": "owner"})
         show(wall_ms())
-        await train(friend, network, CUT_EVERY)
+        await train(friend, network, SNAPSHOT_EVERY)
         await owner.change_access(network, keypair_of("owner"), {}, revoked=FRIEND)
         await owner.change_access(network, keypair_of("owner"), {"infer": "owner"})  # and it stays
         with pytest.raises(RefusedError, match="only the owner of small may train it"):
-            await train(friend, network, 2 * CUT_EVERY, first=CUT_EVERY + 1)
+            await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
         host = next(row.peer_id for row in await owner.where_is(network, ["fc1"]))
         for request in requests(network.network_id, "fc1")["infer"]:
             reply, _ = await friend.hop(host, request, None, timeout_s=5.0)
             assert reply.refusal.code == NO_ACCESS, reply
         show(wall_ms() + 1)
-        await train(friend, network, 2 * CUT_EVERY, first=CUT_EVERY + 1)
+        await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
 
 
 async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
@@ -157,16 +157,16 @@ async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path) as swarm:
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access={"train": [FRIEND]})
-        await train(owner, network, 2 * CUT_EVERY)
-        await train(friend, network, 3 * CUT_EVERY, first=2 * CUT_EVERY + 1, samples=3)
-        key, back = keypair_of("owner"), 2 * CUT_EVERY
+        await train(owner, network, 2 * SNAPSHOT_EVERY)
+        await train(friend, network, 3 * SNAPSHOT_EVERY, first=2 * SNAPSHOT_EVERY + 1, samples=3)
+        key, back = keypair_of("owner"), 2 * SNAPSHOT_EVERY
         with pytest.raises(UsageError, match="only its owner can do that"):
             await friend.change_access(network, keypair_of("friend"), {}, revert_to=back)
         with pytest.raises(RefusedError, match="no earlier commit of it is kept"):
-            await owner.change_access(network, key, {}, revert_to=CUT_EVERY)
+            await owner.change_access(network, key, {}, revert_to=SNAPSHOT_EVERY)
         await owner.change_access(network, key, {}, revert_to=back)
-        done = await train(owner, network, 3 * CUT_EVERY, first=back + 1)
-        assert done.digest == plain(3 * CUT_EVERY)[0]
+        done = await train(owner, network, 3 * SNAPSHOT_EVERY, first=back + 1)
+        assert done.digest == plain(3 * SNAPSHOT_EVERY)[0]
         entries = [parse_entry(it) for it in (await swarm.log_of(network.network_id)).entries]
         fed = [it.commit.feeder for it in entries if it.HasField("commit")]
         assert list(dict.fromkeys(fed)) == [keypair_of("owner").peer_id, FRIEND]

@@ -12,7 +12,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import first
-from small_network import CUT_EVERY, batch, small_graph, submit, train
+from small_network import SNAPSHOT_EVERY, batch, small_graph, submit, train
 from virtual_time import InlineCompute
 
 from p2pnet.client.training.batches import StepBatch
@@ -26,7 +26,7 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-STEPS = 2 * CUT_EVERY + 2  # committed: 3, 6, 8
+STEPS = 2 * SNAPSHOT_EVERY + 2  # committed: 3, 6, 8
 
 
 @pytest.fixture(autouse=True)
@@ -131,7 +131,7 @@ async def forget(swarm: MemorySwarm, network: Any) -> None:
             node.store.drop(digest)
 
 
-@pytest.mark.parametrize("at", [2 * CUT_EVERY, 2 * CUT_EVERY - 1])
+@pytest.mark.parametrize("at", [2 * SNAPSHOT_EVERY, 2 * SNAPSHOT_EVERY - 1])
 async def test_the_first_wrong_commit_is_found_long_after(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
@@ -141,13 +141,13 @@ async def test_the_first_wrong_commit_is_found_long_after(
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        steps = 4 * CUT_EVERY
+        steps = 4 * SNAPSHOT_EVERY
         await train(session, network, steps)
         await forget(swarm, network)
         assert (await checked(session, network, steps)).verdict == "same"  # what follows is right
         found = await checked(session, network, steps, commits=(0, steps))
         assert (found.verdict, found.after_step, found.step) == (
-            "different", CUT_EVERY, 2 * CUT_EVERY,
+            "different", SNAPSHOT_EVERY, 2 * SNAPSHOT_EVERY,
         )  # fmt: skip
         assert set(found.differences.values()) == {math.inf}
         if at == found.step:
@@ -177,7 +177,7 @@ async def test_a_liar_is_named_by_what_it_has_signed(
 ) -> None:
     """Also long after, and although the orchestrator has left out all checks."""
     monkeypatch.setattr(Checks, "_is_due", lambda *args, **named: False)
-    at, steps, changes = CUT_EVERY + 2, 4 * CUT_EVERY, {"check": "auto", **changes}
+    at, steps, changes = SNAPSHOT_EVERY + 2, 4 * SNAPSHOT_EVERY, {"check": "auto", **changes}
     async with MemorySwarm(tmp_path) as swarm:
         # c sends no outputs: it has the last part.
         session, liar = MemorySession(swarm), swarm["a" if lie == "one-sample" else "c"]
@@ -200,7 +200,7 @@ async def test_whoever_feeds_something_else_is_no_lying_host(tmp_path: Path) -> 
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, check="auto")
         await train(session, network, STEPS)
-        at = CUT_EVERY + 2
+        at = SNAPSHOT_EVERY + 2
         found = await checked(session, network, lie_at=at, commits=(0, STEPS), check="auto")
         assert (found.verdict, found.wrong_steps, found.host) == ("different", (at, at), "")
         assert found.why == "it was trained with something else than these batches"
@@ -210,13 +210,13 @@ async def test_a_stretch_begins_where_somebody_has_the_states(tmp_path: Path) ->
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        steps = 4 * CUT_EVERY
+        steps = 4 * SNAPSHOT_EVERY
         await train(session, network, steps)
         await forget(swarm, network)
         for commits, why in (
             ((1, steps), "no commit of step 1, but of 0, 3, 6"),
-            ((steps, CUT_EVERY), "name the earlier one first"),
-            ((CUT_EVERY, steps), f"after step 3, but of: {steps - CUT_EVERY}, {steps}"),
+            ((steps, SNAPSHOT_EVERY), "name the earlier one first"),
+            ((SNAPSHOT_EVERY, steps), f"after step 3, but of: {steps - SNAPSHOT_EVERY}, {steps}"),
         ):
             with pytest.raises(UsageError, match=why):
                 await checked(session, network, steps, commits=commits)
@@ -243,7 +243,7 @@ async def test_other_machines_round_and_are_not_accused(
         session = MemorySession(swarm)
         optimizer = {"type": "SGD", "lr": 0.1}
         network = await submit(session, swarm["a"].peer_id, optimizer=optimizer)
-        steps = 4 * CUT_EVERY
+        steps = 4 * SNAPSHOT_EVERY
         await train(session, network, steps)
         last = await checked(session, network, steps, optimizer=optimizer)
         assert last.verdict == "rounding"
@@ -263,9 +263,9 @@ async def test_a_log_that_has_forgotten_commits_can_be_audited(
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        steps = 7 * CUT_EVERY
+        steps = 7 * SNAPSHOT_EVERY
         await train(session, network, steps)
         assert (await swarm.log_of(network.network_id)).entry(3) is None
         with pytest.raises(UsageError, match="no commit of step 3, but of 0, "):
-            await checked(session, network, steps, commits=(CUT_EVERY, steps))
+            await checked(session, network, steps, commits=(SNAPSHOT_EVERY, steps))
         assert (await checked(session, network, steps, commits=(0, steps))).verdict == "same"

@@ -16,7 +16,7 @@ from p2pnet.client.training.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchS
 from p2pnet.client.training.batches import StepBatch
 from p2pnet.client.training.feeder_events import Batch, FeedFailed, FeedStep, SendDecision
 from p2pnet.errors import LocalError, UnreachableError, UsageError
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -75,11 +75,11 @@ class World:
         ]
 
 
-def step(number: int, *, epoch: int = 1, samples: int = 7, **changes: Any) -> FeedStep:
+def step(number: int, *, term: int = 1, samples: int = 7, **changes: Any) -> FeedStep:
     x, y = batch(number, samples)
     content = StepBatch({"x": x}, y)
     usual = {"lineup": WHERE, "decided_step": 0, "norms": ()}
-    return FeedStep(epoch, number, Batch(content, 0), **{**usual, **changes})
+    return FeedStep(term, number, Batch(content, 0), **{**usual, **changes})
 
 
 async def test_a_batch_goes_out_in_parts_to_all_that_read_it() -> None:
@@ -130,9 +130,9 @@ async def test_a_host_without_room_is_asked_again_and_complained_of_in_the_end()
     assert not [it for it in world.sent[-5:] if it[0] == "host-b"]
     await asyncio.sleep(3)
     (failed,) = world.failed
-    assert (failed.epoch, failed.step, failed.host) == (1, 1, "host-c")
+    assert (failed.term, failed.step, failed.host) == (1, 1, "host-c")
     assert failed.reason == "loss refused a batch: no, because"
-    assert failed.newer_epoch == 0
+    assert failed.newer_term == 0
     await world.feeding.close()
 
 
@@ -178,12 +178,12 @@ async def test_what_is_out_of_date_is_not_sent_any_more(newer: str) -> None:
     world.feeding.feed(step(1))
     await asyncio.sleep(1)
     assert world.under_way == 3
-    out = step(1, epoch=2) if newer == "an epoch" else step(2, decided_step=1)
+    out = step(1, term=2) if newer == "an epoch" else step(2, decided_step=1)
     world.feeding.feed(out)
     await asyncio.sleep(1)
     assert world.under_way == 3
     assert len(world.sent) == 6
-    assert world.sent[-1][1].id.epoch == out.epoch
+    assert world.sent[-1][1].id.epoch == out.term
     assert not world.failed
     await world.feeding.close()
 
@@ -220,7 +220,7 @@ async def test_who_cannot_be_reached_and_who_knows_a_newer_epoch() -> None:
     world = World(answer)
     world.feeding.feed(step(1))
     await asyncio.sleep(1)
-    assert [(it.host, it.reason, it.newer_epoch) for it in world.failed] == [
+    assert [(it.host, it.reason, it.newer_term) for it in world.failed] == [
         ("host-a", "cannot send a batch to fc1: gone", 0),
         ("host-b", "skip refused a batch: no, because", 9),
     ]
@@ -246,12 +246,12 @@ async def test_a_decision_goes_to_every_host_once_and_the_newest_is_enough() -> 
     ids=["the same", "a later one", "an earlier one", "another epoch"],
 )
 async def test_a_decision_that_a_batch_carries_is_not_told(
-    decided_step: int, epoch: int, told: list[int]
+    decided_step: int, term: int, told: list[int]
 ) -> None:
     world = World()
     world.feeding.send_decision(SendDecision(1, 7, on(**dict.fromkeys(WHERE.copies, "host-a")), ()))
     await asyncio.sleep(HOLD_S / 2)
-    world.feeding.feed(step(9, epoch=epoch, decided_step=decided_step))
+    world.feeding.feed(step(9, term=term, decided_step=decided_step))
     await asyncio.sleep(1)
     alone = [it for _, it in world.sent if isinstance(it, vnode_pb2.DecidedRequest)]
     assert [it.step for it in alone] == told
@@ -281,7 +281,7 @@ async def test_a_decision_that_a_host_does_not_get_holds_up_the_next_step() -> N
     world.feeding.send_decision(SendDecision(4, 7, on(fc1="host-a", skip="host-a", loss="host-a")))
     await asyncio.sleep(1)
     (failed,) = world.failed
-    assert (failed.epoch, failed.step, failed.host) == (4, 8, "host-a")
+    assert (failed.term, failed.step, failed.host) == (4, 8, "host-a")
     await world.feeding.close()
 
 

@@ -175,7 +175,7 @@ MAKES: dict[str, tuple[tuple[str, ...], Make, type[Message]]] = {
     "PNode/Round": (
         ("a",),
         lambda w, by: pnode_pb2.RoundRequest(
-            manifest=w.history.manifest, keepers=w.history.keepers, after_step=STEPS, steps=1,
+            manifest=w.history.manifest, keepers=w.history.log_replicas, after_step=STEPS, steps=1,
             samples=1,
         ),
         pnode_pb2.RoundReply,

@@ -9,7 +9,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import CUT_EVERY, plain, submit, train
+from small_network import SNAPSHOT_EVERY, plain, submit, train
 from test_training_jobs import User, data
 
 from p2pnet.client.network import AsyncNetwork
@@ -24,7 +24,7 @@ OWNER, FRIEND = keypair_of("owner"), keypair_of("friend")
 
 
 def cut(number: int) -> int:
-    return number * CUT_EVERY
+    return number * SNAPSHOT_EVERY
 
 
 async def steps(session: Any, network: Any) -> list[int]:

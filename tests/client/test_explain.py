@@ -50,8 +50,14 @@ def a_takeover(**fields: Any) -> Log:
 def test_a_vnodes_history_says_who_put_it_where_and_why(fields: dict[str, Any]) -> None:
     log = a_takeover(**fields)
     rows = vnode_history(check_log(log.network_id, log.entries), VNODE)
-    keepers = sorted(map(peer, fields.get("keepers", "")))
-    shared = {"kind": "claim", "signature_ok": True, "counts": True, "void": "", "keepers": keepers}
+    log_replicas = sorted(map(peer, fields.get("keepers", "")))
+    shared = {
+        "kind": "claim",
+        "signature_ok": True,
+        "counts": True,
+        "void": "",
+        "keepers": log_replicas,
+    }
     assert rows == [
         {
             **shared, "slot": 1, "epoch": 1, "host": peer("a"), "from": None,
@@ -137,7 +143,7 @@ def forged(signed: common_pb2.Signed) -> common_pb2.Signed:
 
 
 def of_another_log(signed: common_pb2.Signed) -> common_pb2.Signed:
-    other = Log(GRAPH, keepers="xyz", nonce=b"another")
+    other = Log(GRAPH, log_replicas="xyz", nonce=b"another")
     return other.claim("o", FIRST)
 
 
@@ -196,7 +202,7 @@ async def test_now_is_what_the_dht_and_the_last_commit_say() -> None:
 
 
 async def test_before_the_first_commit_and_without_a_record() -> None:
-    log = Log(GRAPH, keepers="xyz")
+    log = Log(GRAPH, log_replicas="xyz")
     log.claim("o", FIRST)
     now = (await explain(Told(log), f"small/{VNODE}"))["now"]
     assert now == dict.fromkeys(("host", "epoch", "expires_in_s", "committed_step", "state_digest"))

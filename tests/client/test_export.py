@@ -9,7 +9,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from small_network import CUT_EVERY, batch, plain, submit, train
+from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
@@ -19,7 +19,7 @@ from p2pnet.vnode.state import model_digest
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-STEPS = 2 * CUT_EVERY
+STEPS = 2 * SNAPSHOT_EVERY
 FRIEND = keypair_of("friend").peer_id
 ONLY_OWNER = "only the owner of small may have its weights"
 

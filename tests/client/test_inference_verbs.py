@@ -17,10 +17,11 @@ from click.testing import CliRunner
 from pyarrow import parquet
 from safetensors.numpy import save_file
 
-from p2pnet.cli import infer, options
+from p2pnet.cli import options
+from p2pnet.cli.infer import infer
 from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.errors import UnreachableError, UsageError
-from p2pnet.features.language.commands import generate
+from p2pnet.features.language.commands.generate import generate
 from p2pnet.v1.control_pb2 import InfoReply
 
 

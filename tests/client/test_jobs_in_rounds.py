@@ -117,7 +117,7 @@ async def test_a_stranger_cannot_end_others_work(tmp_path: Path) -> None:
         await swarm.until(lambda: bool(swarm.emitted("round_begun")))
         history = await swarm.log_of(network.info.network_id)
         request = RoundRequest(
-            manifest=history.manifest, keepers=history.keepers, after_step=999, steps=1
+            manifest=history.manifest, keepers=history.log_replicas, after_step=999, steps=1
         )
         for _ in range(9):
             reply = await swarm.ask("d", request, by="stranger")

@@ -92,9 +92,9 @@ async def test_a_record_that_is_behind_is_no_hindrance(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         for name in "bcde":
-            stale = replace(network, orchestrator=swarm[name].peer_id, epoch=0)
+            stale = replace(network, orchestrator=swarm[name].peer_id, term=0)
             found = await MemorySession(swarm).locate(stale)
-            assert (found.orchestrator, found.epoch) == (swarm["a"].peer_id, 1)
+            assert (found.orchestrator, found.term) == (swarm["a"].peer_id, 1)
             assert (await MemorySession(swarm).status(stale)).name == "small"
         swarm.dht_answers = False  # its host or keeper knows who it is
         found = await MemorySession(swarm).locate(stale)

@@ -548,7 +548,7 @@ class Moving:
     """A session to two hosts, which have the consumers of one input, and move them."""
 
     def __init__(self) -> None:
-        self.epoch = 1
+        self.term = 1
         self.here = {"A": ["a"], "B": ["b"]}
         self.gradients = {"a": np.ones((2, 4), np.float32), "b": np.full((2, 4), 10, np.float32)}
 
@@ -558,7 +558,7 @@ class Moving:
     async def where_is(self, info: object, vnodes: Sequence[str]) -> list[control_pb2.WhereIsRow]:
         return [
             control_pb2.WhereIsRow(
-                vnode=vnode, role="primary", peer_id=self.host_of(vnode), epoch=self.epoch
+                vnode=vnode, role="primary", peer_id=self.host_of(vnode), epoch=self.term
             )
             for vnode in vnodes
         ]
@@ -566,10 +566,10 @@ class Moving:
     async def hop(
         self, host: str, request: vnode_pb2.GradientRequest, payload: object, *, timeout_s: float
     ) -> tuple[vnode_pb2.HopReply, memoryview | None]:
-        if request.id.epoch != self.epoch or request.vnode not in self.here[host]:
+        if request.id.epoch != self.term or request.vnode not in self.here[host]:
             code = common_pb2.REFUSAL_CODE_STALE_EPOCH
             to = self.host_of(request.vnode)
-            no = common_pb2.Refusal(code=code, epoch=self.epoch, host=to)
+            no = common_pb2.Refusal(code=code, epoch=self.term, host=to)
             return vnode_pb2.HopReply(refusal=no), None
         total = np.sum([self.gradients[vnode] for vnode in self.here[host]], axis=0)
         head, data = encode(total)
@@ -602,8 +602,8 @@ async def test_no_consumers_gradient_is_lost_or_doubled_by_a_move(
 
     session = Moving()
     calls = PartCalls(cast(Session, session), cast(NetworkInfo, _Info()), graph)
-    for step, (epoch, here) in enumerate([(1, before), (2, after), (3, before)], 1):
-        session.epoch, session.here = epoch, here
+    for step, (term, here) in enumerate([(1, before), (2, after), (3, before)], 1):
+        session.term, session.here = term, here
         if step > 1:
             with pytest.raises(NotReached):  # where they are is out of date, and asked anew
                 await calls.input_gradients(step, 2)

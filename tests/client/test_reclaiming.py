@@ -12,7 +12,7 @@ import pytest
 from memory_client import MemorySession
 from memory_swarm import NOTICE_S, MemorySwarm, Node
 from memory_wire import Letter, keypair_of
-from small_network import CUT_EVERY, submit, train
+from small_network import SNAPSHOT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.session import NetworkInfo
@@ -91,7 +91,7 @@ async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -
         session = MemorySession(swarm)
         other = await submit_base(session, swarm)
         network = await submit(session, swarm["a"].peer_id)
-        await train(session, network, 3 * CUT_EVERY)
+        await train(session, network, 3 * SNAPSHOT_EVERY)
         assert stored_anywhere(swarm) > DIGESTS
         await session.cancel(network, OWNER)
         assert stored_anywhere(swarm) == DIGESTS

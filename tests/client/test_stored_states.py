@@ -11,7 +11,7 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from s3_server import serving
-from small_network import CUT_EVERY, plain, submit, train
+from small_network import SNAPSHOT_EVERY, plain, submit, train
 
 from p2pnet.errors import LocalError
 from p2pnet.log import compaction
@@ -22,7 +22,7 @@ from p2pnet.storage.blob_store import open_state
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-STEPS = 5 * CUT_EVERY
+STEPS = 5 * SNAPSHOT_EVERY
 
 
 @pytest.fixture
@@ -44,12 +44,12 @@ async def test_what_no_network_needs_is_deleted_after_a_while(url: str, tmp_path
         first = await submit(session, swarm["a"].peer_id)
         second = await submit(session, swarm["a"].peer_id, name="second", seed=6)
         await train(session, first, STEPS)
-        await train(session, second, CUT_EVERY)
+        await train(session, second, SNAPSHOT_EVERY)
         assert clean(url) == 0, "all are new"
         later = time.time() + 2 * GRACE_S
         found = {it.name: it for it in stored_networks(url)}
-        assert list(found["small"].steps) == [STEPS - CUT_EVERY, STEPS]
-        assert list(found["second"].steps) == [0, CUT_EVERY]
+        assert list(found["small"].steps) == [STEPS - SNAPSHOT_EVERY, STEPS]
+        assert list(found["second"].steps) == [0, SNAPSHOT_EVERY]
         used = {digest for it in found.values() for digest in it.digests}
         stored = open_state(url, 1 << 30).written_at()
         assert clean(url, now=later) == len(stored) - len(used) > 0
@@ -64,7 +64,7 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
         session = MemorySession(swarm)
         networks = [await submit(session, swarm["a"].peer_id, name=name) for name in ("a", "b")]
         for network in networks:  # to the same states
-            await train(session, network, CUT_EVERY)
+            await train(session, network, SNAPSHOT_EVERY)
         later = time.time() + 2 * GRACE_S
         await session.cancel(networks[0], keypair_of("owner"))
         clean(url, now=later)
@@ -90,7 +90,7 @@ async def test_a_network_outlives_its_orchestrator_with_a_log_that_has_forgotten
             if place:  # there two checkpoints stay
                 log = open_store(place).read(network.network_id)
             else:
-                log = swarm["b"].keeper.histories()[0].entries
+                log = swarm["b"].log_replica.histories()[0].entries
             assert len(log) < 12
             assert parse_entry(log[-1]).slot > 20
 

@@ -7,7 +7,7 @@ from memory_wire import keypair_of
 from small_network import small_graph
 
 from p2pnet.errors import UsageError
-from p2pnet.log.replication.quorum import first_keepers
+from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.keyspace import name_key, peer_position, position
 from p2pnet.records.manifest import Terms, grants, network_id_of, new_manifest, open_manifest
 from p2pnet.v1 import common_pb2
@@ -15,12 +15,14 @@ from p2pnet.v1 import common_pb2
 PEERS = [keypair_of(name).peer_id for name in "abcdefghij"]
 
 
-def manifest(terms: Terms, keepers: tuple[str, ...] = (), state_url: str = "") -> common_pb2.Signed:
+def manifest(
+    terms: Terms, log_replicas: tuple[str, ...] = (), state_url: str = ""
+) -> common_pb2.Signed:
     return new_manifest(
         keypair_of("owner"),
         small_graph(),
         terms,
-        keepers=keepers,
+        log_replicas=log_replicas,
         state_url=state_url,
         now_ms=1000,
         nonce=b"n" * 16,
@@ -30,19 +32,19 @@ def manifest(terms: Terms, keepers: tuple[str, ...] = (), state_url: str = "") -
 @pytest.mark.parametrize(
     ("members", "keepers"), [(0, 0), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (10, 9)]
 )
-def test_an_odd_number_of_members_keeps_the_log_first(members: int, keepers: int) -> None:
-    chosen = first_keepers("small", PEERS[:members])
-    assert len(chosen) == keepers
+def test_an_odd_number_of_members_keeps_the_log_first(members: int, log_replicas: int) -> None:
+    chosen = first_log_replicas("small", PEERS[:members])
+    assert len(chosen) == log_replicas
     assert list(chosen) == sorted(chosen)
     target = position(name_key("small"))
     distances = {peer: peer_position(peer) ^ target for peer in PEERS[:members]}
     others = [distances[peer] for peer in PEERS[:members] if peer not in chosen]
     assert all(distances[peer] < other for peer in chosen for other in others)
-    assert first_keepers("small", PEERS[:members][::-1]) == chosen
+    assert first_log_replicas("small", PEERS[:members][::-1]) == chosen
 
 
 def test_by_default_anybody_may_and_nothing_is_limited() -> None:
-    signed = manifest(Terms(), keepers=first_keepers("small", PEERS))
+    signed = manifest(Terms(), log_replicas=first_log_replicas("small", PEERS))
     opened = open_manifest(signed)
     assert opened.any_orchestrator
     assert len(opened.keepers) == 9
@@ -53,7 +55,7 @@ def test_by_default_anybody_may_and_nothing_is_limited() -> None:
 
 def test_what_the_terms_say_is_signed() -> None:
     terms = Terms((PEERS[3], PEERS[1], PEERS[3]), hosts_max=4, claims_max=9, expires_in_s=60)
-    opened = open_manifest(manifest(terms, keepers=(PEERS[0],)))
+    opened = open_manifest(manifest(terms, log_replicas=(PEERS[0],)))
     assert [grants(opened, peer) for peer in PEERS[:4]] == [False, True, False, True]
     assert list(opened.orchestrators) == sorted([PEERS[1], PEERS[3]])
     limits = opened.limits
@@ -61,11 +63,11 @@ def test_what_the_terms_say_is_signed() -> None:
 
 
 def test_with_a_store_there_are_no_keepers() -> None:
-    signed = manifest(Terms(), keepers=tuple(PEERS[:3]), state_url="file:///srv/state")
+    signed = manifest(Terms(), log_replicas=tuple(PEERS[:3]), state_url="file:///srv/state")
     opened = open_manifest(signed)
     assert not opened.keepers
     assert opened.state_url == "file:///srv/state"
-    assert network_id_of(signed) != network_id_of(manifest(Terms(), keepers=tuple(PEERS[:3])))
+    assert network_id_of(signed) != network_id_of(manifest(Terms(), log_replicas=tuple(PEERS[:3])))
 
 
 @pytest.mark.parametrize(

@@ -59,13 +59,13 @@ AHEAD = Pace(window=3, norms=2)
 
 
 def ready(
-    epoch: int = 1, step: int = 0, live: int = 0, norms: Sequence[float] = ()
+    term: int = 1, step: int = 0, live: int = 0, norms: Sequence[float] = ()
 ) -> pb.TrainEvent:
-    place = pnode_pb2.Location(vnode="v", host=f"host-{epoch}", epoch=epoch)
-    standby = pnode_pb2.Location(vnode="v", host="another", epoch=epoch, standby=True)
+    place = pnode_pb2.Location(vnode="v", host=f"host-{term}", epoch=term)
+    standby = pnode_pb2.Location(vnode="v", host="another", epoch=term, standby=True)
     return pb.TrainEvent(
         ready=pb.TrainReady(
-            epoch=epoch,
+            epoch=term,
             step=step,
             locations=[place, standby],
             graph=b"g",
@@ -75,10 +75,10 @@ def ready(
     )
 
 
-def decided(step: int, epoch: int = 1) -> pb.TrainEvent:
+def decided(step: int, term: int = 1) -> pb.TrainEvent:
     return pb.TrainEvent(
         decided=pb.StepDecided(
-            epoch=epoch, step=step, loss=step / 8, correct=step, samples=4, norm=step / 2
+            epoch=term, step=step, loss=step / 8, correct=step, samples=4, norm=step / 2
         )
     )
 
@@ -186,7 +186,7 @@ def test_it_begins_at_the_orchestrator_that_is_known() -> None:
     started = only(Started, run.take(ready(3, step=7)))
     assert started == Started(7, b"g")
     fed = only(FeedStep, run.give())
-    assert (fed.epoch, fed.step, fed.lineup.host("v", 0)) == (3, 8, "host-3")
+    assert (fed.term, fed.step, fed.lineup.host("v", 0)) == (3, 8, "host-3")
 
 
 def test_one_step_is_out_at_a_time_and_results_come_in_order() -> None:
@@ -197,7 +197,7 @@ def test_one_step_is_out_at_a_time_and_results_come_in_order() -> None:
     assert only(FeedStep, effects).step == 2
     assert not run.take(decided(1))  # said twice
     assert not run.take(decided(3))  # nobody has fed it
-    assert not run.take(decided(2, epoch=2))  # of a claim that we have not heard of
+    assert not run.take(decided(2, term=2))  # of a claim that we have not heard of
     run.take(decided(2))
     run.take(decided(3))
     assert run.delivered == [1, 2, 3]
@@ -226,7 +226,7 @@ def test_a_decision_rides_on_the_next_batch_or_goes_alone() -> None:
     assert fed(effects) == [4]
     assert not of(SendDecision, effects)
     told = only(SendDecision, run.take(decided(2)))
-    assert (told.epoch, told.step, told.norms) == (1, 2, (0.5, 1.0))
+    assert (told.term, told.step, told.norms) == (1, 2, (0.5, 1.0))
     assert told.lineup.host("v", 0) == "host-1"
     assert only(SendDecision, run.take(decided(3))).norms == (1.0, 1.5)
     after = only(FeedStep, run.give())  # it says so again: it may overtake the other
@@ -256,11 +256,11 @@ def test_it_goes_on_from_a_step_that_is_decided_and_still_there() -> None:
     effects = run.take(ready(2, step=2, live=4, norms=[1.5, 2.0]))
     assert fed(effects) == [5, 6]
     assert of(FeedStep, effects)[0].norms == (1.5, 2.0)
-    run.take(decided(5, epoch=2))
+    run.take(decided(5, term=2))
     run.take(recovering())
     assert fed(run.take(ready(3, step=2))) == [3, 4, 5]  # no commit has covered these
     for step in range(3, 7):
-        run.take(decided(step, epoch=3))
+        run.take(decided(step, term=3))
     assert run.delivered == [1, 2, 3, 4, 5, 6]
 
 
@@ -280,15 +280,15 @@ def test_several_steps_that_were_decided_unheard(told: bool) -> None:
     run.take(recovering())
     assert fed(run.take(ready(2, step=0, live=4))) == [5]
     if told:
-        results = of(Deliver, run.take(decided(3, epoch=2)))
+        results = of(Deliver, run.take(decided(3, term=2)))
         assert [(it.result.step, it.result.known) for it in results] == [(2, False), (3, True)]
-        assert only(Deliver, run.take(decided(4, epoch=2))).result.known
+        assert only(Deliver, run.take(decided(4, term=2))).result.known
         assert not of(Deliver, run.wait(RESULT_S))
     else:
         results = of(Deliver, run.wait(RESULT_S))
         assert [it.result.step for it in results] == [2, 3, 4]
         assert not any(it.result.known for it in results)
-    run.take(decided(5, epoch=2))
+    run.take(decided(5, term=2))
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
@@ -306,7 +306,7 @@ def test_after_a_recovery_what_no_commit_covers_is_fed_again_and_counts_once() -
     assert not run.take(decided(5))  # late
     assert only(FeedStep, run.take(ready(2, step=2))).step == 3
     for step in (3, 4, 5):
-        run.take(decided(step, epoch=2))
+        run.take(decided(step, term=2))
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
@@ -326,14 +326,14 @@ def test_a_step_that_was_committed_unheard(told: bool) -> None:
     assert only(FeedStep, run.take(ready(2, step=4))).step == 5
     assert run.delivered == [1, 2, 3]
     if told:
-        assert only(Deliver, run.take(decided(4, epoch=2))).result.known
+        assert only(Deliver, run.take(decided(4, term=2))).result.known
     else:
         lost = only(Deliver, run.wait(RESULT_S)).result
         assert not lost.known
         assert math.isnan(lost.loss)
         assert lost.samples == 0
-        assert not run.take(decided(4, epoch=2))
-    run.take(decided(5, epoch=2))
+        assert not run.take(decided(4, term=2))
+    run.take(decided(5, term=2))
     assert run.delivered == [1, 2, 3, 4, 5]
 
 
@@ -341,7 +341,7 @@ def test_an_unheard_result_is_given_before_the_next_and_before_the_end() -> None
     run = training(3, batches=5)
     run.take(recovering())
     run.take(ready(2, step=4))
-    first, second = of(Deliver, run.take(decided(5, epoch=2)))
+    first, second = of(Deliver, run.take(decided(5, term=2)))
     assert (first.result.step, first.result.known) == (4, False)
     assert (second.result.step, second.result.known) == (5, True)
     run = training(3, batches=4)
@@ -362,7 +362,7 @@ def test_the_end_is_said_on_every_stream_until_it_is_done() -> None:
     run.wait(RETRY_S)
     assert commands(run.take(OrchestratorFound(B, 2))) == ["begin", "end"]
     assert only(FeedStep, run.take(ready(2, step=2))).step == 3
-    run.take(decided(3, epoch=2))
+    run.take(decided(3, term=2))
     assert only(Finished, run.take(done(3)))
     assert run.feed.over
     assert run.feed.deadline() is None
@@ -397,12 +397,12 @@ def test_a_host_that_cannot_be_fed_is_told_on_once_and_for_this_step_only() -> N
 
 def test_a_host_that_knows_a_newer_epoch_makes_us_look_but_is_not_believed() -> None:
     run = training(1)
-    effects = run.take(FeedFailed(1, 2, "h", "stale", newer_epoch=10**9))
+    effects = run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9))
     assert only(FindOrchestrator, effects)
-    assert not of(FindOrchestrator, run.take(FeedFailed(1, 2, "h", "stale", newer_epoch=10**9)))
+    assert not of(FindOrchestrator, run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9)))
     assert not run.take(OrchestratorFound(A, 1))  # as before: it recovers by itself
     run.now += RETRY_MAX_S
-    run.take(FeedFailed(1, 2, "h", "stale", newer_epoch=10**9))
+    run.take(FeedFailed(1, 2, "h", "stale", newer_term=10**9))
     effects = run.take(OrchestratorFound(B, 2))
     assert only(CloseStream, effects).stream == 1
     assert only(OpenStream, effects).peer == B
@@ -479,7 +479,7 @@ def test_on_a_silent_stream_it_looks_whether_there_is_another() -> None:
     # One that nothing is asked of may be silent.
     run.take(ready(2, step=2))
     for step in (3, 4, 5):
-        run.take(decided(step, epoch=2))
+        run.take(decided(step, term=2))
     assert not run.wait(10 * SILENT_S)
 
 
@@ -565,14 +565,14 @@ def test_uncommitted_steps_are_said_once_and_their_end() -> None:
 def test_recoveries_that_lead_nowhere_are_worth_a_word() -> None:
     run = training(1)
     said = []
-    for epoch in range(2, 7):
+    for term in range(2, 7):
         said.append(len(of(Notice, run.take(recovering()))))
-        run.take(ready(epoch))
+        run.take(ready(term))
     assert said == [0, 0, 0, 1, 1]
     assert all(
         "keeps failing before its next commit" in effect.text for effect in of(Notice, run.seen)
     )
-    run.take(decided(1, epoch=6))
+    run.take(decided(1, term=6))
     run.take(committed(1))
     assert not of(Notice, run.take(recovering()))
 
@@ -673,7 +673,7 @@ EVENTS: dict[str, Event | pb.TrainEvent] = {
     "closed": refused(common_pb2.REFUSAL_CODE_CLOSED),
     "unspecified": refused(common_pb2.REFUSAL_CODE_UNSPECIFIED),
     "ended": StreamEnded(1, "reset"),
-    "failed": FeedFailed(1, 3, "h", "gone", newer_epoch=9),
+    "failed": FeedFailed(1, 3, "h", "gone", newer_term=9),
     "tick": Tick(),
 }
 
@@ -699,7 +699,7 @@ class World:
         self.run = Run(OrchestratorFound(A, 1))
         self.steps = steps
         self.given = 0
-        self.epoch = 1
+        self.term = 1
         self.peer = A
         self.at = 0  # decided under the present claim
         self.committed = 0
@@ -727,14 +727,14 @@ class World:
                     assert effect.stream == max(self.streams, default=0)
                     self.commands.append((effect.stream, effect.command))
                 case FeedStep():
-                    if effect.epoch == self.epoch:
+                    if effect.term == self.term:
                         assert self.at < effect.step <= effect.decided_step + self.window
-                        assert self.fed is None or self.fed < (effect.epoch, effect.step)
+                        assert self.fed is None or self.fed < (effect.term, effect.step)
                         assert self.told <= effect.decided_step <= self.at
                         self.told = effect.decided_step
-                    self.fed = (effect.epoch, effect.step)
+                    self.fed = (effect.term, effect.step)
                 case SendDecision():
-                    if effect.epoch == self.epoch:
+                    if effect.term == self.term:
                         assert self.told < effect.step <= self.at
                         self.told = effect.step
                 case FindOrchestrator():
@@ -756,7 +756,7 @@ class World:
 
     def claim(self, peer: str) -> None:
         """Another orchestrator, or the same one, places the network anew."""
-        self.epoch += 1
+        self.term += 1
         if peer != self.peer:
             if self.begun in self.streams and self.rng.random() < 0.7:
                 stream, self.begun = self.begun, 0
@@ -776,9 +776,9 @@ class World:
         if not live:
             self.at = self.committed
         self.told = self.at
-        self.tell(ready(self.epoch, self.committed, self.at if live else 0))
+        self.tell(ready(self.term, self.committed, self.at if live else 0))
         if self.committed and self.rng.random() < 0.5:
-            self.tell(decided(self.committed, self.epoch))
+            self.tell(decided(self.committed, self.term))
 
     def serve(self) -> None:
         """The newest command reaches whom it is for."""
@@ -794,19 +794,19 @@ class World:
         elif command.HasField("begin"):
             self.begun, self.end = stream, None
             self.do(self.run.take(StreamOpened(stream)))
-            if self.fed is not None and self.fed[0] == self.epoch:
-                self.epoch += 1  # half a step may be under way
+            if self.fed is not None and self.fed[0] == self.term:
+                self.term += 1  # half a step may be under way
             self.resume()
         elif command.HasField("end") and stream == self.begun:
             self.end = command.end.last_step
-        elif command.HasField("failed") and command.failed.epoch == self.epoch:
+        elif command.HasField("failed") and command.failed.epoch == self.term:
             self.claim(self.peer)
 
     def step(self) -> None:
-        is_out = self.fed is not None and (self.epoch, self.at + 1) <= self.fed
+        is_out = self.fed is not None and (self.term, self.at + 1) <= self.fed
         if is_out and self.told >= self.at + 1 - max(1, self.window - 1):
             self.at += 1
-            self.tell(decided(self.at, self.epoch))
+            self.tell(decided(self.at, self.term))
 
     def commit(self) -> None:
         if self.at > self.committed:
@@ -833,7 +833,7 @@ class World:
                 old = OrchestratorFound(*self.known)
                 answer: Event = old if rng.random() < 0.5 else NotFound("no")
             else:
-                self.known = (self.peer, self.epoch)
+                self.known = (self.peer, self.term)
                 answer = OrchestratorFound(*self.known)
             self.do(self.run.take(answer))
         self.serve()

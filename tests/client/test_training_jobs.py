@@ -25,8 +25,8 @@ from p2pnet.errors import NotFoundError, UnreachableError, UsageError
 from p2pnet.log.jobs import DONE, FAILED, STOPPED, job_entry, sign_job
 from p2pnet.records.access import USES
 from p2pnet.storage import dataset_service as keeping
-from p2pnet.storage.blob_service import BlobKeeper
-from p2pnet.storage.dataset_service import DatasetKeeper
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -266,9 +266,9 @@ async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptur
         session, owner = network._client.session, keypair_of("owner")
         dataset = await datasets.register(session, owner, "mine", *data(), "")
         known = {key: swarm.records.pop(key) for key in dataset.keys}
-        keepers = [node.datasets for node in swarm.nodes.values()]
-        kept = [it._kept for it in keepers]
-        for it in keepers:
+        holders = [node.datasets for node in swarm.nodes.values()]
+        kept = [it._kept for it in holders]
+        for it in holders:
             it._kept = {}
         terms = jobs.terms_of(epochs=EPOCHS, batch_size=BATCH, seed=SEED)
         terms.dataset = dataset.dataset_id
@@ -280,7 +280,7 @@ async def test_a_job_waits_for_its_data(tmp_path: Path, caplog: pytest.LogCaptur
         assert job is not None
         assert (job["state"], job["step"]) == (jobs.WAITING, 0)
         swarm.records |= known
-        for it, had in zip(keepers, kept, strict=True):
+        for it, had in zip(holders, kept, strict=True):
             it._kept = had
         job = await ended(network)
         assert (job["state"], job["model_digest"]) == (DONE, await here(tmp_path))
@@ -296,8 +296,8 @@ async def test_a_keeper_has_its_data_again_after_a_restart(tmp_path: Path) -> No
             del swarm.records[key][swarm["a"].peer_id]
         for digest in dataset.about.parts:
             swarm["a"].store.drop(digest.hex())
-        again = DatasetKeeper(
-            swarm["a"], BlobKeeper(swarm["a"].store, swarm["a"]), tmp_path / "a" / "datasets"
+        again = DatasetService(
+            swarm["a"], BlobService(swarm["a"].store, swarm["a"]), tmp_path / "a" / "datasets"
         )
         for peer_id in (swarm["b"].peer_id, swarm["c"].peer_id):
             swarm.freeze(peer_id)  # they start later
@@ -346,8 +346,8 @@ async def test_data_outlives_its_keepers_until_its_owner_gives_it_up(
         _, found = await datasets.fetch(session, "mine")
         assert np.array_equal(found.x, x)
         assert np.array_equal(found.y, y)
-        keepers = await datasets.keepers(session, dataset)
-        far = next(peer for peer in swarm.nodes if peer not in keepers and swarm.is_seen(peer))
+        holders = await datasets.keepers(session, dataset)
+        far = next(peer for peer in swarm.nodes if peer not in holders and swarm.is_seen(peer))
         near = await datasets.fetch_near(session, "mine", far)  # as who feeds a network
         assert np.array_equal(near.x, x)
         assert far in await datasets.keepers(session, dataset)

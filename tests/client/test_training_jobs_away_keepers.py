@@ -28,10 +28,10 @@ async def a_morning(swarm: MemorySwarm, session: MemorySession, back: int) -> tu
     begin = log_pb2.JobBegin(dataset="ab" * 16, epochs=1, batch_size=4, steps=10, after_step=4)
     terms = sign_job(keypair_of("owner"), network.network_id, 1, begin=begin)
     await jobs.write(session, network, terms)
-    keepers = (await swarm.log_of(network.network_id)).keepers
-    assert len(keepers) == 5
-    here = [keeper for keeper in keepers if keeper != swarm["a"].peer_id][:back]
-    away = [keeper for keeper in keepers if keeper not in here]
+    holders = (await swarm.log_of(network.network_id)).log_replicas
+    assert len(holders) == 5
+    here = [holder for holder in holders if holder != swarm["a"].peer_id][:back]
+    away = [holder for holder in holders if holder not in here]
     for peer_id in away:
         swarm.kill(peer_id)
     await asyncio.sleep(60)  # all have noticed, and records have expired
@@ -52,7 +52,7 @@ async def test_two_of_five_keepers_say_what_they_know(tmp_path: Path) -> None:
             status = status_json(await session.status(await session.find(name)))
             assert (status["state"], status["committed_step"]) == ("waiting", 4)
             assert status["waits_for"] == away
-            assert "1 more of the 5 peers that keep its log must come back" in status["detail"]
+            assert "1 more of the 5 replicas of its log must come back" in status["detail"]
             assert {it["vnode"] for it in status["vnodes"]} == set(network.vnodes)
         (job,) = await jobs.all_jobs(session)
         assert (job["network"], job["state"], job["steps"]) == ("small", "waiting", 10)

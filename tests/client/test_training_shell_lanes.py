@@ -19,7 +19,7 @@ from p2pnet.client.training.feeder_shell import TrainingRun
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 STEPS = 8
-LANES: dict[str, Any] = {"lanes": 3, "micro_batches": 3}
+SHARDS: dict[str, Any] = {"lanes": 3, "micro_batches": 3}
 
 
 async def trained(
@@ -27,7 +27,7 @@ async def trained(
 ) -> tuple[str, list[float]]:
     async with MemorySwarm(path, nodes) as swarm:
         session = MemorySession(swarm)
-        network = await submit(session, swarm["a"].peer_id, **LANES | settings)
+        network = await submit(session, swarm["a"].peer_id, **SHARDS | settings)
         run = TrainingRun(session, network)
         results = await ahead(run, steps)
         hosts = {it.host for it in (await session.status(network)).locations}
@@ -59,7 +59,7 @@ async def test_a_death_within_a_step_costs_no_way_back(
     for message in range(1, 9) if scale.as_written else (1 + way, 8 - way):
         async with MemorySwarm(tmp_path / f"{message}", "abcdef") as swarm:
             session = MemorySession(swarm)
-            settings = LANES | {"replicas": replicas, "cut_every": 1000}
+            settings = SHARDS | {"replicas": replicas, "cut_every": 1000}
             network = await submit(session, swarm["a"].peer_id, **settings)
             run = TrainingRun(session, network)
             await run.start()
@@ -78,11 +78,11 @@ async def test_a_death_within_a_step_costs_no_way_back(
 async def test_weights_of_earlier_steps_are_the_same_ones_on_any_number_of_copies(
     tmp_path: Path,
 ) -> None:
-    one_lane = await trained(tmp_path / "plain", "ab", staleness=2, lanes=1, micro_batches=1)
+    one_shard = await trained(tmp_path / "plain", "ab", staleness=2, lanes=1, micro_batches=1)
     digest, losses = plain(STEPS, age=2)
-    assert one_lane[0] == digest
-    assert one_lane[1] == pytest.approx(losses, rel=1e-6)
-    assert one_lane[1] != pytest.approx(plain(STEPS)[1], rel=1e-6)
+    assert one_shard[0] == digest
+    assert one_shard[1] == pytest.approx(losses, rel=1e-6)
+    assert one_shard[1] != pytest.approx(plain(STEPS)[1], rel=1e-6)
     alone = await trained(tmp_path / "1", "a", staleness=2)
     for copies in (2, 3):
         path = tmp_path / f"{copies}"
@@ -117,7 +117,7 @@ async def test_a_death_changes_no_bit_whatever_the_settings(
     calm = await trained(tmp_path / "calm", "a", **settings)
     async with MemorySwarm(tmp_path / "not calm", "abcde") as swarm:
         session = MemorySession(swarm)
-        network = await submit(session, swarm["a"].peer_id, **LANES | settings | {"replicas": 2})
+        network = await submit(session, swarm["a"].peer_id, **SHARDS | settings | {"replicas": 2})
         run = TrainingRun(session, network)
         await run.start()
         rows = (await session.status(network)).locations
@@ -130,10 +130,10 @@ async def test_a_death_changes_no_bit_whatever_the_settings(
 
 
 async def test_a_slow_copy_gets_fewer_lanes(tmp_path: Path) -> None:
-    lanes = {"lanes": 3, "micro_batches": 3, "replicas": 2, "cut_every": 1000}
+    shards = {"lanes": 3, "micro_batches": 3, "replicas": 2, "cut_every": 1000}
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
-        network = await submit(session, swarm["a"].peer_id, **lanes)
+        network = await submit(session, swarm["a"].peer_id, **shards)
         rows = (await session.status(network)).locations
         slow = next(it.host for it in rows if list(it.lanes) == [0, 1])
         compute: Any = swarm.nodes[slow].host.compute

@@ -35,7 +35,7 @@ EVERY_S = 5.0
 DOWN_S = (1.5, 6.0)  # between these: with EVERY_S at most two are down at a time
 QUIET_STEPS = 5  # before the first kill
 BATCH = 32
-CUT_EVERY = 10
+SNAPSHOT_EVERY = 10
 LOG_TIMEOUT_S = 10.0
 FIND_S = 2.0
 
@@ -250,7 +250,7 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
     everybody = [node.addr for node in swarm.nodes]
     with p2pnet.Client(everybody, data_dir=swarm.directory / "feeder") as client:
         network = client.submit(
-            {**DIGITS, "name": "chaos", "cut_every": CUT_EVERY}, hosts_min=NODES
+            {**DIGITS, "name": "chaos", "cut_every": SNAPSHOT_EVERY}, hosts_min=NODES
         )
 
         def orchestrator() -> str:
@@ -296,7 +296,7 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
         again.train(
             itertools.islice(endless(), QUIET_STEPS), on_step=story.losses_after.__setitem__
         )
-    graph = load_spec({**DIGITS, "name": "quiet", "cut_every": CUT_EVERY})
+    graph = load_spec({**DIGITS, "name": "quiet", "cut_every": SNAPSHOT_EVERY})
     fed = itertools.islice(endless(), story.steps)
     story.quiet = live_quietly(swarm.directory / "quiet", graph, fed)
     return story
@@ -315,7 +315,7 @@ def until_over(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
     for given, batch in enumerate(endless(), 1):
         yield batch
         if not last and chaos.over.is_set():
-            last = given + 2 * CUT_EVERY
+            last = given + 2 * SNAPSHOT_EVERY
         if given == last:
             return
 

@@ -121,7 +121,7 @@ def test_what_the_dead_hosted_lives_elsewhere_as_the_dht_says(storm: Story) -> N
 
 
 def test_with_every_cache_emptied_neighbours_find_a_moved_vnode(storm: Story) -> None:
-    epoch = storm.network.status().epoch
+    term = storm.network.status().epoch
     for node in storm.swarm.nodes:
         if node.process.popen.poll() is None:
             node.stop_at("forget-locations", "")
@@ -129,7 +129,7 @@ def test_with_every_cache_emptied_neighbours_find_a_moved_vnode(storm: Story) ->
     storm.network.train_step(x, y)
     storm.network.finish()
     # without the DHT a lost neighbour would be a failure, and that a new epoch
-    assert storm.network.status().epoch == epoch
+    assert storm.network.status().epoch == term
 
 
 def test_a_frozen_host_is_given_up_and_does_no_harm_when_it_thaws(

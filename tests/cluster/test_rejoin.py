@@ -64,7 +64,7 @@ def is_saved(node: Node, others: list[Node], keys: list[bytes]) -> bool:
         return False
     parts = snapshot.parse(records.read_bytes(), wall_ms)
     held = [record.key for part in parts for record, _ in part.records]
-    there = [peer.advert.peer_id for peer in known.parse(peers.read_bytes())[0]]
+    there = [peer.member_record.peer_id for peer in known.parse(peers.read_bytes())[0]]
     return all(key in held for key in [*keys, name_key("cut")]) and all(
         other.peer_id in there for other in others if other is not node
     )

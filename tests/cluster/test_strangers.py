@@ -150,6 +150,6 @@ def test_a_peer_of_another_protocol_version_is_told(calm: Swarm) -> None:
     assert reply.kind == gossip_pb2.GossipMessage.KIND_REFUSED
     assert reply.versions == Versions(1, 1)
     assert "speaks gossip version 1, you speak 2 to 3" in reply.detail
-    assert not reply.adverts
+    assert not reply.member_records
     assert_well(node)
     assert STRANGER.peer_id not in node.alive()

@@ -26,7 +26,7 @@ from p2pnet.client.from_torch.models import states_of
 pytestmark = pytest.mark.more
 
 STEPS = 10
-CUT_EVERY = 4
+SNAPSHOT_EVERY = 4
 DIES_AFTER = 6  # between two cuts
 EXACT = 1e-6
 DECIDED_S = COPIED_S = 60.0
@@ -40,7 +40,7 @@ def settings(model: str) -> dict[str, Any]:
     return {
         "micro_batches": MICRO_BATCHES,
         "clip_norm": CLIP_NORM,
-        "cut_every": CUT_EVERY,
+        "cut_every": SNAPSHOT_EVERY,
         "batch_max": BATCH_MAX[model],
     }
 
@@ -159,11 +159,11 @@ def test_processes_compute_what_torch_computes_and_a_death_changes_no_bit(
     ],
 )
 def test_with_a_copy_a_death_costs_no_step_and_no_bit(
-    swarm: Swarm, tmp_path: Path, model: str, lanes: int, number: signal.Signals
+    swarm: Swarm, tmp_path: Path, model: str, shards: int, number: signal.Signals
 ) -> None:
-    with submitted(swarm, model, f"{model}-{number.name}", replicas=2, lanes=lanes) as network:
+    with submitted(swarm, model, f"{model}-{number.name}", replicas=2, lanes=shards) as network:
         # Where a host seems full, as it was until just now, copies come half a minute later.
         until(lambda: _is_copied(network), COPIED_S, "each VNode is on two hosts")
         steps = train_through_a_death(swarm, network, model, number)
         assert steps == list(range(1, STEPS + 1))  # each was decided once
-        assert network.digest() == quiet_digest(tmp_path, model, lanes=lanes)
+        assert network.digest() == quiet_digest(tmp_path, model, lanes=shards)

@@ -18,9 +18,9 @@ from p2pnet.errors import RolledBackError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.state import model_digest
 
-CUT_EVERY = 3
+SNAPSHOT_EVERY = 3
 STEPS = 12
-SPEC = {**DIGITS, "cut_every": CUT_EVERY}
+SPEC = {**DIGITS, "cut_every": SNAPSHOT_EVERY}
 pytestmark = pytest.mark.more
 
 DISK_BYTES = 4 << 20
@@ -94,19 +94,19 @@ def test_on_full_disks_steps_go_on_and_count_when_there_is_room(alone: Swarm) ->
     alone.wait_until_all_see_all()
     network = nodes[0].client.submit({**SPEC, "name": "crowded"})
     batches = digits_batches(STEPS)
-    _train(network, batches[: 2 * CUT_EVERY + 1])
+    _train(network, batches[: 2 * SNAPSHOT_EVERY + 1])
     status = until(
         lambda: next(iter([s for s in [network.status()] if s.state == "uncommitted"]), None),
         60,
         "the cut failed, and the orchestrator says so",
     )
-    assert status.step == 2 * CUT_EVERY + 1
+    assert status.step == 2 * SNAPSHOT_EVERY + 1
     assert status.committed_step == 0
     assert "would be lost with a host" in status.detail
     assert "No space left on device" in status.detail
     for node in nodes:
         make_room(node)
-    _train(network, batches[2 * CUT_EVERY + 1 :])
+    _train(network, batches[2 * SNAPSHOT_EVERY + 1 :])
     network.finish()
     assert network.status().committed_step == STEPS
     assert network.status().state == "ready"
@@ -125,7 +125,7 @@ def test_a_committed_state_that_is_cut_off_everywhere_takes_the_network_one_comm
     witness = next(node for node in nodes if node is not victim)
     network = witness.client.network("spoiled")
     batches = digits_batches(STEPS)
-    last, before = 2 * CUT_EVERY, CUT_EVERY
+    last, before = 2 * SNAPSHOT_EVERY, SNAPSHOT_EVERY
     _train(network, batches[: last + 1])
     until(lambda: network.status().committed_step == last, 60, "the last cut is committed")
 

@@ -35,7 +35,7 @@ def manifest(*orchestrators: str, owner: KeyPair = OWNER, **fields: object) -> c
 
 
 def allocation(
-    grant: common_pb2.Signed, *, claimant: KeyPair = CLAIMANT, epoch: int = 1, **fields: object
+    grant: common_pb2.Signed, *, claimant: KeyPair = CLAIMANT, term: int = 1, **fields: object
 ) -> records_pb2.Allocation:
     """VNode fc1 on HOST."""
     out = records_pb2.Allocation(
@@ -43,7 +43,7 @@ def allocation(
         vnode="fc1",
         host=HOST.peer_id,
         addrs=["/ip4/127.0.0.1/tcp/4001"],
-        epoch=epoch,
+        epoch=term,
         claimant=claimant.peer_id,
         role="primary",
         lease_s=30,
@@ -63,7 +63,7 @@ def accepted(body: records_pb2.Allocation, by: KeyPair = HOST) -> bytes:
 def allocation_record(
     *,
     claimant: KeyPair = CLAIMANT,
-    epoch: int = 1,
+    term: int = 1,
     sequence: int = 1,
     ttl_s: int = 60,
     vnode: str = "fc1",
@@ -71,12 +71,12 @@ def allocation_record(
 ) -> common_pb2.Signed:
     """A good record."""
     grant = grant or manifest()
-    body = allocation(grant, claimant=claimant, epoch=epoch, vnode=vnode)
+    body = allocation(grant, claimant=claimant, term=term, vnode=vnode)
     return make_record(
         claimant,
         vnode_key(body.network_id, vnode),
         ALLOCATION,
-        epoch=epoch,
+        term=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=WALL_MS,
@@ -107,7 +107,7 @@ def network_record(
         author,
         key or name_key("digits"),
         NETWORK,
-        epoch=1,
+        term=1,
         sequence=1,
         ttl_s=60,
         issued_at_ms=WALL_MS,

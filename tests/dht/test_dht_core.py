@@ -24,11 +24,11 @@ TIMEOUT_S = 20.0
 
 
 def opened(
-    sequence: int = 1, *, epoch: int = 1, ttl_s: int = 60, claimant: KeyPair | None = None
+    sequence: int = 1, *, term: int = 1, ttl_s: int = 60, claimant: KeyPair | None = None
 ) -> OpenRecord:
     """A checked allocation of VNode fc1."""
     author = claimant or keypair(-2)
-    signed = allocation_record(sequence=sequence, epoch=epoch, ttl_s=ttl_s, claimant=author)
+    signed = allocation_record(sequence=sequence, term=term, ttl_s=ttl_s, claimant=author)
     return open_record(signed, VNODE_KEY, WALL_MS)
 
 
@@ -229,7 +229,7 @@ def test_a_kept_record_asks_to_be_renewed_after_a_third_of_its_life() -> None:
 
 def test_two_authors_of_one_key_do_not_displace_each_other() -> None:
     swarm = swarm_of(20, seed=13)
-    first, second = opened(9, epoch=1), opened(8, epoch=1, claimant=STRANGER)
+    first, second = opened(9, term=1), opened(8, term=1, claimant=STRANGER)
     swarm.start(swarm.ids[0], lambda op: ev.Put(op, first, TIMEOUT_S))
     swarm.ask(swarm.ids[1], lambda op: ev.Put(op, second, TIMEOUT_S))
     read = swarm.ask(swarm.ids[2], get)
@@ -239,7 +239,7 @@ def test_two_authors_of_one_key_do_not_displace_each_other() -> None:
 
 def test_who_has_claimed_a_network_later_is_read_alone() -> None:
     swarm = swarm_of(20, seed=13)
-    first, second = opened(9, epoch=1), opened(1, epoch=2, claimant=STRANGER)
+    first, second = opened(9, term=1), opened(1, term=2, claimant=STRANGER)
     swarm.ask(swarm.ids[1], lambda op: ev.Put(op, second, TIMEOUT_S))
     swarm.start(swarm.ids[0], lambda op: ev.Put(op, first, TIMEOUT_S))  # it has not heard
     read = swarm.ask(swarm.ids[2], get)

@@ -53,7 +53,7 @@ def maker(wall_ms: Callable[[], int]) -> Callable[[], common_pb2.Signed]:
         nonlocal last
         last = next_sequence(last, wall_ms())
         return make_record(
-            ME, KEY, DATASET, epoch=1, sequence=last, ttl_s=TTL_S, issued_at_ms=wall_ms(),
+            ME, KEY, DATASET, term=1, sequence=last, ttl_s=TTL_S, issued_at_ms=wall_ms(),
             body=DATA.signed.SerializeToString(deterministic=True),
         )  # fmt: skip
 

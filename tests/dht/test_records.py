@@ -51,10 +51,10 @@ NETWORK_ID = network_id_of(GRANT)
 
 
 def record(
-    body: bytes, *, key: bytes = VNODE_KEY, kind: int = ALLOCATION, epoch: int = 1, ttl_s: int = 60
+    body: bytes, *, key: bytes = VNODE_KEY, kind: int = ALLOCATION, term: int = 1, ttl_s: int = 60
 ) -> common_pb2.Signed:
     """The claimant's record of any body."""
-    return make_record(CLAIMANT, key, kind, epoch=epoch, sequence=1, ttl_s=ttl_s,
+    return make_record(CLAIMANT, key, kind, term=term, sequence=1, ttl_s=ttl_s,
                        issued_at_ms=WALL_MS, body=body)  # fmt: skip
 
 
@@ -67,8 +67,8 @@ def by_hand(**fields: object) -> common_pb2.Signed:
 
 
 def test_a_good_allocation_opens() -> None:
-    opened = open_record(allocation_record(epoch=3, sequence=7), VNODE_KEY, WALL_MS)
-    assert (opened.author, opened.kind, opened.epoch, opened.sequence, opened.ttl_s) == (
+    opened = open_record(allocation_record(term=3, sequence=7), VNODE_KEY, WALL_MS)
+    assert (opened.author, opened.kind, opened.term, opened.sequence, opened.ttl_s) == (
         CLAIMANT.peer_id, ALLOCATION, 3, 7, 60)  # fmt: skip
     assert opened.issued_at_ms == WALL_MS
     assert isinstance(opened.content, records_pb2.Allocation)
@@ -130,7 +130,7 @@ FORGED: dict[str, Callable[[], common_pb2.Signed]] = {
     "another network's manifest": other_manifest,
     "accepted by another than the host": lambda: record(accepted(allocation(GRANT), by=STRANGER)),
     "claimed by another": lambda: record(accepted(allocation(GRANT, claimant=STRANGER))),
-    "another epoch": lambda: record(accepted(allocation(GRANT, epoch=2))),
+    "another epoch": lambda: record(accepted(allocation(GRANT, term=2))),
     "another VNode's key": lambda: record(accepted(allocation(GRANT, vnode="fc2"))),
     "another key": lambda: record(accepted(allocation(GRANT)), key=record_key("elsewhere")),
     "from long ago": lambda: by_hand(issued_at_ms=WALL_MS - 60_000 - REPLAY_MS - 1),
@@ -269,13 +269,13 @@ def test_a_sequence_grows_even_if_the_clock_does_not() -> None:
 OPENED = open_record(allocation_record(), VNODE_KEY, WALL_MS)
 
 
-def fake(author: int, epoch: int, sequence: int, twin: int, age_s: float) -> OpenRecord:
+def fake(author: int, term: int, sequence: int, twin: int, age_s: float) -> OpenRecord:
     """An open record of any rank, without the cost of signing it."""
-    signed = common_pb2.Signed(payload=b"%d %d %d %d" % (author, epoch, sequence, twin))
+    signed = common_pb2.Signed(payload=b"%d %d %d %d" % (author, term, sequence, twin))
     return dataclasses.replace(
         OPENED,
         author=f"author {author:02}",
-        epoch=epoch,
+        term=term,
         sequence=sequence,
         signed=signed,
         age_s=age_s,

@@ -340,12 +340,12 @@ def record(
     body: records_pb2.SignedService,
     *,
     author: KeyPair = STRANGER,
-    epoch: int = 1,
+    term: int = 1,
     key: bytes = service_key(SERVICE_ID),
 ) -> common_pb2.Signed:
     """Anybody may put it."""
     return make_record(
-        author, key, SERVICE, epoch=epoch, sequence=1, ttl_s=60, issued_at_ms=WALL_MS,
+        author, key, SERVICE, term=term, sequence=1, ttl_s=60, issued_at_ms=WALL_MS,
         body=body.SerializeToString(deterministic=True),
     )  # fmt: skip
 
@@ -364,7 +364,7 @@ def test_a_record_of_it_may_be_anybodys() -> None:
     "make",
     [
         lambda: record(signed((A,))),
-        lambda: record(signed(), epoch=2),
+        lambda: record(signed(), term=2),
         lambda: record(own_governors()),
         lambda: record(signed(), key=service_key("0" * 32)),
     ],
@@ -377,7 +377,7 @@ def test_a_record_that_does_not_hold(make: Callable[[], common_pb2.Signed]) -> N
 
 def test_old_copies_by_many_do_not_push_the_newest_out() -> None:
     old = [opened(record(signed(), author=keypair(n))) for n in range(AUTHORS_MAX + 8)]
-    new = opened(record(signed(body=manifest(2)), epoch=2))
+    new = opened(record(signed(body=manifest(2)), term=2))
     shuffled = [*old, new]
     random.Random(4).shuffle(shuffled)
-    assert merge(shuffled)[0].epoch == 2
+    assert merge(shuffled)[0].term == 2

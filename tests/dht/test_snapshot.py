@@ -32,9 +32,9 @@ NETWORK_ID = network_id_of(manifest())
 PEER = keypair(1).peer_id
 
 
-def rec(vnode: str, *, epoch: int = 1, ttl_s: int = 60, age_s: float = 0.0) -> OpenRecord:
+def rec(vnode: str, *, term: int = 1, ttl_s: int = 60, age_s: float = 0.0) -> OpenRecord:
     """A checked record of that VNode."""
-    signed = allocation_record(vnode=vnode, epoch=epoch, ttl_s=ttl_s)
+    signed = allocation_record(vnode=vnode, term=term, ttl_s=ttl_s)
     key = vnode_key(NETWORK_ID, vnode)
     return dataclasses.replace(open_record(signed, key, WALL_MS), age_s=age_s)
 
@@ -71,7 +71,7 @@ def test_what_was_held_has_aged_by_the_time_that_passed(down_s: float) -> None:
         (f"v{n}", pytest.approx(n + down_s)) for n in living
     ]
     assert held.dropped["a record that has expired"] == 6 - len(living)
-    marks = {(mark.epoch, mark.sequence) for mark in held.marks}
+    marks = {(mark.term, mark.sequence) for mark in held.marks}
     assert marks == ({(3, 7), (1, 1)} if len(living) < 6 else {(3, 7)}), "their ranks stay known"
     assert [hint.age_s for hint in held.hints] == [5 + down_s]
 
@@ -221,7 +221,7 @@ def test_a_store_is_after_a_restart_what_it_was(seed: int) -> None:
     for _ in range(60):
         now += rng.random()
         n = rng.randrange(8)
-        store.put(rec(f"v{n}", epoch=rng.randrange(4), ttl_s=20), now, f"source {n}")
+        store.put(rec(f"v{n}", term=rng.randrange(4), ttl_s=20), now, f"source {n}")
         if rng.random() < 0.1:
             store.expire(now)
     held = Held(store.held(now), store.marks(now))
@@ -237,8 +237,8 @@ def test_a_store_is_after_a_restart_what_it_was(seed: int) -> None:
         was, found = store.get(key, now + 3.0), again.get(key, 5.0)
         assert [r.signed for r in found] == [r.signed for r in was]
         assert [r.age_s for r in found] == pytest.approx([r.age_s for r in was], abs=0.01)
-        for epoch in range(4):  # and what was refused is refused
-            old = rec(f"v{n}", epoch=epoch, ttl_s=20)
+        for term in range(4):  # and what was refused is refused
+            old = rec(f"v{n}", term=term, ttl_s=20)
             assert again.put(old, 25.0) == store.put(old, now + 20.0)
 
 

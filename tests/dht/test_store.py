@@ -21,7 +21,7 @@ BASE = open_record(allocation_record(), VNODE_KEY, WALL_MS)
 
 
 def rec(
-    epoch: int = 1,
+    term: int = 1,
     sequence: int = 1,
     *,
     author: str = CLAIMANT.peer_id,
@@ -31,23 +31,23 @@ def rec(
     ttl_s: int = 60,
 ) -> OpenRecord:
     """An open record, without the cost of signing it: a store does not look inside."""
-    payload = b"%s %d %d" % (author.encode(), epoch, sequence)
+    payload = b"%s %d %d" % (author.encode(), term, sequence)
     return dataclasses.replace(
-        BASE, epoch=epoch, sequence=sequence, author=author, key=key, age_s=age_s, ttl_s=ttl_s,
+        BASE, term=term, sequence=sequence, author=author, key=key, age_s=age_s, ttl_s=ttl_s,
         signed=common_pb2.Signed(payload=payload.ljust(size_bytes)),
     )  # fmt: skip
 
 
 def ranks(store: RecordStore, now: float, key: bytes = VNODE_KEY) -> list[tuple[int, int]]:
     """What is held."""
-    return [(r.epoch, r.sequence) for r in store.get(key, now)]
+    return [(r.term, r.sequence) for r in store.get(key, now)]
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([(1, 9), (2, 1), (2, 2)])))
 def test_the_newest_by_epoch_then_sequence_stays(order: list[tuple[int, int]]) -> None:
     store = RecordStore(OWN)
-    for epoch, sequence in order:
-        store.put(rec(epoch, sequence), 0.0)
+    for term, sequence in order:
+        store.put(rec(term, sequence), 0.0)
         store.check()
     assert ranks(store, 0.0) == [(2, 2)]
 
@@ -90,8 +90,8 @@ def test_what_has_expired_does_not_come_back() -> None:
     store.check()
     assert len(store) == 0
     assert store.size_bytes == 0
-    for epoch, sequence in ((2, 5), (2, 4), (1, 9)):
-        assert not store.put(rec(epoch, sequence), 61.0)
+    for term, sequence in ((2, 5), (2, 4), (1, 9)):
+        assert not store.put(rec(term, sequence), 61.0)
     assert store.put(rec(2, 6), 61.0)
     assert not store.put(rec(3, 1, age_s=60.0), 61.0), "expired on arrival"
 

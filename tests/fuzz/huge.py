@@ -30,7 +30,7 @@ from p2pnet.base import keys
 from p2pnet.dht import wire
 from p2pnet.errors import RemoteError
 from p2pnet.gossip.messages import read_message
-from p2pnet.gossip.statements import open_accusation, open_advert
+from p2pnet.gossip.statements import open_accusation, open_member_record
 from p2pnet.net import multiaddr
 from p2pnet.net.identity import pem_of
 from p2pnet.net.network import MESSAGE_BYTES_MAX
@@ -72,16 +72,16 @@ def signed(domain: bytes, payload: Message | bytes) -> bytes:
     return written(MEMBERS[0].sign(domain, data))
 
 
-def advert(**fields: object) -> bytes:
+def member_record(**fields: object) -> bytes:
     """One with these instead, signed by its peer."""
     payload = gossip_pb2.Advert()
     payload.CopyFrom(ADVERT_PAYLOADS[0])
     payload.MergeFrom(gossip_pb2.Advert(**fields))  # type: ignore[arg-type]
-    return signed(keys.ADVERT, payload)
+    return signed(keys.MEMBER_RECORD, payload)
 
 
-def read_advert(data: bytes) -> object:
-    return open_advert(signed_of(data))
+def read_member_record(data: bytes) -> object:
+    return open_member_record(signed_of(data))
 
 
 def read_set(data: bytes) -> object:
@@ -153,9 +153,13 @@ HUGE = {
             )
         ),
     ),
-    "an advert of 1 MiB": Oversize(read_advert, advert(grpc_certificate=MIB)),
-    "an advert with 2,000 addresses": Oversize(read_advert, advert(addrs=["a"] * 2_000)),
-    "an advert with 2,000 targets": Oversize(read_advert, advert(grpc_targets=["a"] * 2_000)),
+    "an advert of 1 MiB": Oversize(read_member_record, member_record(grpc_certificate=MIB)),
+    "an advert with 2,000 addresses": Oversize(
+        read_member_record, member_record(addrs=["a"] * 2_000)
+    ),
+    "an advert with 2,000 targets": Oversize(
+        read_member_record, member_record(grpc_targets=["a"] * 2_000)
+    ),
     "an accusation of 1 MiB": Oversize(
         lambda data: open_accusation(signed_of(data)), signed(keys.ACCUSATION, MIB)
     ),

@@ -29,7 +29,7 @@ from p2pnet.log.new_entries import new_cancellation, new_closing, new_commit
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import check_decided
-from p2pnet.log.replication.replica import Accept, Event, Keeper, Learn, Prepare, Reply
+from p2pnet.log.replication.replica import Accept, Event, Learn, LogReplica, Prepare, Reply
 from p2pnet.log.replication.replica import Read as ReadLog
 from p2pnet.records import service
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2, records_pb2
@@ -42,8 +42,8 @@ REMOTE = (MalformedError, ForgedError)
 # A log of every kind of entry
 
 WRITER, HOST = given.key(1), given.key(2)
-KEEPERS = [given.key(number) for number in (11, 12, 13)]
-PAIRS = {pair.peer_id: pair for pair in KEEPERS}
+LOG_REPLICAS = [given.key(number) for number in (11, 12, 13)]
+PAIRS = {pair.peer_id: pair for pair in LOG_REPLICAS}
 GRAPH = load_spec(
     {
         "name": "small",
@@ -56,7 +56,9 @@ GRAPH = load_spec(
         "optimizer": {"type": "SGD", "lr": 0.1},
     }
 )
-MANIFEST = given.manifest(anybody=True, keepers=given.keys_of(KEEPERS), spec_digest=GRAPH.digest)
+MANIFEST = given.manifest(
+    anybody=True, keepers=given.keys_of(LOG_REPLICAS), spec_digest=GRAPH.digest
+)
 NETWORK = given.network_of(MANIFEST)
 STATES = {
     name: common_pb2.BlobRef(digest=sha256(name.encode()), size_bytes=9, holders=[HOST.peer_id])
@@ -197,7 +199,7 @@ EVENTS: tuple[Callable[[str, Any], Event], ...] = (
 CALLS = tuple(bytes([kind]) + written(request) for kind, request in enumerate(REQUESTS))
 
 
-def keeper_frame(rng: Random) -> bytes:
+def log_replica_frame(rng: Random) -> bytes:
     """A byte that says which call it is, and the call."""
     kind = rng.randrange(len(REQUESTS))
     good = REQUESTS[kind]
@@ -217,21 +219,21 @@ def keeper_frame(rng: Random) -> bytes:
     return bytes([kind]) + written(wrong)
 
 
-def start_keeper(rng: Random) -> Read:
+def start_log_replica(rng: Random) -> Read:
     """What is refused changes nothing; what is not is answered once."""
-    keeper = Keeper(KEEPERS[0])
+    log_replica = LogReplica(LOG_REPLICAS[0])
 
     def read(data: bytes) -> None:
         kind = data[0] % len(REQUESTS) if data else 0
         request = parsed(type(REQUESTS[kind]), data[1:])
-        before = keeper.dump() if rng.random() < 0.02 else None
+        before = log_replica.dump() if rng.random() < 0.02 else None
         try:
-            effects = keeper.handle(EVENTS[kind](WRITER.peer_id, request), 0.0)
+            effects = log_replica.handle(EVENTS[kind](WRITER.peer_id, request), 0.0)
         except (MalformedError, ForgedError, RefusedError):
-            assert before is None or before == keeper.dump()
+            assert before is None or before == log_replica.dump()
             raise
         assert [isinstance(effect, Reply) for effect in effects].count(True) == 1
-        keeper.check()
+        log_replica.check()
 
     return read
 
@@ -255,7 +257,7 @@ def read_reply_frame(rng: Random) -> bytes:
         reply.proofs[slot - 1].CopyFrom(proof)
         return written(reply)
     if roll < 0.7:
-        return written(scrambled(rng, log_pb2.ReadLogReply(keepers=given.keys_of(KEEPERS))))
+        return written(scrambled(rng, log_pb2.ReadLogReply(keepers=given.keys_of(LOG_REPLICAS))))
     return written(scrambled(rng, reply))
 
 
@@ -264,7 +266,7 @@ def start_reader(rng: Random) -> Read:
 
     def read(data: bytes) -> None:
         reply = parsed(log_pb2.ReadLogReply, data)
-        core = reading.LogReader(History(NETWORK), first=given.keys_of(KEEPERS), rounds_max=1)
+        core = reading.LogReader(History(NETWORK), first=given.keys_of(LOG_REPLICAS), rounds_max=1)
         now, effects = 0.0, list(core.handle(reading.Begin(), 0.0))
         for _ in range(60):
             core.check()
@@ -273,7 +275,7 @@ def start_reader(rng: Random) -> Read:
             if effects:
                 effect = effects.pop(0)
                 if isinstance(effect, reading.Ask):
-                    effects += core.handle(reading.Answered(effect.keeper, reply), now)
+                    effects += core.handle(reading.Answered(effect.log_replica, reply), now)
             else:
                 now = core.deadline() or now
                 effects += core.handle(Tick(), now)
@@ -313,17 +315,17 @@ def start_proposer(rng: Random) -> Read:
             core[0].handle(writing.Begin(), 0.0)
         prepares = data[:1] == b"\x00"
         slot = history.next_slot
-        for keeper in given.keys_of(KEEPERS):
+        for log_replica in given.keys_of(LOG_REPLICAS):
             event: writing.Event
             if prepares:
                 event = writing.Answered(
-                    keeper,
+                    log_replica,
                     log_pb2.PrepareRequest(network_id=NETWORK, slot=slot, ballot=ballot(1)),
                     parsed(log_pb2.PrepareReply, data[1:]),
                 )
             else:
                 event = writing.Answered(
-                    keeper,
+                    log_replica,
                     log_pb2.AcceptRequest(network_id=NETWORK, slot=slot, ballot=ballot(1)),
                     parsed(log_pb2.AcceptReply, data[1:]),
                 )
@@ -433,14 +435,14 @@ def start_clock(rng: Random) -> Read:
 
 
 STANDING = LogPosition(
-    NETWORK, 3, bytes(32), tuple(given.keys_of(KEEPERS)), 2, WRITER.peer_id, bytes(32), 10
+    NETWORK, 3, bytes(32), tuple(given.keys_of(LOG_REPLICAS)), 2, WRITER.peer_id, bytes(32), 10
 ).seal()
 
 
 LOG_PARSERS = (
     Parser("log entry", 3_000, entry_frame, stateless(read_entry), REMOTE),
     Parser("proof of an entry", 2_000, proof_frame, stateless(read_proof), REMOTE),
-    Parser("keeper", 3_000, keeper_frame, start_keeper, (*REMOTE, RefusedError)),
+    Parser("keeper", 3_000, log_replica_frame, start_log_replica, (*REMOTE, RefusedError)),
     Parser("answer to a reader", 1_500, read_reply_frame, start_reader),
     Parser("answer to a proposer", 1_500, write_reply_frame, start_proposer),
     Parser("claim that is shown", 1_500, entry_frame,

@@ -61,9 +61,9 @@ from p2pnet.gossip.statements import (
     Capabilities,
     Versions,
     build_accusation,
-    build_advert,
+    build_member_record,
     open_accusation,
-    open_advert,
+    open_member_record,
 )
 from p2pnet.gossip.vivaldi import Coordinate
 from p2pnet.log.tickets import new_ticket, open_ticket
@@ -514,8 +514,8 @@ def start_unframing(rng: Random) -> Read:
 
 HERE = Coordinate((0.01, 0.02, 0.0, 0.0), 0.001, 0.3)
 MEMBERS = tuple(keypair(n) for n in range(60, 64))
-ADVERTS = tuple(
-    build_advert(
+MEMBER_RECORDS = tuple(
+    build_member_record(
         key,
         incarnation=5,
         sequence=n,
@@ -527,7 +527,9 @@ ADVERTS = tuple(
     )
     for n, key in enumerate(MEMBERS)
 )
-ADVERT_PAYLOADS = tuple(gossip_pb2.Advert.FromString(a.signed.payload) for a in ADVERTS)
+MEMBER_RECORD_PAYLOADS = tuple(
+    gossip_pb2.Advert.FromString(a.signed.payload) for a in MEMBER_RECORDS
+)
 ACCUSATIONS = tuple(
     build_accusation(a, b.peer_id, incarnation=5, failed=failed)
     for a, b, failed in ((MEMBERS[0], MEMBERS[1], True), (MEMBERS[2], MEMBERS[1], False))
@@ -536,7 +538,7 @@ GOSSIP = tuple(
     write_message(
         kind,
         Versions(),
-        adverts=[advert.raw for advert in ADVERTS],
+        member_records=[member_record.raw for member_record in MEMBER_RECORDS],
         accusations=[accusation.raw for accusation in ACCUSATIONS],
         detail="why",
         summary=Summary(2, 1, (bytes(8), bytes(range(8)))),
@@ -549,14 +551,14 @@ GOSSIP = tuple(
 GOSSIP_MESSAGES = tuple(map(gossip_pb2.GossipMessage.FromString, GOSSIP))
 
 
-def advert_frame(rng: Random) -> bytes:
+def member_record_frame(rng: Random) -> bytes:
     """A signed advert."""
     roll, n = rng.random(), rng.randrange(len(MEMBERS))
     if roll < 0.4:
-        return mutated(rng, [written(advert.signed) for advert in ADVERTS])
-    good = ADVERT_PAYLOADS[n]
+        return mutated(rng, [written(member_record.signed) for member_record in MEMBER_RECORDS])
+    good = MEMBER_RECORD_PAYLOADS[n]
     payload = written(scrambled(rng, good)) if roll < 0.85 else mutated(rng, (written(good),))
-    return written(MEMBERS[n].sign(keys.ADVERT, payload))
+    return written(MEMBERS[n].sign(keys.MEMBER_RECORD, payload))
 
 
 def accusation_frame(rng: Random) -> bytes:
@@ -579,7 +581,7 @@ def gossip_frame(rng: Random) -> bytes:
     if roll < 0.65:
         return written(scrambled(rng, message))
     for statements, make in (
-        (message.adverts, advert_frame), (message.accusations, accusation_frame)
+        (message.adverts, member_record_frame), (message.accusations, accusation_frame)
     ):  # fmt: skip
         try:
             statements[rng.randrange(len(statements))].CopyFrom(signed_of(make(rng)))
@@ -685,7 +687,7 @@ def start_session(rng: Random) -> Read:
 
 # What is on our own disk, after whatever has happened to it
 
-KNOWN = known.serialise([known.Known(advert, WALL_MS) for advert in ADVERTS])
+KNOWN = known.serialise([known.Known(member_record, WALL_MS) for member_record in MEMBER_RECORDS])
 HELD = snapshot.serialise(
     snapshot.Held(
         [(RECORD, "192.0.2.0/24")],
@@ -817,7 +819,8 @@ PARSERS = (
     Parser("identify message", 2_000, identify_frame, start_identify,
            (MalformedError, UnreachableError), waits=True),
     Parser("gossip message", 6_000, gossip_frame, stateless(read_message)),
-    Parser("advert", 4_000, advert_frame, stateless(lambda data: open_advert(signed_of(data))),
+    Parser("advert", 4_000, member_record_frame,
+           stateless(lambda data: open_member_record(signed_of(data))),
            (MalformedError, ForgedError)),
     Parser("accusation", 3_000, accusation_frame,
            stateless(lambda data: open_accusation(signed_of(data))), (MalformedError, ForgedError)),

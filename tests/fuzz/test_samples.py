@@ -25,7 +25,7 @@ GOOD: dict[str, tuple[bytes, ...]] = {
     "multiaddr as text": tuple(addr.encode() for addr in parsers.ADDRS[:3]),
     "gossip message": parsers.GOSSIP,
     "event": parsers.EVENTS,
-    "advert": tuple(advert.raw for advert in parsers.ADVERTS),
+    "advert": tuple(member_record.raw for member_record in parsers.MEMBER_RECORDS),
     "accusation": tuple(accusation.raw for accusation in parsers.ACCUSATIONS),
     "gossip request": parsers.GOSSIP[:3],
     "peers on disk": (parsers.KNOWN,),

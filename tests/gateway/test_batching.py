@@ -13,26 +13,26 @@ from p2pnet.features.hivemind.experts.batching import (
     Batching,
     Ended,
     Gone,
-    Lane,
     Refuse,
     Send,
+    Shard,
 )
 
-LANE = Lane("mlp.0", False, samples_max=10)
-OTHER = Lane("mlp.0", True, samples_max=10, batches_max=1)
+SHARD = Shard("mlp.0", False, samples_max=10)
+OTHER = Shard("mlp.0", True, samples_max=10, batches_max=1)
 
 
-def asked(call: int, samples: int = 1, lane: Lane = LANE, size_bytes: int = 4) -> Asked:
-    return Asked(call, lane, samples, size_bytes)
+def asked(call: int, samples: int = 1, shard: Shard = SHARD, size_bytes: int = 4) -> Asked:
+    return Asked(call, shard, samples, size_bytes)
 
 
 def test_a_call_goes_at_once_while_there_is_room() -> None:
     batching = Batching()
-    assert batching.handle(asked(1)) == [Send(LANE, (1,))]
-    assert batching.handle(asked(2)) == [Send(LANE, (2,))]
+    assert batching.handle(asked(1)) == [Send(SHARD, (1,))]
+    assert batching.handle(asked(2)) == [Send(SHARD, (2,))]
     assert batching.handle(asked(3)) == []
-    assert batching.handle(asked(4, lane=OTHER)) == [Send(OTHER, (4,))]
-    assert batching.handle(asked(5, lane=OTHER)) == []
+    assert batching.handle(asked(4, shard=OTHER)) == [Send(OTHER, (4,))]
+    assert batching.handle(asked(5, shard=OTHER)) == []
     batching.check()
 
 
@@ -40,10 +40,10 @@ def test_those_that_wait_go_together_in_the_order_in_which_they_came() -> None:
     batching = Batching()
     for call in range(6):
         batching.handle(asked(call))
-    assert batching.handle(Ended(LANE)) == [Send(LANE, (2, 3, 4, 5))]
-    assert batching.handle(Ended(LANE)) == []
-    assert batching.handle(Ended(LANE)) == []
-    assert batching.handle(asked(6)) == [Send(LANE, (6,))]
+    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 3, 4, 5))]
+    assert batching.handle(Ended(SHARD)) == []
+    assert batching.handle(Ended(SHARD)) == []
+    assert batching.handle(asked(6)) == [Send(SHARD, (6,))]
     batching.check()
 
 
@@ -51,8 +51,8 @@ def test_a_batch_has_as_many_samples_as_it_may_and_nobody_is_passed_over() -> No
     batching = Batching()
     for call, samples in enumerate([1, 1, 6, 4, 1, 9]):
         batching.handle(asked(call, samples))
-    assert batching.handle(Ended(LANE)) == [Send(LANE, (2, 3))]
-    assert batching.handle(Ended(LANE)) == [Send(LANE, (4, 5))]
+    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 3))]
+    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (4, 5))]
 
 
 def test_who_does_not_wait_any_more_is_left_out() -> None:
@@ -61,7 +61,7 @@ def test_who_does_not_wait_any_more_is_left_out() -> None:
         batching.handle(asked(call))
     assert batching.handle(Gone(3)) == []
     assert batching.handle(Gone(0)) == []  # it has gone already
-    assert batching.handle(Ended(LANE)) == [Send(LANE, (2, 4))]
+    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 4))]
     batching.check()
 
 
@@ -69,14 +69,14 @@ def test_so_many_calls_wait_and_no_more() -> None:
     batching = Batching()
     for call in range(CALLS_MAX + 2):
         assert not any(isinstance(one, Refuse) for one in batching.handle(asked(call)))
-    (refused,) = batching.handle(asked(-1, lane=Lane("other.0", False, 10, batches_max=0)))
+    (refused,) = batching.handle(asked(-1, shard=Shard("other.0", False, 10, batches_max=0)))
     assert isinstance(refused, Refuse)
     assert refused.call == -1
     assert refused.reason == (
         "this gateway is busy: 256 calls of 1.0 KiB are waiting, the limit is 256 of 256.0 MiB. "
         "Try again in a moment"
     )
-    batching.handle(Ended(LANE))
+    batching.handle(Ended(SHARD))
     assert batching.handle(asked(-2)) == []
 
 
@@ -95,7 +95,7 @@ def test_so_many_bytes_wait_and_no_more() -> None:
 def test_every_call_is_sent_once_refused_or_gone(seed: int) -> None:
     rng = random.Random(seed)
     batching = Batching()
-    lanes = [Lane("a.0", False, 8), Lane("b.0", True, 3, batches_max=1)]
+    shards = [Shard("a.0", False, 8), Shard("b.0", True, 3, batches_max=1)]
     under_way: list[Send] = []
     waiting: dict[int, Asked] = {}
 
@@ -103,7 +103,7 @@ def test_every_call_is_sent_once_refused_or_gone(seed: int) -> None:
         for effect in batching.handle(event):
             assert isinstance(effect, Send)
             samples = [waiting.pop(call).samples for call in effect.calls]
-            assert sum(samples) <= effect.lane.samples_max or len(samples) == 1
+            assert sum(samples) <= effect.shard.samples_max or len(samples) == 1
             under_way.append(effect)
         batching.check()
 
@@ -112,11 +112,11 @@ def test_every_call_is_sent_once_refused_or_gone(seed: int) -> None:
             case 0 if waiting:
                 take(Gone(waiting.pop(rng.choice(list(waiting))).call))
             case 1 if under_way:
-                take(Ended(under_way.pop(rng.randrange(len(under_way))).lane))
+                take(Ended(under_way.pop(rng.randrange(len(under_way))).shard))
             case _:
-                lane = rng.choice(lanes)
-                waiting[call] = asked(call, rng.randint(1, lane.samples_max), lane)
+                shard = rng.choice(shards)
+                waiting[call] = asked(call, rng.randint(1, shard.samples_max), shard)
                 take(waiting[call])
     while under_way:
-        take(Ended(under_way.pop().lane))
+        take(Ended(under_way.pop().shard))
     assert not waiting

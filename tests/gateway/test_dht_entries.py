@@ -23,13 +23,13 @@ KEY = "p2pnet.mlp.fc"
 LONG = 1e6
 
 
-def place(host: str = "A", epoch: int = 1, expires: float = LONG, **more: Any) -> Place:
+def place(host: str = "A", term: int = 1, expires: float = LONG, **more: Any) -> Place:
     told = {"vnode": "fc", "addrs": ("/ip4/192.0.2.1",), "role": "primary", "cid": "b", **more}
-    return Place(host=host, epoch=epoch, expires_unix_s=expires, **told)
+    return Place(host=host, term=term, expires_unix_s=expires, **told)
 
 
-def value(epoch: int = 1, role: str = "primary") -> dict[str, Any]:
-    return {"addrs": ["/ip4/192.0.2.1"], "epoch": epoch, "cid": "b", "role": role}
+def value(term: int = 1, role: str = "primary") -> dict[str, Any]:
+    return {"addrs": ["/ip4/192.0.2.1"], "epoch": term, "cid": "b", "role": role}
 
 
 def located(directory: Directory, now: float, *places: Place) -> list[Stored]:
@@ -155,4 +155,4 @@ def test_the_key_of_introductions_is_left_to_them() -> None:
     stored = located(directory, 100, place(vnode="bootstrap"), place())
     assert [item.key for item in stored] == [KEY]
     assert key_of("mlp") == "p2pnet.mlp.bootstrap"
-    assert located(directory, 101, place(vnode="bootstrap", host="B", epoch=2)) == []
+    assert located(directory, 101, place(vnode="bootstrap", host="B", term=2)) == []

@@ -110,7 +110,7 @@ async def test_five_nodes_show_the_same_list_and_notice_a_kill_within_a_second()
         for number in (2, 3, 4, 5):
             await town.join(number, 1)
         await town.settle(1, 2, 3, 4, 5)
-        assert len({tuple(m.advert for m in g.members()) for g in town.nodes.values()}) == 1
+        assert len({tuple(m.member_record for m in g.members()) for g in town.nodes.values()}) == 1
         await trio.testing.wait_all_tasks_blocked()
         town.kill(3)
         start = trio.current_time()
@@ -165,13 +165,13 @@ async def test_adverts_carry_what_a_caller_needs_and_what_changed() -> None:
         await town.start(1)
         second = await town.join(2, 1)
         await town.settle(1, 2)
-        held = town.nodes[1].advert_of(keypair(2).peer_id)
+        held = town.nodes[1].member_record_of(keypair(2).peer_id)
         assert held is not None
         assert held.addrs == (addr(2),)
         assert held.grpc_targets == ("127.0.0.1:5002",)
         assert held.grpc_certificate == b"certificate"
         assert held.capabilities == CAPABILITIES
-        assert town.nodes[1].advert_of("nobody") is None
+        assert town.nodes[1].member_record_of("nobody") is None
         changes: list[MemberChanged] = []
         town.nodes[1].watch(changes.append)
         second.update_capabilities(Capabilities(cpus=1.0, vnodes=3))
@@ -179,8 +179,8 @@ async def test_adverts_carry_what_a_caller_needs_and_what_changed() -> None:
             await town.until(town.nodes[1], lambda g: bool(changes))
         last = changes[-1]
         assert (last.old, last.new) == (State.ALIVE, State.ALIVE)
-        assert last.advert.capabilities.vnodes == 3
-        assert last.advert.incarnation == held.incarnation
+        assert last.member_record.capabilities.vnodes == 3
+        assert last.member_record.incarnation == held.incarnation
 
 
 async def test_a_client_sees_all_and_is_seen_by_none() -> None:

@@ -10,16 +10,16 @@ from p2pnet.errors import LocalError
 from p2pnet.gossip import snapshot
 from p2pnet.gossip.gossip_events import Member, State
 from p2pnet.gossip.snapshot import KNOWN_MAX, Known, choose, parse, recalled, serialise
-from p2pnet.gossip.statements import Capabilities, OpenAdvert, build_advert
+from p2pnet.gossip.statements import Capabilities, MemberRecord, build_member_record
 from p2pnet.v1 import kept_pb2 as pb
 
 ME = keypair(0).peer_id
 
 
-def advert(n: int, *, addr: str = "", left: bool = False) -> OpenAdvert:
+def member_record(n: int, *, addr: str = "", left: bool = False) -> MemberRecord:
     """Peer n's own word."""
     addrs = (addr or f"/ip4/192.0.2.{n % 250}/tcp/{4000 + n}",)
-    return build_advert(
+    return build_member_record(
         keypair(n), incarnation=1 + n, sequence=0, left=left, addrs=addrs,
         capabilities=Capabilities(cpus=2.0),
     )  # fmt: skip
@@ -27,19 +27,19 @@ def advert(n: int, *, addr: str = "", left: bool = False) -> OpenAdvert:
 
 def member(n: int, state: State = State.ALIVE, *, since: float = 0.0, addr: str = "") -> Member:
     """Peer n as somebody sees it."""
-    said = advert(n, addr=addr, left=state is State.LEFT)
+    said = member_record(n, addr=addr, left=state is State.LEFT)
     return Member(keypair(n).peer_id, state, said, since)
 
 
 def numbers(members: list[Member]) -> list[int]:
     """Whom of them one would keep, best first."""
     by_id = {keypair(n).peer_id: n for n in range(40)}
-    return [by_id[k.advert.peer_id] for k in choose(members, ME, 100.0, 10**6)]
+    return [by_id[k.member_record.peer_id] for k in choose(members, ME, 100.0, 10**6)]
 
 
 def kept(*ns: int) -> list[Known]:
     """These, as they are on disk."""
-    return [Known(advert(n), 1000 + n) for n in ns]
+    return [Known(member_record(n), 1000 + n) for n in ns]
 
 
 def test_live_members_come_before_those_that_failed_or_left() -> None:
@@ -49,16 +49,20 @@ def test_live_members_come_before_those_that_failed_or_left() -> None:
         member(3, since=9.0),
         member(4, State.SUSPECT, since=1.0),
         member(5, State.FAILED, since=8.0),
-        Member(ME, State.ALIVE, advert(0), 0.0),
+        Member(ME, State.ALIVE, member_record(0), 0.0),
     ]
     assert numbers(members) == [4, 3, 5, 2, 1]
 
 
 def test_members_that_the_membership_has_forgotten_are_kept_for_a_month() -> None:
-    earlier = [Known(advert(1, left=True), 1001), Known(advert(2), 1000), Known(advert(3), 1001)]
+    earlier = [
+        Known(member_record(1, left=True), 1001),
+        Known(member_record(2), 1000),
+        Known(member_record(3), 1001),
+    ]
     wall_ms = 1000 + snapshot.GONE_MS
     chosen = choose([member(3)], ME, 100.0, wall_ms, earlier)
-    assert chosen == [Known(advert(3), wall_ms), earlier[0]]
+    assert chosen == [Known(member_record(3), wall_ms), earlier[0]]
     assert parse(serialise(chosen)) == (chosen, 0)
 
 
@@ -78,7 +82,7 @@ def test_through_a_file_and_back() -> None:
     peers = kept(*range(5))
     found, dropped = parse(serialise(peers))
     assert (found, dropped) == (peers, 0)
-    assert [k.advert.signed for k in found] == [k.advert.signed for k in peers]
+    assert [k.member_record.signed for k in found] == [k.member_record.signed for k in peers]
     assert KNOWN_MAX == 256
 
 
@@ -93,13 +97,13 @@ def test_it_is_remembered_when_a_member_was_last_here() -> None:
 
 def test_who_changes_the_file_sends_nobody_astray() -> None:
     file = pb.KeptPeers.FromString(unseal(snapshot.KIND, 1, serialise(kept(*range(6)))))
-    adverts = [peer.advert for peer in file.peers]
+    member_records = [peer.advert for peer in file.peers]
     # Another address, under the old signature; another's signature; another purpose; no advert.
-    adverts[1].payload = advert(1, addr="/ip4/203.0.113.66/tcp/6666").signed.payload
-    adverts[2].CopyFrom(keypair(7).sign(b"p2pnet/v1/advert", adverts[2].payload))
-    adverts[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", adverts[3].payload))
-    adverts[4].payload = b"\xff"
-    file.peers.add().advert.CopyFrom(adverts[5])
+    member_records[1].payload = member_record(1, addr="/ip4/203.0.113.66/tcp/6666").signed.payload
+    member_records[2].CopyFrom(keypair(7).sign(b"p2pnet/v1/advert", member_records[2].payload))
+    member_records[3].CopyFrom(keypair(3).sign(b"p2pnet/v1/record", member_records[3].payload))
+    member_records[4].payload = b"\xff"
+    file.peers.add().advert.CopyFrom(member_records[5])
     found, dropped = parse(seal(snapshot.KIND, 1, file.SerializeToString()))
     assert found == kept(0, 5)
     assert dropped == 5

@@ -34,12 +34,12 @@ from p2pnet.gossip.member_states import MemberStates
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kind, Kinds, Message, read_message, write_message
 from p2pnet.gossip.statements import (
+    MemberRecord,
     OpenAccusation,
-    OpenAdvert,
     Versions,
     build_accusation,
-    build_advert,
-    open_advert,
+    build_member_record,
+    open_member_record,
     raw_of,
 )
 
@@ -60,9 +60,9 @@ def core(number: int = 1, config: GossipConfig | None = None, **options: object)
     )
 
 
-def advert(number: int, incarnation: int = 100, **options: object) -> OpenAdvert:
+def member_record(number: int, incarnation: int = 100, **options: object) -> MemberRecord:
     values: dict[str, object] = {"incarnation": incarnation, "sequence": 0, **options}
-    return build_advert(keypair(number), **values)  # type: ignore[arg-type]
+    return build_member_record(keypair(number), **values)  # type: ignore[arg-type]
 
 
 def accusation(accuser: int, subject: int, incarnation: int = 100) -> OpenAccusation:
@@ -72,17 +72,17 @@ def accusation(accuser: int, subject: int, incarnation: int = 100) -> OpenAccusa
 
 
 def message(
-    *statements: OpenAdvert | OpenAccusation, kind: Kind = Kinds.KIND_NEWS, low: int = 1
+    *statements: MemberRecord | OpenAccusation, kind: Kind = Kinds.KIND_NEWS, low: int = 1
 ) -> bytes:
     return write_message(
         kind,
         Versions(low, low),
-        adverts=[s.raw for s in statements if isinstance(s, OpenAdvert)],
+        member_records=[s.raw for s in statements if isinstance(s, MemberRecord)],
         accusations=[s.raw for s in statements if isinstance(s, OpenAccusation)],
     )
 
 
-def tell(node: Membership, *statements: OpenAdvert | OpenAccusation) -> list[Effect]:
+def tell(node: Membership, *statements: MemberRecord | OpenAccusation) -> list[Effect]:
     effects = node.handle(Request(keypair(2).peer_id, message(*statements)), NOW)
     node.check()
     return list(effects)
@@ -99,7 +99,7 @@ def state(node: Membership, number: int) -> State | None:
 
 def acquainted(count: int) -> Membership:
     node = core()
-    tell(node, *(advert(number) for number in range(2, count + 1)))
+    tell(node, *(member_record(number) for number in range(2, count + 1)))
     return node
 
 
@@ -107,7 +107,7 @@ def nearest(node: Membership, count: int, subject: int) -> list[int]:
     """The members in the order in which they follow `subject` on the ring."""
     table = MemberStates(keypair(1).peer_id, GossipConfig(observers=1000), lambda p, a: p)
     for number in range(1, count + 1):
-        table.add_advert(advert(number), NOW)
+        table.add_member_record(member_record(number), NOW)
     numbers = {keypair(number).peer_id: number for number in range(1, count + 1)}
     return [numbers[p] for p in table.observers(keypair(subject).peer_id)]
 
@@ -143,7 +143,7 @@ def test_the_convicted_may_refute_while_the_time_for_it_lasts() -> None:
     due = node.deadline()
     assert due is not None
     assert due < LATER
-    tell(node, advert(5, 101))
+    tell(node, member_record(5, 101))
     assert MemberChanged not in [type(effect) for effect in pass_time(node)]
     assert state(node, 5) is State.ALIVE
 
@@ -220,7 +220,7 @@ def test_a_convict_that_answers_has_more_time_and_who_is_silent_has_not() -> Non
 def test_who_was_refuted_is_not_heard_at_once_again() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
-    tell(node, advert(5, 101))
+    tell(node, member_record(5, 101))
     tell(node, accusation(3, 5, 101), accusation(4, 5, 101))
     assert state(node, 5) is State.ALIVE
     tell(node, accusation(6, 5, 101))
@@ -234,14 +234,14 @@ def test_time_that_we_were_not_there_is_none_to_refute_in() -> None:
     assert due is not None
     node.handle(Tick(), due + 60)  # we were stopped for a minute
     assert state(node, 5) is State.SUSPECT
-    node.handle(Request(keypair(2).peer_id, message(advert(5, 101))), due + 60)
+    node.handle(Request(keypair(2).peer_id, message(member_record(5, 101))), due + 60)
     assert state(node, 5) is State.ALIVE
 
 
 def test_a_higher_incarnation_refutes_and_an_old_accusation_says_nothing_of_it() -> None:
     node = acquainted(6)
     tell(node, accusation(3, 5), accusation(4, 5))
-    tell(node, advert(5, 101))
+    tell(node, member_record(5, 101))
     assert state(node, 5) is State.ALIVE
     tell(node, accusation(3, 5, 100), accusation(4, 5, 100))
     assert state(node, 5) is State.ALIVE
@@ -267,7 +267,7 @@ def test_strangers_accuse_in_vain() -> None:
 
 def test_accusers_of_one_ip_group_count_once() -> None:
     node = core(group_of=lambda peer_id, addr: addr or peer_id)
-    tell(node, *(advert(number) for number in range(2, 8)))
+    tell(node, *(member_record(number) for number in range(2, 8)))
     for number in (3, 4):
         node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
     convict(node, 5, 3, 4)
@@ -279,7 +279,7 @@ def test_accusers_of_one_ip_group_count_once() -> None:
 
 def test_the_voices_of_one_group_keep_no_others_out() -> None:
     node = core(group_of=lambda peer_id, addr: addr or peer_id)
-    tell(node, *(advert(number) for number in range(2, 30)))
+    tell(node, *(member_record(number) for number in range(2, 30)))
     near = [n for n in nearest(node, 29, 5) if n != 1][:8]
     for number in near[:6]:
         node.handle(PeerConnected(keypair(number).peer_id, "same"), NOW)
@@ -294,7 +294,7 @@ def test_the_voices_of_one_group_keep_no_others_out() -> None:
 def test_an_accusation_of_ourselves_is_refuted_in_the_answer() -> None:
     node = acquainted(5)
     answer = reply(tell(node, accusation(3, 1)))
-    ours = [open_advert(s) for s in answer.adverts]
+    ours = [open_member_record(s) for s in answer.member_records]
     assert [a.incarnation for a in ours if a.peer_id == keypair(1).peer_id] == [101]
     assert state(node, 1) is State.ALIVE
 
@@ -306,11 +306,11 @@ def test_refuting_is_paced() -> None:
     tell(node, accusation(4, 1, 101))  # which is not muted
     member = node.member(keypair(1).peer_id)
     assert member is not None
-    assert member.advert.incarnation == 101
+    assert member.member_record.incarnation == 101
     node.handle(Tick(), NOW + 0.5)
     member = node.member(keypair(1).peer_id)
     assert member is not None
-    assert member.advert.incarnation == 102
+    assert member.member_record.incarnation == 102
 
 
 def test_one_whom_we_hold_failed_is_told_so_when_it_asks() -> None:
@@ -323,32 +323,34 @@ def test_one_whom_we_hold_failed_is_told_so_when_it_asks() -> None:
 
 def test_old_news_is_answered_with_newer() -> None:
     node = acquainted(4)
-    tell(node, advert(3, 200))
-    answer = reply(tell(node, advert(3, 150)))
-    held = [open_advert(s) for s in answer.adverts]
+    tell(node, member_record(3, 200))
+    answer = reply(tell(node, member_record(3, 150)))
+    held = [open_member_record(s) for s in answer.member_records]
     assert (keypair(3).peer_id, 200) in [(a.peer_id, a.incarnation) for a in held]
 
 
 def test_leaving_is_signed_by_the_leaver_and_outlives_what_it_said_before() -> None:
     node = acquainted(4)
-    tell(node, advert(3, left=True, sequence=1))
-    tell(node, advert(3, sequence=9))
+    tell(node, member_record(3, left=True, sequence=1))
+    tell(node, member_record(3, sequence=9))
     assert state(node, 3) is State.LEFT
     tell(node, accusation(2, 3), accusation(4, 3))
     assert state(node, 3) is State.LEFT
-    tell(node, advert(3, 101))
+    tell(node, member_record(3, 101))
     assert state(node, 3) is State.ALIVE
 
 
 def test_a_forgery_is_an_error_and_nothing_of_its_message_is_taken() -> None:
     node = acquainted(3)
-    good, victim = advert(8), advert(9)
+    good, victim = member_record(8), member_record(9)
     stolen = victim.signed.__class__(
         payload=victim.signed.payload,
         public_key=keypair(2).public_key,
         signature=victim.signed.signature,
     )
-    data = write_message(Kinds.KIND_NEWS, Versions(), adverts=[raw_of(good.signed), raw_of(stolen)])
+    data = write_message(
+        Kinds.KIND_NEWS, Versions(), member_records=[raw_of(good.signed), raw_of(stolen)]
+    )
     with pytest.raises(ForgedError):
         node.handle(Request(keypair(2).peer_id, data), NOW)
     node.check()
@@ -381,7 +383,7 @@ def test_another_version_is_told_so_in_words_and_both_sides_know() -> None:
 
 def test_an_answer_that_does_not_fit_is_misbehaviour() -> None:
     node = core()
-    for answer in (b"", b"\xff" * 9, message(advert(3)), message(kind=Kinds.KIND_PROBE_ACK)):
+    for answer in (b"", b"\xff" * 9, message(member_record(3)), message(kind=Kinds.KIND_PROBE_ACK)):
         effects = node.handle(SyncWith(keypair(2).peer_id), NOW)
         send = next(e for e in effects if isinstance(e, Send))
         told = node.handle(Answered(send.rpc_id, answer), NOW)
@@ -391,17 +393,17 @@ def test_an_answer_that_does_not_fit_is_misbehaviour() -> None:
 
 def test_answers_to_nothing_are_ignored() -> None:
     node = acquainted(3)
-    assert node.handle(Answered(12345, message(advert(9))), NOW) == []
+    assert node.handle(Answered(12345, message(member_record(9))), NOW) == []
     assert node.handle(Unanswered(12345), NOW) == []
     assert state(node, 9) is None
 
 
 def test_a_full_table_makes_room_by_the_gone_and_takes_no_more_than_it_holds() -> None:
     node = core(config=replace(CONFIG, members_max=5))
-    tell(node, *(advert(number) for number in range(2, 12)))
+    tell(node, *(member_record(number) for number in range(2, 12)))
     assert [state(node, n) is not None for n in range(1, 8)] == [True] * 5 + [False] * 2
-    tell(node, advert(4, left=True))
-    tell(node, advert(9))
+    tell(node, member_record(4, left=True))
+    tell(node, member_record(9))
     assert state(node, 4) is None
     assert state(node, 9) is State.ALIVE
 
@@ -411,7 +413,7 @@ def test_requests_of_ours_are_bounded_when_nobody_answers() -> None:
     now, under_way = NOW, 0
     for number in range(2, 60):
         now += 0.1
-        news = Request(keypair(2).peer_id, message(advert(number)))
+        news = Request(keypair(2).peer_id, message(member_record(number)))
         under_way += sum(isinstance(e, Send) for e in node.handle(news, now))
     assert under_way <= 16 + 4 * 2 + 5  # and the probes of its subjects, which changed
 
@@ -419,7 +421,7 @@ def test_requests_of_ours_are_bounded_when_nobody_answers() -> None:
 def test_no_message_is_longer_than_it_may_be() -> None:
     node = core()
     for number in range(2, 40):
-        tell(node, advert(number, grpc_certificate=bytes(4000)))
+        tell(node, member_record(number, grpc_certificate=bytes(4000)))
     effects = list(
         node.handle(Request(keypair(2).peer_id, message(kind=Kinds.KIND_SYNC)), NOW + 0.2)
     )
@@ -434,28 +436,28 @@ def test_a_client_puts_nothing_into_the_world() -> None:
     send = next(e for e in effects if isinstance(e, Send))
     asked = read_message(send.message)
     assert asked.client
-    assert asked.adverts == ()
+    assert asked.member_records == ()
     answer = write_message(
-        Kinds.KIND_SYNC_REPLY, Versions(), adverts=[advert(n).raw for n in (2, 3)]
+        Kinds.KIND_SYNC_REPLY, Versions(), member_records=[member_record(n).raw for n in (2, 3)]
     )
     told = node.handle(Answered(send.rpc_id, answer), NOW)
     assert Synced(keypair(2).peer_id) in told
     assert sum(isinstance(e, MemberChanged) for e in told) == 2
     later = node.handle(Tick(), NOW + 5)
     sends = [read_message(e.message) for e in (*told, *later) if isinstance(e, Send)]
-    assert [(m.kind, m.adverts, m.accusations) for m in sends] == [(Kinds.KIND_SYNC, (), ())]
+    assert [(m.kind, m.member_records, m.accusations) for m in sends] == [(Kinds.KIND_SYNC, (), ())]
 
 
 @examples(30, as_written=60)
 @given(st.lists(st.binary(max_size=200), max_size=4), st.integers(0, 7))
 def test_no_message_raises_anything_but_a_remote_error(parts: list[bytes], kind: int) -> None:
     node = acquainted(4)
-    good = advert(6).signed
+    good = member_record(6).signed
     broken = [
         raw_of(good.__class__(payload=part, public_key=good.public_key, signature=good.signature))
         for part in parts
     ]
-    data = write_message(kind, Versions(), adverts=broken[:2], accusations=broken[2:])  # type: ignore[arg-type]
+    data = write_message(kind, Versions(), member_records=broken[:2], accusations=broken[2:])  # type: ignore[arg-type]
     for raw in (data, data[: len(data) // 2], b"".join(parts)):
         try:
             node.handle(Request(keypair(3).peer_id, raw), NOW)
@@ -475,7 +477,7 @@ def test_a_lone_liar_among_the_observers_gets_nobody_declared_failed(seed: int) 
         held = nodes[0].core.member(victim.peer_id)
         assert held is not None
         lie = build_accusation(
-            keypair(1), victim.peer_id, incarnation=held.advert.incarnation, failed=True
+            keypair(1), victim.peer_id, incarnation=held.member_record.incarnation, failed=True
         )
         for node in nodes[1:]:
             if node is not victim:

@@ -9,7 +9,7 @@ from gossip_world import keypair
 from p2pnet.gossip.gossip_events import Copied, Description, Effect, Request
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import OpenAdvert, Versions, build_advert, raw_of
+from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record, raw_of
 
 HOUR_S = 3600
 
@@ -22,39 +22,39 @@ def node(number: int) -> Membership:
     )
 
 
-def advert(node: Membership) -> OpenAdvert:
+def member_record(node: Membership) -> MemberRecord:
     """What it says of itself."""
     (member,) = node.members()
-    return member.advert
+    return member.member_record
 
 
-def hear(node: Membership, said: OpenAdvert, now: float) -> list[Effect]:
+def hear(node: Membership, said: MemberRecord, now: float) -> list[Effect]:
     """A third member passes an advert on."""
-    message = write_message(Kinds.KIND_NEWS, Versions(), adverts=[raw_of(said.signed)])
+    message = write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(said.signed)])
     return list(node.handle(Request(keypair(2).peer_id, message), now))
 
 
 def test_both_learn_where_the_other_is_and_calm_down() -> None:
     one, other = node(1), node(2)
     told: dict[str, int] = {}
-    adverts = set()
+    member_records = set()
     for now in range(HOUR_S):
         for here, there in ((one, other), (other, one)):
-            for effect in hear(here, advert(there), float(now)):
+            for effect in hear(here, member_record(there), float(now)):
                 if isinstance(effect, Copied):
                     told[effect.addrs[0]] = told.get(effect.addrs[0], 0) + 1
-            adverts.add(advert(here).order)
+            member_records.add(member_record(here).order)
     assert set(told) == {"/ip4/192.0.2.1/tcp/4001", "/ip4/192.0.2.2/tcp/4001"}
-    assert len(adverts) < 50, "in an hour"
+    assert len(member_records) < 50, "in an hour"
 
 
 def test_adverts_of_earlier_runs_are_no_copy() -> None:
     """The clock has been set back since."""
     now = node(1)
     for incarnation in (2000, 3000):
-        before = build_advert(
+        before = build_member_record(
             keypair(1), incarnation=incarnation, sequence=7, addrs=("/ip4/192.0.2.9/tcp/1",)
         )
         for second in range(100):
             assert not any(isinstance(it, Copied) for it in hear(now, before, float(second)))
-        assert advert(now).incarnation == incarnation + 1
+        assert member_record(now).incarnation == incarnation + 1

@@ -19,7 +19,7 @@ from p2pnet.gossip.gossip_events import (
     SyncWith,
 )
 from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import Capabilities, OpenAdvert, Versions
+from p2pnet.gossip.statements import Capabilities, MemberRecord, Versions
 
 
 def settled(count: int, seed: int) -> World:
@@ -126,7 +126,7 @@ def test_one_stopped_for_20_s_comes_back_by_itself_and_blames_nobody(seed: int) 
     after = victim.core.member(victim.peer_id)
     assert before is not None
     assert after is not None
-    assert after.advert.incarnation > before.advert.incarnation
+    assert after.member_record.incarnation > before.member_record.incarnation
     world.run(15)
     assert {subject for _, subject in world.ever(State.FAILED)} == {victim.peer_id}
     assert world.all_alive()
@@ -205,15 +205,17 @@ def test_one_who_joins_later_hears_only_of_those_who_are_here() -> None:
 def test_one_told_of_the_dead_by_a_liar_is_told_better_by_the_next() -> None:
     world = settled(8, 8)
     dead = world.list()[3]
-    advert = dead.core.member(dead.peer_id)
-    assert advert is not None
+    member_record = dead.core.member(dead.peer_id)
+    assert member_record is not None
     world.kill(dead)
     world.run(40, lambda: set(world.states(dead.peer_id)) == {State.FAILED})
     world.run(30)  # the news of it are old
     newcomer = world.add(50)
     world.feed(newcomer, SyncWith(world.list()[0].peer_id))
     world.run(1)
-    replay = write_message(Kinds.KIND_NEWS, Versions(), adverts=[advert.advert.raw])
+    replay = write_message(
+        Kinds.KIND_NEWS, Versions(), member_records=[member_record.member_record.raw]
+    )
     world.feed(newcomer, Request(world.list()[1].peer_id, replay))
     took = world.run(10, lambda: set(world.states(dead.peer_id)) == {State.FAILED})
     assert took is not None
@@ -248,7 +250,7 @@ def test_what_a_node_says_of_itself_spreads() -> None:
     richer = Description(addrs=("/ip4/127.0.0.1/tcp/7",), capabilities=Capabilities(vnodes=3))
     world.feed(node, Describe(richer))
 
-    def known(at: OpenAdvert) -> bool:
+    def known(at: MemberRecord) -> bool:
         return at.capabilities.vnodes == 3 and at.addrs == richer.addrs
 
     def everywhere() -> bool:
@@ -332,5 +334,5 @@ def test_an_advert_says_where_a_node_is_but_not_often() -> None:
     world = settled(4, 16)
     world.run(400)
     told = [n.core.member(n.peer_id) for n in world.list()]
-    assert all(m is not None and m.advert.coordinate is not None for m in told)
-    assert all(m is not None and m.advert.sequence <= 400 / 30 for m in told)
+    assert all(m is not None and m.member_record.coordinate is not None for m in told)
+    assert all(m is not None and m.member_record.sequence <= 400 / 30 for m in told)

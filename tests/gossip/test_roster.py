@@ -33,22 +33,26 @@ from p2pnet.gossip.member_ring import (
     position,
 )
 from p2pnet.gossip.messages import Kinds, SyncResult, read_message, write_message
-from p2pnet.gossip.statements import OpenAdvert, Versions, build_advert
+from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record
 
 COUNT = 24
-ADVERTS = [build_advert(keypair(n), incarnation=5, sequence=0) for n in range(1, COUNT + 1)]
+MEMBER_RECORDS = [
+    build_member_record(keypair(n), incarnation=5, sequence=0) for n in range(1, COUNT + 1)
+]
 
 
 def entry(number: int, state: State, sequence: int = 0) -> Entry:
     left = state is State.LEFT
-    advert = build_advert(keypair(number), incarnation=5, sequence=sequence, left=left)
-    return Entry(advert, state, 1.0)
+    member_record = build_member_record(
+        keypair(number), incarnation=5, sequence=sequence, left=left
+    )
+    return Entry(member_record, state, 1.0)
 
 
-def plain(adverts: list[OpenAdvert]) -> Roster:
+def plain(member_records: list[MemberRecord]) -> Roster:
     roster = Roster()
-    for advert in adverts:
-        roster.put(advert.peer_id, Entry(advert, State.ALIVE, 0.0))
+    for member_record in member_records:
+        roster.put(member_record.peer_id, Entry(member_record, State.ALIVE, 0.0))
     return roster
 
 
@@ -71,9 +75,9 @@ STEPS = st.lists(
 def test_one_that_starts_from_a_shared_one_is_as_one_of_its_own(
     steps: list[tuple[int, State | None, int]],
 ) -> None:
-    base = Roster.shared(ADVERTS, 0.0)
+    base = Roster.shared(MEMBER_RECORDS, 0.0)
     before = digests(base, 4)
-    shared, own = Roster(base), plain(ADVERTS)
+    shared, own = Roster(base), plain(MEMBER_RECORDS)
     for number, state, sequence in steps:
         peer_id = keypair(number).peer_id
         for roster in (shared, own):
@@ -94,7 +98,7 @@ def test_one_that_starts_from_a_shared_one_is_as_one_of_its_own(
 
 
 def test_a_ring_on_a_shared_base_walks_as_one_of_its_own() -> None:
-    peers = [advert.peer_id for advert in ADVERTS]
+    peers = [member_record.peer_id for member_record in MEMBER_RECORDS]
     ring, own = Ring(points_of(peers[:16])), Ring()
     for peer_id in peers[:16]:
         own.add(peer_id)
@@ -117,7 +121,7 @@ def test_a_ring_on_a_shared_base_walks_as_one_of_its_own() -> None:
 
 
 def test_a_difference_shows_in_one_bucket_and_the_gone_in_none() -> None:
-    one, other = plain(ADVERTS), plain(ADVERTS)
+    one, other = plain(MEMBER_RECORDS), plain(MEMBER_RECORDS)
     assert digests(one, 5) == digests(other, 5)
     changed = keypair(7).peer_id
     other.put(changed, entry(7, State.ALIVE, 9))
@@ -156,7 +160,7 @@ def test_a_sync_tells_only_what_differs_and_mends_both_sides() -> None:
     took = world.run(
         5,
         lambda: all(
-            (held := a.core.member(b.peer_id)) is not None and held.advert.sequence == 1
+            (held := a.core.member(b.peer_id)) is not None and held.member_record.sequence == 1
             for a, b in ((one, other), (other, one))
         ),
     )
@@ -185,8 +189,8 @@ def test_whoever_syncs_holds_no_message_in_memory() -> None:
     world.feed(first, Request(second.peer_id, sync.message))
     member = first.core.member(second.peer_id)
     assert member is not None
-    assert type(member.advert.raw) is bytes
-    assert len(member.advert.raw) < 300
+    assert type(member.member_record.raw) is bytes
+    assert len(member.member_record.raw) < 300
 
 
 def test_the_refuted_are_not_heard_for_ever_longer() -> None:
@@ -223,11 +227,11 @@ def test_one_who_plays_dead_does_not_silence_its_observers_for_all_others() -> N
 @pytest.mark.parametrize("seed", range(20))
 def test_we_watch_those_whose_observer_we_are(groups: int, seed: int) -> None:
     rng = random.Random(seed)
-    roster = plain(ADVERTS)
-    me = ADVERTS[0].peer_id
+    roster = plain(MEMBER_RECORDS)
+    me = MEMBER_RECORDS[0].peer_id
     for number in rng.sample(range(2, COUNT + 1), seed):
-        roster.put(ADVERTS[number - 1].peer_id, entry(number, State.FAILED))
-    group = {advert.peer_id: str(rng.randrange(groups)) for advert in ADVERTS}
+        roster.put(MEMBER_RECORDS[number - 1].peer_id, entry(number, State.FAILED))
+    group = {member_record.peer_id: str(rng.randrange(groups)) for member_record in MEMBER_RECORDS}
     watchers = Watchers(me, GossipConfig(), roster, lambda peer_id, _: group[peer_id])
     live = [member.peer_id for member in roster.members() if member.state.live]
     watched = [p for p in live if p != me and me in watchers.observers(p)]

@@ -26,9 +26,9 @@ from p2pnet.gossip.statements import (
     Capabilities,
     Versions,
     build_accusation,
-    build_advert,
+    build_member_record,
     open_accusation,
-    open_advert,
+    open_member_record,
 )
 from p2pnet.v1 import common_pb2, gossip_pb2
 
@@ -46,12 +46,12 @@ def plain(**changes: object) -> gossip_pb2.Advert:
     return gossip_pb2.Advert(**{**values, **changes})  # type: ignore[arg-type]
 
 
-def signed(advert: gossip_pb2.Advert) -> common_pb2.Signed:
-    return ALICE.sign(keys.ADVERT, advert.SerializeToString(deterministic=True))
+def signed(member_record: gossip_pb2.Advert) -> common_pb2.Signed:
+    return ALICE.sign(keys.MEMBER_RECORD, member_record.SerializeToString(deterministic=True))
 
 
 def test_an_advert_says_what_was_put_in() -> None:
-    built = build_advert(
+    built = build_member_record(
         ALICE,
         incarnation=7,
         sequence=3,
@@ -61,7 +61,7 @@ def test_an_advert_says_what_was_put_in() -> None:
         capabilities=CAPABILITIES,
         versions=Versions(1, 4),
     )
-    opened = open_advert(built.signed)
+    opened = open_member_record(built.signed)
     assert opened == built
     assert opened.peer_id == ALICE.peer_id
     assert opened.capabilities == CAPABILITIES
@@ -73,12 +73,14 @@ def test_an_advert_says_what_was_put_in() -> None:
 
 def test_too_many_addresses_of_ours_are_left_out() -> None:
     addrs = tuple(f"/ip4/1.2.3.4/tcp/{port}" for port in range(1, 30))
-    assert build_advert(ALICE, incarnation=1, sequence=0, addrs=addrs).addrs == addrs[:16]
+    assert build_member_record(ALICE, incarnation=1, sequence=0, addrs=addrs).addrs == addrs[:16]
 
 
 def test_leaving_ends_an_incarnation() -> None:
     def order(incarnation: int, sequence: int, left: bool) -> tuple[int, bool, int]:
-        return build_advert(ALICE, incarnation=incarnation, sequence=sequence, left=left).order
+        return build_member_record(
+            ALICE, incarnation=incarnation, sequence=sequence, left=left
+        ).order
 
     assert order(1, 9, False) < order(1, 2, True) < order(2, 0, False)
     assert order(1, 1, False) < order(1, 2, False)
@@ -112,19 +114,19 @@ def test_leaving_ends_an_incarnation() -> None:
 def test_an_advert_out_of_bounds_is_malformed(changes: dict[str, object]) -> None:
     if len(changes) == 3:  # each within its own bound, all together not
         changes = {**changes, "grpc_targets": ["y" * 256] * 8}
-        advert = plain(**changes)
-        advert.capabilities.devices.extend(["d" * 128] * 16)
-        assert len(signed(advert).payload) > 8 << 10
+        member_record = plain(**changes)
+        member_record.capabilities.devices.extend(["d" * 128] * 16)
+        assert len(signed(member_record).payload) > 8 << 10
         with pytest.raises(MalformedError):
-            open_advert(signed(advert))
+            open_member_record(signed(member_record))
         return
     with pytest.raises(MalformedError):
-        open_advert(signed(plain(**changes)))
+        open_member_record(signed(plain(**changes)))
 
 
 def test_an_advert_in_another_peers_name_is_forged() -> None:
     with pytest.raises(ForgedError):
-        open_advert(signed(plain(peer_id=BOB.peer_id)))
+        open_member_record(signed(plain(peer_id=BOB.peer_id)))
 
 
 def test_a_changed_advert_and_one_signed_for_something_else_are_forged() -> None:
@@ -137,14 +139,14 @@ def test_a_changed_advert_and_one_signed_for_something_else_are_forged() -> None
     elsewhere = ALICE.sign(keys.RECORD, good.payload)
     for bad in (changed, elsewhere):
         with pytest.raises(ForgedError):
-            open_advert(bad)
+            open_member_record(bad)
 
 
 def test_the_same_statement_in_other_bytes_is_malformed() -> None:
     payload = plain().SerializeToString(deterministic=True)
-    twice = ALICE.sign(keys.ADVERT, payload + plain().SerializeToString(deterministic=True))
+    twice = ALICE.sign(keys.MEMBER_RECORD, payload + plain().SerializeToString(deterministic=True))
     with pytest.raises(MalformedError):
-        open_advert(twice)
+        open_member_record(twice)
 
 
 def test_an_accusation_says_what_was_put_in_and_names_its_author() -> None:
@@ -185,18 +187,18 @@ def test_what_a_message_says_to_people_is_made_printable_and_short() -> None:
 
 
 def test_a_parcel_keeps_to_its_bytes_and_packs_nothing_twice() -> None:
-    advert = build_advert(ALICE, incarnation=1, sequence=0).raw
-    parcel = Parcel(len(advert) + 20)
-    assert parcel.advert(advert)
-    assert parcel.advert(advert)
-    assert len(parcel.adverts) == 1
+    member_record = build_member_record(ALICE, incarnation=1, sequence=0).raw
+    parcel = Parcel(len(member_record) + 20)
+    assert parcel.member_record(member_record)
+    assert parcel.member_record(member_record)
+    assert len(parcel.member_records) == 1
     assert not parcel.accusation(
         build_accusation(ALICE, BOB.peer_id, incarnation=1, failed=True).raw
     )
 
 
 OPENERS: list[tuple[bytes, Callable[[common_pb2.Signed], object]]] = [
-    (keys.ADVERT, open_advert),
+    (keys.MEMBER_RECORD, open_member_record),
     (keys.ACCUSATION, open_accusation),
 ]
 
@@ -220,17 +222,20 @@ def test_no_bytes_raise_anything_but_what_is_promised(
 @given(st.integers(0, 10_000), st.integers(1, 255))
 def test_a_flipped_byte_never_passes_and_never_raises_anything_else(at: int, flip: int) -> None:
     data = bytearray(
-        build_advert(ALICE, incarnation=1, sequence=0, capabilities=CAPABILITIES).signed.payload
+        build_member_record(
+            ALICE, incarnation=1, sequence=0, capabilities=CAPABILITIES
+        ).signed.payload
     )
     data[at % len(data)] ^= flip
-    honest = build_advert(ALICE, incarnation=1, sequence=0, capabilities=CAPABILITIES).signed
+    honest = build_member_record(ALICE, incarnation=1, sequence=0, capabilities=CAPABILITIES).signed
     tampered = common_pb2.Signed(
         payload=bytes(data), public_key=honest.public_key, signature=honest.signature
     )
     with pytest.raises(ForgedError):
-        open_advert(tampered)
+        open_member_record(tampered)
     try:
-        open_advert(ALICE.sign(keys.ADVERT, bytes(data)))  # well signed, whatever it says
+        # well signed, whatever it says
+        open_member_record(ALICE.sign(keys.MEMBER_RECORD, bytes(data)))
     except (MalformedError, ForgedError):
         pass
 

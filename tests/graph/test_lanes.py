@@ -9,8 +9,8 @@ import weakref
 import pytest
 
 from p2pnet.errors import SpecError
+from p2pnet.graph.data_parallel import Span, fold
 from p2pnet.graph.draft import Settings
-from p2pnet.graph.shards import Span, fold
 
 TREES = {
     1: "0",
@@ -23,13 +23,13 @@ TREES = {
 
 
 @pytest.mark.parametrize(("lanes", "tree"), TREES.items())
-def test_the_tree_is_the_same_in_whatever_order_lanes_arrive(lanes: int, tree: str) -> None:
+def test_the_tree_is_the_same_in_whatever_order_lanes_arrive(shards: int, tree: str) -> None:
     for seed in range(20):
         sums: dict[Span, str] = {}
-        for lane in random.Random(seed).sample(range(lanes), lanes):
-            sums[lane, lane + 1] = str(lane)
-            fold(sums, lanes, lambda left, right: f"({left}+{right})")
-        assert sums == {(0, lanes): tree}
+        for shard in random.Random(seed).sample(range(shards), shards):
+            sums[shard, shard + 1] = str(shard)
+            fold(sums, shards, lambda left, right: f"({left}+{right})")
+        assert sums == {(0, shards): tree}
 
 
 def test_what_has_no_neighbour_yet_stays_apart() -> None:
@@ -45,17 +45,17 @@ def test_lanes_divide_the_micro_batches_evenly() -> None:
 
 
 @pytest.mark.parametrize("lanes", [1, 4])
-def test_what_was_added_up_is_freed_at_once(lanes: int) -> None:
+def test_what_was_added_up_is_freed_at_once(shards: int) -> None:
     """Not by the garbage collector: it is as large as a layer's gradients."""
 
     class Sums(dict[Span, int]):
         """One that can be watched."""
 
-    sums = Sums({(lane, lane + 1): lane for lane in range(lanes)})
+    sums = Sums({(shard, shard + 1): shard for shard in range(shards)})
     watched = weakref.ref(sums)
     gc.disable()
     try:
-        fold(sums, lanes, int.__add__)
+        fold(sums, shards, int.__add__)
         del sums
         assert watched() is None
     finally:

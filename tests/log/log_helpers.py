@@ -8,7 +8,7 @@ from typing import Any
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.history import History, keepers_of_next
+from p2pnet.log.history import History, log_replicas_of_next
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.log.replication.quorum import majority, prove, vote
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
@@ -31,7 +31,7 @@ def keys_of(pairs: Sequence[KeyPair]) -> list[str]:
 def manifest(
     *granted: KeyPair,
     anybody: bool = False,
-    keepers: Sequence[str] = (),
+    log_replicas: Sequence[str] = (),
     url: str = HOME,
     spec_digest: bytes = sha256(GRAPH),
     **fields: Any,
@@ -43,8 +43,8 @@ def manifest(
         spec_digest=spec_digest,
         any_orchestrator=anybody,
         orchestrators=[pair.peer_id for pair in granted],
-        keepers=sorted(keepers),
-        state_url="" if keepers else url,
+        keepers=sorted(log_replicas),
+        state_url="" if log_replicas else url,
         **fields,
     )
     return OWNER.sign(keys.MANIFEST, body.SerializeToString(deterministic=True))
@@ -65,7 +65,7 @@ def states(text: str = "state") -> dict[str, common_pb2.BlobRef]:
 def claim(history: History, pair: KeyPair, signed: common_pb2.Signed = OPEN, **more: Any) -> Any:
     """The next claim by `pair`, on itself; with the genesis where it is the first."""
     given: dict[str, Any] = {"placement": {"fc1": pair.peer_id}} | more
-    if not history.epoch:
+    if not history.term:
         given.setdefault("genesis", GENESIS)
     return new_claim(history, pair, signed, **given)
 
@@ -83,9 +83,9 @@ def proof_of(
     history: History, signed: common_pb2.Signed, pairs: Mapping[str, KeyPair], round_: int = 1
 ) -> log_pb2.Proof:
     """The proof that the first majority of the keepers of the history's next slot gives."""
-    keepers = keepers_of_next(history, signed)
-    ballot = log_pb2.Ballot(round=round_, proposer=keepers[0])
-    voters = keepers[: majority(keepers)]
+    log_replicas = log_replicas_of_next(history, signed)
+    ballot = log_pb2.Ballot(round=round_, proposer=log_replicas[0])
+    voters = log_replicas[: majority(log_replicas)]
     return prove(ballot, {name: vote(pairs[name], ballot, signed) for name in voters})
 
 

@@ -9,7 +9,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, MalformedError, NewerError
 from p2pnet.log.entries import open_access, parse_entry, placement_of
-from p2pnet.log.history import History, check_entry, keepers_of_next, manifest_grants
+from p2pnet.log.history import History, check_entry, log_replicas_of_next, manifest_grants
 from p2pnet.log.new_entries import (
     new_access,
     new_access_entry,
@@ -26,19 +26,19 @@ A, B = given.key(1), given.key(2)
 
 
 def test_a_history_knows_claim_commit_and_keepers() -> None:
-    keepers = tuple(sorted((A.peer_id, B.peer_id)))
-    history = given.claimed(A, given.manifest(anybody=True, keepers=keepers), commits=2)
-    assert (history.epoch, history.orchestrator, history.next_slot) == (1, A.peer_id, 4)
+    log_replicas = tuple(sorted((A.peer_id, B.peer_id)))
+    history = given.claimed(A, given.manifest(anybody=True, log_replicas=log_replicas), commits=2)
+    assert (history.term, history.orchestrator, history.next_slot) == (1, A.peer_id, 4)
     assert history.commit is not None
     assert history.commit.step == 40
-    assert history.keepers == keepers
+    assert history.log_replicas == log_replicas
     assert history.previous == keys.sha256(history.entries[-1].payload)
 
     assert history.manifest is not None
     assert history.add(given.claim(history, B, history.manifest)) == ""
-    assert (history.epoch, history.orchestrator) == (2, B.peer_id)
+    assert (history.term, history.orchestrator) == (2, B.peer_id)
     assert history.commit.step == 40  # a claim takes over what was committed
-    assert history.keepers == keepers  # by default they stay
+    assert history.log_replicas == log_replicas  # by default they stay
     assert [slot for slot, _ in history.claims] == [1, 4]
     assert history.genesis == given.GENESIS
     assert history.placement == {"fc1": B.peer_id}
@@ -76,7 +76,7 @@ def refusals() -> list[object]:
     claim = given.claim(history, B)
     commit = new_commit(history, A, 40, given.states())
     skipped = given.claimed(A, commits=1)
-    skipped.epoch = 2
+    skipped.term = 2
     closed = given.manifest(A)
     wrong_sum = common_pb2.Signed()
     wrong_sum.CopyFrom(commit)
@@ -170,9 +170,9 @@ def test_extend_takes_known_entries_and_refuses_another_past() -> None:
 
 
 def test_a_log_on_peers_cannot_lose_its_keepers() -> None:
-    history = given.claimed(A, given.manifest(anybody=True, keepers=[A.peer_id]))
+    history = given.claimed(A, given.manifest(anybody=True, log_replicas=[A.peer_id]))
     with pytest.raises(ForgedError, match="names no keepers"):
-        check_entry(new_commit(history, A, 20, given.states(), keepers=()), history)
+        check_entry(new_commit(history, A, 20, given.states(), log_replicas=()), history)
 
 
 def test_entries_are_the_same_bytes_each_time() -> None:
@@ -184,7 +184,9 @@ def test_entries_are_the_same_bytes_each_time() -> None:
 
 
 def on_peers(**limits: int) -> common_pb2.Signed:
-    return given.manifest(anybody=True, keepers=[A.peer_id], limits=records_pb2.Limits(**limits))
+    return given.manifest(
+        anybody=True, log_replicas=[A.peer_id], limits=records_pb2.Limits(**limits)
+    )
 
 
 def test_on_peers_what_does_not_count_cannot_be_decided() -> None:
@@ -206,9 +208,9 @@ def test_the_first_keepers_are_the_manifests() -> None:
     signed = on_peers()
     history = History(given.network_of(signed))
     claim = given.claim(history, A, signed, keepers=[B.peer_id])
-    assert keepers_of_next(history, claim) == (A.peer_id,)
+    assert log_replicas_of_next(history, claim) == (A.peer_id,)
     history.add(claim)
-    assert keepers_of_next(history, claim) == history.keepers == (B.peer_id,)
+    assert log_replicas_of_next(history, claim) == history.log_replicas == (B.peer_id,)
 
 
 def test_the_owners_limits_hold() -> None:

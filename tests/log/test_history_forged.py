@@ -19,7 +19,7 @@ from p2pnet.v1 import common_pb2, log_pb2
 
 A, B = given.key(1), given.key(2)
 PAIRS = {given.key(number).peer_id: given.key(number) for number in (11, 12, 13)}
-OPEN = given.manifest(anybody=True, keepers=sorted(PAIRS))
+OPEN = given.manifest(anybody=True, log_replicas=sorted(PAIRS))
 NETWORK = given.network_of(OPEN)
 
 

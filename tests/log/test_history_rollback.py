@@ -115,7 +115,7 @@ def test_a_host_that_keeps_no_entries_follows_all_the_way_back() -> None:
     history.add(back_to(history, 40))
     after, claim = follow(kept, manifest, history.entries[-1:])
     assert claim is not None
-    assert (after.epoch, after.committed_step, after.before_step) == (2, 40, 0)
+    assert (after.term, after.committed_step, after.before_step) == (2, 40, 0)
 
 
 def test_the_checker_lets_steps_be_done_again_after_that_and_only_then() -> None:

@@ -14,7 +14,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RefusedError, RemoteError
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_commit
-from p2pnet.log.replication import replica as keeper_module
+from p2pnet.log.replication import replica as log_replica_module
 from p2pnet.log.replication.proposer import (
     Answered,
     Begin,
@@ -29,8 +29,8 @@ from p2pnet.log.replication.quorum import check_proof
 from p2pnet.log.replication.replica import (
     Accept,
     Event,
-    Keeper,
     Learn,
+    LogReplica,
     Persist,
     Prepare,
     Read,
@@ -44,21 +44,21 @@ PAIRS = {given.key(number).peer_id: given.key(number) for number in range(11, 16
 K1, K2, K3 = list(PAIRS)[:3]
 
 
-def open_to_all(*keepers: str) -> common_pb2.Signed:
-    return given.manifest(anybody=True, keepers=keepers or (K1, K2, K3))
+def open_to_all(*log_replicas: str) -> common_pb2.Signed:
+    return given.manifest(anybody=True, log_replicas=log_replicas or (K1, K2, K3))
 
 
 OPEN = open_to_all()
 NETWORK = given.network_of(OPEN)
 
 
-def keeper_of(name: str) -> Keeper:
-    return Keeper(PAIRS[name])
+def log_replica_of(name: str) -> LogReplica:
+    return LogReplica(PAIRS[name])
 
 
-def log_of(pair: KeyPair, *keepers: str, commits: int = 0) -> History:
+def log_of(pair: KeyPair, *log_replicas: str, commits: int = 0) -> History:
     """A history on `keepers`, by default all three."""
-    return given.claimed(pair, open_to_all(*keepers), commits=commits)
+    return given.claimed(pair, open_to_all(*log_replicas), commits=commits)
 
 
 def prepare(pair: KeyPair, round_: int, slot: int = 1, network: str = NETWORK) -> Prepare:
@@ -87,10 +87,10 @@ def learn(pair: KeyPair, history: History, first: int = 1) -> Learn:
     return Learn(pair.peer_id, request)
 
 
-def ask(keeper: Keeper, event: Event) -> tuple[object, list[Persist]]:
+def ask(log_replica: LogReplica, event: Event) -> tuple[object, list[Persist]]:
     """The reply, and what had to be kept before it."""
-    *persists, reply = keeper.handle(event, 0.0)
-    keeper.check()
+    *persists, reply = log_replica.handle(event, 0.0)
+    log_replica.check()
     assert isinstance(reply, Reply)
     assert all(isinstance(effect, Persist) for effect in persists)
     return reply.message, persists  # type: ignore[return-value]
@@ -105,65 +105,65 @@ def first_claim(pair: KeyPair, **more: Any) -> common_pb2.Signed:
 
 
 def test_a_promise_and_an_acceptance_are_kept_before_they_are_told() -> None:
-    keeper = keeper_of(K1)
-    reply, kept = ask(keeper, prepare(A, 1))
+    log_replica = log_replica_of(K1)
+    reply, kept = ask(log_replica, prepare(A, 1))
     assert reply.promised
     assert len(kept) == 1
-    reply, kept = ask(keeper, accept(A, 1, first_claim(A)))
+    reply, kept = ask(log_replica, accept(A, 1, first_claim(A)))
     assert reply.accepted
     assert len(kept) == 1
-    reply, kept = ask(keeper, accept(A, 1, first_claim(A)))  # the same message twice
+    reply, kept = ask(log_replica, accept(A, 1, first_claim(A)))  # the same message twice
     assert reply.accepted
     assert kept == []
 
 
 def test_a_promise_holds_and_names_what_was_accepted() -> None:
-    keeper = keeper_of(K1)
-    ask(keeper, prepare(A, 1))
-    ask(keeper, accept(A, 1, first_claim(A)))
-    reply, _ = ask(keeper, prepare(B, 2))
+    log_replica = log_replica_of(K1)
+    ask(log_replica, prepare(A, 1))
+    ask(log_replica, accept(A, 1, first_claim(A)))
+    reply, _ = ask(log_replica, prepare(B, 2))
     assert (reply.promised, to_key(reply.accepted)) == (True, (1, A.peer_id))
     assert reply.entry == first_claim(A)
-    reply, kept = ask(keeper, accept(A, 1, first_claim(A)))
+    reply, kept = ask(log_replica, accept(A, 1, first_claim(A)))
     assert (reply.accepted, to_key(reply.ballot), kept) == (False, (2, B.peer_id), [])
-    assert not ask(keeper, prepare(A, 1))[0].promised
-    assert not ask(keeper, prepare(B, 2))[0].promised  # never the same ballot twice
+    assert not ask(log_replica, prepare(A, 1))[0].promised
+    assert not ask(log_replica, prepare(B, 2))[0].promised  # never the same ballot twice
 
 
 def test_what_is_decided_is_told_and_the_next_slot_opens() -> None:
-    keeper, history = keeper_of(K1), log_of(A, commits=3)
-    assert ask(keeper, learn(A, history))[1] == [
-        Persist(NETWORK, slot, keeper.dump()[NETWORK, slot]) for slot in range(1, 5)
+    log_replica, history = log_replica_of(K1), log_of(A, commits=3)
+    assert ask(log_replica, learn(A, history))[1] == [
+        Persist(NETWORK, slot, log_replica.dump()[NETWORK, slot]) for slot in range(1, 5)
     ]
-    reply, _ = ask(keeper, prepare(B, 9, slot=2))
+    reply, _ = ask(log_replica, prepare(B, 9, slot=2))
     assert (reply.decided, reply.entry) == (True, history.entries[1])
-    assert ask(keeper, prepare(B, 1, slot=5))[0].promised
-    behind, kept = ask(keeper, prepare(B, 1, slot=7))
+    assert ask(log_replica, prepare(B, 1, slot=5))[0].promised
+    behind, kept = ask(log_replica, prepare(B, 1, slot=7))
     assert (behind, kept) == (log_pb2.PrepareReply(next_slot=5), [])
-    read, _ = ask(keeper, Read(log_pb2.ReadLogRequest(network_id=NETWORK, from_slot=3)))
+    read, _ = ask(log_replica, Read(log_pb2.ReadLogRequest(network_id=NETWORK, from_slot=3)))
     assert list(read.entries) == history.entries[2:]
 
 
 def test_learning_out_of_order_waits_for_what_is_missing() -> None:
-    keeper, history = keeper_of(K1), log_of(A, commits=2)
-    ask(keeper, learn(A, log_of(A)))
-    assert ask(keeper, learn(A, history, first=3))[1] == []
-    assert len(ask(keeper, learn(A, history))[1]) == 2
+    log_replica, history = log_replica_of(K1), log_of(A, commits=2)
+    ask(log_replica, learn(A, log_of(A)))
+    assert ask(log_replica, learn(A, history, first=3))[1] == []
+    assert len(ask(log_replica, learn(A, history))[1]) == 2
 
 
 def test_a_keeper_is_the_same_after_a_restart() -> None:
     history = log_of(A, commits=2)
-    keeper, disk = keeper_of(K1), {}
+    log_replica, disk = log_replica_of(K1), {}
     for event in (
         learn(A, history),
         prepare(A, 3, slot=4),
         accept(A, 3, new_commit(history, A, 60, given.states())),
         prepare(B, 4, slot=4),
     ):
-        for kept in ask(keeper, event)[1]:
+        for kept in ask(log_replica, event)[1]:
             disk[kept.network_id, kept.slot] = kept.data
-    assert disk == keeper.dump()
-    again = Keeper.load(PAIRS[K1], disk)
+    assert disk == log_replica.dump()
+    again = LogReplica.load(PAIRS[K1], disk)
     assert again.dump() == disk
     reply, _ = ask(again, prepare(A, 3, slot=4))
     assert (reply.promised, to_key(reply.ballot)) == (False, (4, B.peer_id))
@@ -172,9 +172,9 @@ def test_a_keeper_is_the_same_after_a_restart() -> None:
 
 @pytest.mark.parametrize("damage", ["bytes", "gap", "entry"])
 def test_a_damaged_record_is_named(damage: str) -> None:
-    keeper = keeper_of(K1)
-    ask(keeper, learn(A, log_of(A, commits=2)))
-    disk = keeper.dump()
+    log_replica = log_replica_of(K1)
+    ask(log_replica, learn(A, log_of(A, commits=2)))
+    disk = log_replica.dump()
     if damage == "bytes":
         disk[NETWORK, 2] = b"\xff" + disk[NETWORK, 2]
     elif damage == "gap":
@@ -182,16 +182,16 @@ def test_a_damaged_record_is_named(damage: str) -> None:
     else:
         disk[NETWORK, 2] = disk[NETWORK, 3]
     with pytest.raises(LocalError, match=f"slot [23] of network {NETWORK} is damaged"):
-        Keeper.load(PAIRS[K1], disk)
+        LogReplica.load(PAIRS[K1], disk)
 
 
 def test_a_keeper_refuses_what_cannot_count() -> None:
     history = log_of(A, commits=1)
-    keeper = keeper_of(K1)
-    ask(keeper, learn(A, history))
+    log_replica = log_replica_of(K1)
+    ask(log_replica, learn(A, history))
     later = log_of(A, commits=1)
-    later.epoch = 5
-    before = keeper.dump()
+    later.term = 5
+    before = log_replica.dump()
     for event, kind, words in [
         (accept(A, 1, new_commit(later, A, 40, given.states())), ForgedError, "the last is 1"),
         (accept(B, 1, new_commit(history, B, 40, given.states())), ForgedError, "holds the claim"),
@@ -204,21 +204,21 @@ def test_a_keeper_refuses_what_cannot_count() -> None:
         (learn(A, log_of(B)), ForgedError, "two entries"),
     ]:
         with pytest.raises(kind, match=words):
-            keeper.handle(event, 0.0)
-        keeper.check()
-        assert keeper.dump() == before
+            log_replica.handle(event, 0.0)
+        log_replica.check()
+        assert log_replica.dump() == before
 
 
 def test_only_whom_the_owner_grants_may_write() -> None:
-    closed = given.manifest(A, keepers=[K1])
+    closed = given.manifest(A, log_replicas=[K1])
     network = given.network_of(closed)
-    keeper = keeper_of(K1)
+    log_replica = log_replica_of(K1)
     lesson = learn(A, given.claimed(A, closed)).request
     with pytest.raises(RefusedError, match="does not let"):
-        keeper.handle(Learn(B.peer_id, lesson), 0.0)
-    ask(keeper, Learn(A.peer_id, lesson))
+        log_replica.handle(Learn(B.peer_id, lesson), 0.0)
+    ask(log_replica, Learn(A.peer_id, lesson))
     with pytest.raises(RefusedError, match="does not let") as refused:
-        keeper.handle(prepare(B, 1, slot=2, network=network), 0.0)
+        log_replica.handle(prepare(B, 1, slot=2, network=network), 0.0)
     assert refused.value.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
 
 
@@ -228,8 +228,8 @@ def test_whom_the_log_does_not_name_does_not_keep_it() -> None:
     request = accept(A, 1, claim).request
     request.network_id = given.network_of(other)
     with pytest.raises(RefusedError, match="manifest names other keepers"):
-        keeper_of(K1).handle(Accept(A.peer_id, request), 0.0)
-    stranger = keeper_of(K1)
+        log_replica_of(K1).handle(Accept(A.peer_id, request), 0.0)
+    stranger = log_replica_of(K1)
     ask(stranger, learn(A, log_of(A, K2, K3)))
     with pytest.raises(RefusedError, match="not a keeper of that slot"):
         stranger.handle(prepare(A, 1, slot=2, network=given.network_of(other)), 0.0)
@@ -273,17 +273,17 @@ def test_nobody_lengthens_a_log_without_a_majority(
     fake: common_pb2.Signed, proof: log_pb2.Proof | None, words: str
 ) -> None:
     """An orchestrator that the owner has granted signs claims for itself, as it likes."""
-    history, keeper = log_of(A), keeper_of(K1)
-    ask(keeper, learn(A, history))
-    before = keeper.dump()
+    history, log_replica = log_of(A), log_replica_of(K1)
+    ask(log_replica, learn(A, history))
+    before = log_replica.dump()
     request = log_pb2.LearnRequest(network_id=NETWORK, entries=[fake])
     if proof is None:
         words = "one proof each"
     else:
         request.proofs.append(proof)
     with pytest.raises(RemoteError, match=words):
-        keeper.handle(Learn(A.peer_id, request), 0.0)
-    assert keeper.dump() == before
+        log_replica.handle(Learn(A.peer_id, request), 0.0)
+    assert log_replica.dump() == before
     # Nor is a proposer misled by a keeper that says so.
     proposer = Proposer(
         B.peer_id,
@@ -299,15 +299,15 @@ def test_nobody_lengthens_a_log_without_a_majority(
 
 
 def test_a_refused_lesson_takes_no_room() -> None:
-    keeper, lesson = keeper_of(K1), learn(A, log_of(A))
+    log_replica, lesson = log_replica_of(K1), learn(A, log_of(A))
     lesson.request.proofs[0].ballot.round = 7
     with pytest.raises(ForgedError, match="has an invalid signature of"):
-        keeper.handle(lesson, 0.0)
-    assert keeper.history(NETWORK) is None
-    lesson.request.entries.extend([lesson.request.entries[0]] * keeper_module.BATCH_ENTRIES)
-    lesson.request.proofs.extend([lesson.request.proofs[0]] * keeper_module.BATCH_ENTRIES)
+        log_replica.handle(lesson, 0.0)
+    assert log_replica.history(NETWORK) is None
+    lesson.request.entries.extend([lesson.request.entries[0]] * log_replica_module.BATCH_ENTRIES)
+    lesson.request.proofs.extend([lesson.request.proofs[0]] * log_replica_module.BATCH_ENTRIES)
     with pytest.raises(MalformedError, match="at most 32 entries"):
-        keeper.handle(lesson, 0.0)
+        log_replica.handle(lesson, 0.0)
 
 
 def test_a_keeper_that_lags_is_taught_from_where_it_is() -> None:
@@ -344,7 +344,9 @@ def test_a_vote_that_is_not_the_keepers_does_not_count() -> None:
 # --- one proposer -------------------------------------------------------------
 
 
-def run_quietly(proposer: Proposer, keepers: dict[str, Keeper], dead: Sequence[str] = ()) -> object:
+def run_quietly(
+    proposer: Proposer, log_replicas: dict[str, LogReplica], dead: Sequence[str] = ()
+) -> object:
     """Every message arrives at once; returns the result."""
     queue: list[object] = list(proposer.handle(Begin(), 0.0))
     now, result = 0.0, None
@@ -352,7 +354,7 @@ def run_quietly(proposer: Proposer, keepers: dict[str, Keeper], dead: Sequence[s
         while queue:
             effect = queue.pop(0)
             if isinstance(effect, Send):
-                queue += exchange(proposer, keepers, effect, now, dead)
+                queue += exchange(proposer, log_replicas, effect, now, dead)
             else:
                 result = effect
         deadline = proposer.deadline()
@@ -363,10 +365,14 @@ def run_quietly(proposer: Proposer, keepers: dict[str, Keeper], dead: Sequence[s
 
 
 def exchange(
-    proposer: Proposer, keepers: dict[str, Keeper], send: Send, now: float, dead: Sequence[str]
+    proposer: Proposer,
+    log_replicas: dict[str, LogReplica],
+    send: Send,
+    now: float,
+    dead: Sequence[str],
 ) -> Sequence[object]:
     for request in send.requests:
-        if send.keeper in dead:
+        if send.log_replica in dead:
             return missed(proposer, send, now)
         event = {
             log_pb2.PrepareRequest: Prepare,
@@ -374,36 +380,36 @@ def exchange(
             log_pb2.LearnRequest: Learn,
         }[type(request)](A.peer_id, request)
         try:
-            reply = keepers[send.keeper].handle(event, now)[-1]
+            reply = log_replicas[send.log_replica].handle(event, now)[-1]
         except RemoteError:
             return missed(proposer, send, now)
     if isinstance(request, log_pb2.LearnRequest):
         return []
-    return proposer.handle(Answered(send.keeper, request, reply.message), now)
+    return proposer.handle(Answered(send.log_replica, request, reply.message), now)
 
 
 def missed(proposer: Proposer, send: Send, now: float) -> Sequence[object]:
     last = send.requests[-1]
     if isinstance(last, log_pb2.LearnRequest):
         return []
-    return proposer.handle(Missed(send.keeper, last, "unreachable"), now)
+    return proposer.handle(Missed(send.log_replica, last, "unreachable"), now)
 
 
 def test_an_entry_is_decided_by_a_majority_and_the_new_keepers_hear_it_all() -> None:
     history = given.claimed(A, OPEN)
-    history.add(new_commit(history, A, 20, given.states(), keepers=[K1, K2]))
+    history.add(new_commit(history, A, 20, given.states(), log_replicas=[K1, K2]))
     history.add(new_commit(history, A, 40, given.states()))
-    keepers = {name: keeper_of(name) for name in (K1, K2, K3)}
-    entry = new_commit(history, A, 60, given.states(), keepers=[K1, K3])
+    log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
+    entry = new_commit(history, A, 60, given.states(), log_replicas=[K1, K3])
     # K1 and K2 know nothing of the log yet: they are taught on the way.
     proofs = given.proofs_of(history, PAIRS)
     proposer = Proposer(A.peer_id, history, entry, rng=random.Random(1), proofs=proofs)
-    result = run_quietly(proposer, keepers)
+    result = run_quietly(proposer, log_replicas)
     assert isinstance(result, Decided)
     assert (result.entry, result.ours) == (entry, True)
     check_proof(result.proof, entry, (K1, K2))
-    for keeper in keepers.values():
-        known = keeper.history(NETWORK)
+    for log_replica in log_replicas.values():
+        known = log_replica.history(NETWORK)
         assert known is not None
         assert known.entries == [*history.entries, entry]
 
@@ -411,22 +417,22 @@ def test_an_entry_is_decided_by_a_majority_and_the_new_keepers_hear_it_all() -> 
 def test_former_keepers_hear_that_others_have_the_log() -> None:
     history = History(NETWORK)
     history.add(first_claim(A, keepers=[K3]))
-    keepers = {name: keeper_of(name) for name in (K1, K2, K3)}
-    for keeper in keepers.values():
-        ask(keeper, learn(A, history))
+    log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
+    for log_replica in log_replicas.values():
+        ask(log_replica, learn(A, history))
     entry = new_commit(history, A, 20, given.states())
     proofs = given.proofs_of(history, PAIRS)
     proposer = Proposer(A.peer_id, history, entry, rng=random.Random(1), proofs=proofs)
-    assert isinstance(run_quietly(proposer, keepers), Decided)
-    for keeper in keepers.values():
-        known = keeper.history(NETWORK)
+    assert isinstance(run_quietly(proposer, log_replicas), Decided)
+    for log_replica in log_replicas.values():
+        known = log_replica.history(NETWORK)
         assert known is not None
         assert known.entries == [*history.entries, entry]
 
 
 def test_a_minority_of_dead_keepers_does_not_matter_and_a_majority_does() -> None:
     for dead, kind in (([K2], Decided), ([K1, K2], Failed)):
-        keepers = {name: keeper_of(name) for name in (K1, K2, K3)}
+        log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
         proposer = Proposer(
             A.peer_id,
             History(NETWORK),
@@ -435,19 +441,19 @@ def test_a_minority_of_dead_keepers_does_not_matter_and_a_majority_does() -> Non
             proofs={},
             rounds_max=4,
         )
-        result = run_quietly(proposer, keepers, dead)
+        result = run_quietly(proposer, log_replicas, dead)
         assert isinstance(result, kind)
     assert isinstance(result, Failed)
     assert "not decided in 4 rounds: it takes 2 of 3 keepers" in result.reason
 
 
 def test_who_comes_late_is_told_who_won() -> None:
-    keepers = {name: keeper_of(name) for name in (K1, K2, K3)}
+    log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
     ours, theirs = first_claim(A), first_claim(B)
     # B's entry reached a majority, but B died before telling anybody.
     for name in (K1, K2):
-        ask(keepers[name], prepare(B, 1))
-        ask(keepers[name], accept(B, 1, theirs))
+        ask(log_replicas[name], prepare(B, 1))
+        ask(log_replicas[name], accept(B, 1, theirs))
     proposer = Proposer(
         A.peer_id,
         History(NETWORK),
@@ -455,7 +461,7 @@ def test_who_comes_late_is_told_who_won() -> None:
         rng=random.Random(1),
         proofs={},
     )
-    result = run_quietly(proposer, keepers)
+    result = run_quietly(proposer, log_replicas)
     assert isinstance(result, Decided)
     assert (result.entry, result.ours) == (theirs, False)
 
@@ -465,9 +471,9 @@ def test_of_two_accepted_entries_the_one_under_the_higher_ballot_is_proposed(
     order: Sequence[str],
 ) -> None:
     older, newer = first_claim(B), first_claim(given.key(3))
-    keepers = {name: keeper_of(name) for name in (K1, K2)}
-    ask(keepers[K1], accept(B, 1, older))
-    ask(keepers[K2], accept(given.key(3), 2, newer))
+    log_replicas = {name: log_replica_of(name) for name in (K1, K2)}
+    ask(log_replicas[K1], accept(B, 1, older))
+    ask(log_replicas[K2], accept(given.key(3), 2, newer))
     proposer = Proposer(
         A.peer_id,
         History(NETWORK),
@@ -484,7 +490,7 @@ def test_of_two_accepted_entries_the_one_under_the_higher_ballot_is_proposed(
         request = prepare(A, round_).request
         proposer.handle(Tick(), now)
         for name in order:
-            reply, _ = ask(keepers[name], Prepare(A.peer_id, request))
+            reply, _ = ask(log_replicas[name], Prepare(A.peer_id, request))
             sends = proposer.handle(Answered(name, request, reply), now)  # type: ignore[arg-type]
         if sends:
             break
@@ -523,9 +529,9 @@ def test_a_long_history_travels_in_bounded_messages(monkeypatch: pytest.MonkeyPa
 def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
     """It says that a ballot just below the highest possible one had been promised."""
     rounds: list[int] = []
-    huge = log_pb2.Ballot(round=keeper_module.ROUND_MAX - 1, proposer=B.peer_id)
+    huge = log_pb2.Ballot(round=log_replica_module.ROUND_MAX - 1, proposer=B.peer_id)
 
-    class Liar(Keeper):
+    class Liar(LogReplica):
         def handle(self, event: Event, now: float) -> list[Any]:
             assert isinstance(event, Prepare | Accept | Learn)
             if isinstance(event, Prepare):
@@ -533,14 +539,14 @@ def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
                 return [Reply(log_pb2.PrepareReply(ballot=huge))]
             return [Reply(log_pb2.AcceptReply(ballot=huge))]
 
-    keepers = {name: keeper_of(name) for name in (K1, K2, K3)} | {liar: Liar(PAIRS[liar])}
+    log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)} | {liar: Liar(PAIRS[liar])}
     proposer = Proposer(
         A.peer_id, History(NETWORK), first_claim(A), rng=random.Random(1), proofs={}
     )
     sends = proposer.handle(Begin(), 0.0)
     for send in sends:  # in the first round only the liar answers
-        if isinstance(send, Send) and send.keeper == liar:
-            exchange(proposer, keepers, send, 0.0, ())
+        if isinstance(send, Send) and send.log_replica == liar:
+            exchange(proposer, log_replicas, send, 0.0, ())
     proposer.handle(Tick(), 2.0)
-    assert isinstance(run_quietly(proposer, keepers), Decided)
+    assert isinstance(run_quietly(proposer, log_replicas), Decided)
     assert rounds == [1, 2]

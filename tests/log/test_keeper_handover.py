@@ -33,8 +33,8 @@ from p2pnet.log.replication.replica import (
     Effect,
     Event,
     Forget,
-    Keeper,
     Learn,
+    LogReplica,
     Persist,
     Prepare,
     Read,
@@ -46,7 +46,7 @@ from p2pnet.v1 import common_pb2, log_pb2
 POOL = [given.key(number) for number in range(11, 18)]  # who may keep
 NAMES = given.keys_of(POOL)
 PAIRS = {pair.peer_id: pair for pair in POOL}
-MANIFEST = given.manifest(anybody=True, keepers=NAMES[:3])
+MANIFEST = given.manifest(anybody=True, log_replicas=NAMES[:3])
 NETWORK = given.network_of(MANIFEST)
 KINDS: dict[type, Any] = {
     log_pb2.PrepareRequest: Prepare,
@@ -55,7 +55,7 @@ KINDS: dict[type, Any] = {
 }
 
 
-class Forgetful(Keeper):
+class Forgetful(LogReplica):
     """A mutant: forgets its promises."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -64,14 +64,14 @@ class Forgetful(Keeper):
         return super().handle(event, now)
 
 
-class Amnesiac(Keeper):
+class Amnesiac(LogReplica):
     """A mutant: answers without having kept anything."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         return [effect for effect in super().handle(event, now) if isinstance(effect, Reply)]
 
 
-class Secretive(Keeper):
+class Secretive(LogReplica):
     """A mutant: does not tell what it has accepted."""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -84,7 +84,7 @@ class Secretive(Keeper):
         return effects
 
 
-class WithoutFloor(Keeper):
+class WithoutFloor(LogReplica):
     """A mutant: forgets the promises in logs that it gives up."""
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
@@ -93,7 +93,7 @@ class WithoutFloor(Keeper):
         return [e for e in effects if not isinstance(e, Persist) or e.network_id == NETWORK]
 
 
-class WithoutGone(Keeper):
+class WithoutGone(LogReplica):
     """A mutant: forgets in which logs it has voted."""
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
@@ -107,9 +107,9 @@ class Successor(writing.Proposer):
 
     def __init__(self, me: str, history: History, entry: common_pb2.Signed, **more: Any) -> None:
         super().__init__(me, history, entry, **more)
-        self._keepers = tuple(parse_entry(entry).keepers)
-        self._majority = majority(self._keepers)
-        self._seen = dict.fromkeys(self._keepers, 0)
+        self._log_replicas = tuple(parse_entry(entry).keepers)
+        self._majority = majority(self._log_replicas)
+        self._seen = dict.fromkeys(self._log_replicas, 0)
 
 
 @dataclass
@@ -129,13 +129,13 @@ class World:
     def __init__(
         self,
         seed: int,
-        kind: type[Keeper] = Keeper,
+        kind: type[LogReplica] = LogReplica,
         proposer: type[writing.Proposer] = writing.Proposer,
         crowded: bool = False,
     ) -> None:
         self.rng = random.Random(seed)
         self.kind, self.proposer, self.crowded = kind, proposer, crowded
-        self.keepers = {name: kind(PAIRS[name]) for name in NAMES}
+        self.log_replicas = {name: kind(PAIRS[name]) for name in NAMES}
         self.disks: dict[str, dict[tuple[str, int], bytes]] = {name: {} for name in NAMES}
         self.asleep: dict[str, int] = {}  # until which step
         self.now, self.steps, self.entries, self.went = 0.0, 0, 0, 0
@@ -152,7 +152,7 @@ class World:
             self.crowd(self.rng.choice(NAMES))
         if loss and choice < 0.02:
             name = self.rng.choice(NAMES)
-            self.keepers[name] = self.kind.load(PAIRS[name], self.disks[name])
+            self.log_replicas[name] = self.kind.load(PAIRS[name], self.disks[name])
         elif loss and choice < 0.04:
             self.asleep[self.rng.choice(NAMES)] = self.steps + self.rng.randrange(200)
         elif loss and choice < 0.05:
@@ -184,7 +184,7 @@ class World:
                 history,
                 writer.pair,
                 MANIFEST,
-                keepers=self.next_keepers(history.keepers or NAMES[:3]),
+                keepers=self.next_log_replicas(history.log_replicas or NAMES[:3]),
                 reason=f"try {self.entries}",
             )
             writer.core = self.proposer(
@@ -198,10 +198,10 @@ class World:
             begin = writing.Begin()
         self.carry(writer, writer.core, writer.core.handle(begin, self.now))
 
-    def next_keepers(self, keepers: Sequence[str]) -> list[str]:
+    def next_log_replicas(self, log_replicas: Sequence[str]) -> list[str]:
         """One of them goes, for another or (from one, and to five) two more."""
-        wanted = self.rng.choice([len(keepers), len(keepers), 1, 3, 5])
-        stay = self.rng.sample(list(keepers), min(wanted, max(1, len(keepers) - 1)))
+        wanted = self.rng.choice([len(log_replicas), len(log_replicas), 1, 3, 5])
+        stay = self.rng.sample(list(log_replicas), min(wanted, max(1, len(log_replicas) - 1)))
         others = [name for name in NAMES if name not in stay]
         return sorted(stay + self.rng.sample(others, wanted - len(stay)))
 
@@ -233,34 +233,36 @@ class World:
         if way == "back":
             if core is writer.core:
                 self.carry(writer, core, core.handle(message, self.now))
-        elif self.asleep.get(message.keeper, 0) < self.steps or not loss:
+        elif self.asleep.get(message.log_replica, 0) < self.steps or not loss:
             self.serve(writer, core, message)
 
     def serve(self, writer: Writer, core: Any, message: Any) -> None:
         if isinstance(message, reading.Ask):
             answered: reading.Event
             try:
-                reply = self.ask(message.keeper, Read(message.request))
-                answered = reading.Answered(message.keeper, reply)
+                reply = self.ask(message.log_replica, Read(message.request))
+                answered = reading.Answered(message.log_replica, reply)
             except RemoteError as error:
-                answered = reading.Missed(message.keeper, str(error))
+                answered = reading.Missed(message.log_replica, str(error))
             self.wire.append(("back", writer, core, answered))
             return
         reply, request = None, message.requests[-1]
         for request in message.requests:
             try:
-                reply = self.ask(message.keeper, KINDS[type(request)](writer.pair.peer_id, request))
+                reply = self.ask(
+                    message.log_replica, KINDS[type(request)](writer.pair.peer_id, request)
+                )
             except RemoteError:
                 return
             if isinstance(request, log_pb2.AcceptRequest) and reply.accepted:
-                self.note(message.keeper, request)
+                self.note(message.log_replica, request)
         if not isinstance(request, log_pb2.LearnRequest):
-            answer = writing.Answered(message.keeper, request, reply)
+            answer = writing.Answered(message.log_replica, request, reply)
             self.wire.append(("back", writer, core, answer))
 
     def ask(self, name: str, event: Event) -> Any:
-        effects = self.keepers[name].handle(event, self.now)
-        self.keepers[name].check()
+        effects = self.log_replicas[name].handle(event, self.now)
+        self.log_replicas[name].check()
         for effect in effects:
             if isinstance(effect, Persist):
                 self.disks[name][effect.network_id, effect.slot] = effect.data
@@ -274,14 +276,14 @@ class World:
         """Somebody wants a keeper's place for a network of his own."""
         stranger = given.key(50)
         self.entries += 1
-        manifest = given.manifest(anybody=True, keepers=[name], nonce=b"%d" % self.entries)
+        manifest = given.manifest(anybody=True, log_replicas=[name], nonce=b"%d" % self.entries)
         ballot = log_pb2.Ballot(round=self.rng.randrange(1, 4), proposer=stranger.peer_id)
         request = log_pb2.PrepareRequest(
             network_id=given.network_of(manifest), slot=1, ballot=ballot, manifest=manifest
         )
         with contextlib.suppress(RemoteError):
             self.ask(name, Prepare(stranger.peer_id, request))
-        self.went += self.keepers[name].history(NETWORK) is None
+        self.went += self.log_replicas[name].history(NETWORK) is None
 
     # --- the judge ---
 
@@ -290,11 +292,11 @@ class World:
         entry = parse_entry(request.entry)
         self.by_digest[sha256(request.entry.payload)] = entry
         before = self.by_digest.get(entry.previous)
-        keepers = list(before.keepers) if before is not None else NAMES[:3]
+        log_replicas = list(before.keepers) if before is not None else NAMES[:3]
         voters = self.accepted.setdefault((*to_key(request.ballot), request.entry.payload), {})
-        if name in keepers:
+        if name in log_replicas:
             voters[name] = None
-        if len(voters) >= majority(keepers):
+        if len(voters) >= majority(log_replicas):
             self.said(request.entry)
 
     def said(self, signed: common_pb2.Signed) -> None:
@@ -332,7 +334,7 @@ def test_one_entry_a_slot_whoever_keeps_it(seeds: range) -> None:
         assert not world.is_torn(), f"seed {seed}"
         chain = [next(iter(world.chosen[slot])) for slot in sorted(world.chosen)]
         assert sorted(world.chosen) == list(range(1, len(chain) + 1)), f"seed {seed}"
-        known = [keeper.history(NETWORK) for keeper in world.keepers.values()]
+        known = [log_replica.history(NETWORK) for log_replica in world.log_replicas.values()]
         known += [writer.history for writer in world.writers]
         for history in known:
             if history is not None:
@@ -346,7 +348,7 @@ def test_one_entry_a_slot_whoever_keeps_it(seeds: range) -> None:
 
 
 @pytest.mark.parametrize("mutant", [Forgetful, Amnesiac, Secretive])
-def test_the_same_schedules_catch_a_wrong_keeper(mutant: type[Keeper]) -> None:
+def test_the_same_schedules_catch_a_wrong_keeper(mutant: type[LogReplica]) -> None:
     assert any(run(seed, kind=mutant).is_torn() for seed in range(100))
 
 
@@ -376,7 +378,7 @@ def test_one_entry_a_slot_where_keepers_give_up_what_they_may(seeds: range) -> N
 
 @pytest.mark.usefixtures("tight")
 @pytest.mark.parametrize("mutant", [WithoutFloor, WithoutGone])
-def test_the_same_schedules_catch_a_keeper_that_gives_up_too_much(mutant: type[Keeper]) -> None:
+def test_the_same_schedules_catch_a_keeper_that_gives_up_too_much(mutant: type[LogReplica]) -> None:
     assert any(
         run(seed, kind=mutant, crowded=True).is_torn() for seeds in CROWDED for seed in seeds
     )

@@ -21,8 +21,8 @@ from p2pnet.log.replication.replica import (
     Accept,
     Event,
     Forget,
-    Keeper,
     Learn,
+    LogReplica,
     Persist,
     Prepare,
     Read,
@@ -32,8 +32,8 @@ from p2pnet.log.replication.replica_store import KEPT_S
 from p2pnet.v1 import common_pb2, log_pb2
 
 ONE, TWO, THREE, FOUR = (given.key(number) for number in range(11, 15))
-KEEPERS = [ONE, TWO, THREE]
-PAIRS = {pair.peer_id: pair for pair in (*KEEPERS, FOUR)}
+LOG_REPLICAS = [ONE, TWO, THREE]
+PAIRS = {pair.peer_id: pair for pair in (*LOG_REPLICAS, FOUR)}
 A = given.key(1)
 OTHERS = [given.key(number) for number in range(20, 40)]
 
@@ -43,7 +43,7 @@ class Kept:
 
     def __init__(self, pair: KeyPair = ONE) -> None:
         self.pair = pair
-        self.core = Keeper(pair)
+        self.core = LogReplica(pair)
         self.disk: dict[tuple[str, int], bytes] = {}
         self.now = 0.0
 
@@ -64,18 +64,18 @@ class Kept:
 
     def again(self) -> None:
         """After a restart."""
-        self.core = Keeper.load(self.pair, self.disk)
+        self.core = LogReplica.load(self.pair, self.disk)
 
     def kept(self) -> list[str]:
         return [history.network_id for history in self.core.histories()]
 
 
-def network(number: int, *keepers: KeyPair, **more: Any) -> common_pb2.Signed:
+def network(number: int, *log_replicas: KeyPair, **more: Any) -> common_pb2.Signed:
     """The manifest of one of many networks."""
-    names = given.keys_of(keepers or KEEPERS)
+    names = given.keys_of(log_replicas or LOG_REPLICAS)
     if not more:
         more["anybody"] = True
-    return given.manifest(keepers=names, nonce=b"%d" % number, **more)
+    return given.manifest(log_replicas=names, nonce=b"%d" % number, **more)
 
 
 def prepare(
@@ -161,7 +161,7 @@ def test_a_first_promise_takes_the_owners_word(
 
 
 def test_the_caller_of_a_first_acceptance_is_granted_too() -> None:
-    manifest = given.manifest(A, keepers=[ONE.peer_id])
+    manifest = given.manifest(A, log_replicas=[ONE.peer_id])
     with pytest.raises(RefusedError, match="does not let"):
         Kept()(accept(first_claim(manifest), by=OTHERS[0]))
 
@@ -298,7 +298,7 @@ def test_a_log_of_other_keepers_goes_only_when_they_have_shown_that_they_have_it
     assert kept(prepare(network(1), slot=3, round_=50)).next_slot == 1  # "teach me"
     back = History(shown.network_id)
     back.extend(shown.entries)
-    back.add(new_commit(back, A, 40, given.states(), keepers=[ONE.peer_id]))
+    back.add(new_commit(back, A, 40, given.states(), log_replicas=[ONE.peer_id]))
     kept.now += 1.0
     kept(learn(back))
     assert kept(prepare(network(1), slot=4, round_=1)).promised
@@ -397,9 +397,11 @@ def answers(
             continue
         event: reading.Event
         try:
-            event = reading.Answered(effect.keeper, peers[effect.keeper](Read(effect.request)))
+            event = reading.Answered(
+                effect.log_replica, peers[effect.log_replica](Read(effect.request))
+            )
         except (KeyError, RemoteError) as error:
-            event = reading.Missed(effect.keeper, str(error))
+            event = reading.Missed(effect.log_replica, str(error))
         queue += reader.handle(event, 0.0)
     return rest
 
@@ -409,16 +411,16 @@ def test_who_knows_the_manifest_alone_finds_the_present_keepers(
 ) -> None:
     manifest = network(1)
     shown = moved(manifest, shown=True)
-    peers = {pair.peer_id: Kept(pair) for pair in (*KEEPERS, FOUR)}
+    peers = {pair.peer_id: Kept(pair) for pair in (*LOG_REPLICAS, FOUR)}
     for peer in peers.values():
         peer(learn(shown))
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
-    for pair in KEEPERS:
+    for pair in LOG_REPLICAS:
         peers[pair.peer_id].now = KEPT_S
         peers[pair.peer_id](prepare(network(2)))
         assert read(peers[pair.peer_id], shown.network_id).keepers
     history = History(shown.network_id)
-    reader = reading.LogReader(history, first=given.keys_of(KEEPERS))
+    reader = reading.LogReader(history, first=given.keys_of(LOG_REPLICAS))
     rest = answers(reader, reader.handle(reading.Begin(), 0.0), peers)
     assert history.entries == shown.entries
     assert isinstance(rest[-1], reading.Done)
@@ -426,7 +428,7 @@ def test_who_knows_the_manifest_alone_finds_the_present_keepers(
 
 def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = {}
-    for pair in KEEPERS:
+    for pair in LOG_REPLICAS:
         with monkeypatch.context() as patch:
             kept = Kept(pair)
             kept(learn(closed(network(1))))
@@ -435,7 +437,7 @@ def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch)
             kept(prepare(network(2)))
             peers[pair.peer_id] = kept
     history = History(given.network_of(network(1)))
-    reader = reading.LogReader(history, first=given.keys_of(KEEPERS), rounds_max=1)
+    reader = reading.LogReader(history, first=given.keys_of(LOG_REPLICAS), rounds_max=1)
     [failed] = answers(reader, reader.handle(reading.Begin(), 0.0), peers)
     assert isinstance(failed, reading.Failed)
     assert "owner has ended it" in failed.reason
@@ -445,7 +447,7 @@ def test_a_log_that_is_gone_is_not_an_empty_one(monkeypatch: pytest.MonkeyPatch)
 def test_who_names_keepers_without_end_is_heard_to_an_end(liar: str) -> None:
     rng = random.Random(1)
     reader = reading.LogReader(
-        History(given.network_of(network(1))), first=given.keys_of(KEEPERS), rounds_max=1
+        History(given.network_of(network(1))), first=given.keys_of(LOG_REPLICAS), rounds_max=1
     )
     queue = list(reader.handle(reading.Begin(), 0.0))
     asked = 0
@@ -457,5 +459,5 @@ def test_who_names_keepers_without_end_is_heard_to_an_end(liar: str) -> None:
         reader.check()
         named = sorted(KeyPair.from_seed(rng.randbytes(32)).peer_id for _ in range(9))
         reply = log_pb2.ReadLogReply(keepers=named if liar == "endless" else ["x"])
-        queue += reader.handle(reading.Answered(effect.keeper, reply), 0.0)
+        queue += reader.handle(reading.Answered(effect.log_replica, reply), 0.0)
     assert asked == (3 + reading.NAMED_MAX if liar == "endless" else 3)

@@ -17,14 +17,14 @@ from p2pnet.errors import LocalError, ResourceError
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_checkpoint
 from p2pnet.log.replication import replica_shell, replica_store
-from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.server import Caller
 from p2pnet.v1 import common_pb2, log_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 ME, ONE, TWO = given.key(1), given.key(2), given.key(3)
-OPEN = given.manifest(anybody=True, keepers=[ME.peer_id])
+OPEN = given.manifest(anybody=True, log_replicas=[ME.peer_id])
 NETWORK = given.network_of(OPEN)
 
 
@@ -33,7 +33,7 @@ class Asked:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._methods = KeeperService(ME, directory).services()["Keeper"]
+        self._methods = LogReplicaService(ME, directory).services()["Keeper"]
 
     async def __call__(self, method: str, request: Any, by: str, reply_type: Any) -> Any:
         async def requests() -> Any:
@@ -90,9 +90,9 @@ def claim(by: Any) -> common_pb2.Signed:
 
 
 async def test_a_promise_outlasts_a_restart(tmp_path: Path) -> None:
-    keeper = Asked(tmp_path / "keeper")
-    assert (await keeper.prepare(5)).promised
-    after = keeper.again()
+    log_replica = Asked(tmp_path / "keeper")
+    assert (await log_replica.prepare(5)).promised
+    after = log_replica.again()
     refused = await after.prepare(4, TWO)
     assert not refused.promised
     assert refused.ballot.round == 5
@@ -100,19 +100,19 @@ async def test_a_promise_outlasts_a_restart(tmp_path: Path) -> None:
 
 
 async def test_what_was_accepted_outlasts_a_restart(tmp_path: Path) -> None:
-    keeper = Asked(tmp_path / "keeper")
-    await keeper.prepare(5)
-    assert (await keeper.accept(5)).accepted
-    promise = await keeper.again().prepare(6, TWO)
+    log_replica = Asked(tmp_path / "keeper")
+    await log_replica.prepare(5)
+    assert (await log_replica.accept(5)).accepted
+    promise = await log_replica.again().prepare(6, TWO)
     assert promise.promised
     assert promise.accepted.round == 5
     assert promise.entry == claim(ONE)
 
 
 async def test_what_was_decided_outlasts_a_restart(tmp_path: Path) -> None:
-    keeper = Asked(tmp_path / "keeper")
-    await keeper.learn()
-    after = keeper.again()
+    log_replica = Asked(tmp_path / "keeper")
+    await log_replica.learn()
+    after = log_replica.again()
     assert await after.read() == [claim(ONE)]
     reply = await after.prepare(9, TWO)
     assert reply.decided
@@ -137,15 +137,15 @@ async def test_it_is_on_disk_and_synced_before_it_is_said(
     monkeypatch.setattr(os, "fsync", noted("fsync", fsync))
     monkeypatch.setattr(os, "replace", noted("replace", replace))
 
-    keeper = Asked(tmp_path / "keeper")
-    for ask in (lambda: keeper.prepare(5), lambda: keeper.accept(5), keeper.learn):
+    log_replica = Asked(tmp_path / "keeper")
+    for ask in (lambda: log_replica.prepare(5), lambda: log_replica.accept(5), log_replica.learn):
         await ask()
     # Each time the file, its name, the name's folder; at first the folder's own name, too.
     once = ["fsync", "replace", "fsync"]
     assert done == [*once, "fsync", *once, *once]
     done.clear()
-    await keeper.read()
-    await keeper.prepare(9)
+    await log_replica.read()
+    await log_replica.prepare(9)
     assert done == []  # nothing new to keep
 
 
@@ -156,45 +156,45 @@ async def test_after_a_write_error_nothing_is_promised_until_it_is_written(
     def full(*args: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    keeper = Asked(tmp_path / "keeper")
-    assert (await keeper.prepare(5)).promised
+    log_replica = Asked(tmp_path / "keeper")
+    assert (await log_replica.prepare(5)).promised
     with monkeypatch.context() as patch:
         patch.setattr(os, broken, full)
         # Once the core has promised 7 and the disk may not know, a restart might take back
         # whatever it answered.
         for ask in (
-            lambda: keeper.prepare(7),
-            lambda: keeper.prepare(6),
-            lambda: keeper.accept(7),
-            keeper.learn,
-            keeper.read,
+            lambda: log_replica.prepare(7),
+            lambda: log_replica.prepare(6),
+            lambda: log_replica.accept(7),
+            log_replica.learn,
+            log_replica.read,
         ):
             with pytest.raises(ResourceError, match="No space left"):
                 await ask()
-        after = keeper.again()
+        after = log_replica.again()
         assert (await after.prepare(4)).ballot.round == 5
-    assert not (await keeper.prepare(6)).promised, "there is room again, and it has promised 7"
-    assert (await keeper.again().prepare(6)).ballot.round == 7
-    assert (await keeper.accept(7)).accepted
+    assert not (await log_replica.prepare(6)).promised, "there is room again, and it has promised 7"
+    assert (await log_replica.again().prepare(6)).ballot.round == 7
+    assert (await log_replica.accept(7)).accepted
 
 
 async def test_a_keeper_whose_files_were_deleted_begins_no_log_in_the_middle(
     tmp_path: Path,
 ) -> None:
-    keeper = Asked(tmp_path / "keeper")
-    await keeper.learn()
+    log_replica = Asked(tmp_path / "keeper")
+    await log_replica.learn()
     shutil.rmtree(tmp_path / "keeper")
     with pytest.raises(ResourceError, match="is gone"):
-        await keeper.prepare(5, slot=2)
+        await log_replica.prepare(5, slot=2)
     assert not (tmp_path / "keeper").exists()
 
 
 async def test_half_a_file_of_a_crash_is_not_taken_for_a_promise(tmp_path: Path) -> None:
-    keeper = Asked(tmp_path / "keeper")
-    await keeper.prepare(5)
+    log_replica = Asked(tmp_path / "keeper")
+    await log_replica.prepare(5)
     aside = tmp_path / "keeper" / NETWORK / ".1"
     aside.write_bytes(b"half")
-    assert not (await keeper.again().prepare(5, TWO)).promised or ONE.peer_id < TWO.peer_id
+    assert not (await log_replica.again().prepare(5, TWO)).promised or ONE.peer_id < TWO.peer_id
     assert not aside.exists()
 
 
@@ -204,8 +204,8 @@ async def test_damage_is_said_and_nothing_thrown_away(
 ) -> None:
     folder = tmp_path / "keeper" / NETWORK
 
-    keeper = Asked(tmp_path / "keeper")
-    await keeper.learn()
+    log_replica = Asked(tmp_path / "keeper")
+    await log_replica.learn()
     if damage == "bytes":
         (folder / "1").write_bytes(b"\xff\xff")
     elif damage == "name":
@@ -216,13 +216,13 @@ async def test_damage_is_said_and_nothing_thrown_away(
         monkeypatch.setattr(replica_shell, "_FILE_BYTES_MAX", 10)
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     with pytest.raises(LocalError, match=r"damaged|does not belong"):
-        keeper.again()
+        log_replica.again()
     assert {path.name: path.read_bytes() for path in folder.iterdir()} == before
 
 
 async def test_a_new_keeper_has_kept_nothing(tmp_path: Path) -> None:
-    keeper = Asked(tmp_path / "not yet")
-    assert await keeper.read() == []
+    log_replica = Asked(tmp_path / "not yet")
+    assert await log_replica.read() == []
     assert not (tmp_path / "not yet").exists()
 
 
@@ -231,7 +231,7 @@ async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
 ) -> None:
     """One promise goes for another; after a crash in between both are still there."""
     monkeypatch.setattr(replica_store, "NETWORKS_MAX", 1)
-    other = given.manifest(anybody=True, keepers=[ME.peer_id], nonce=b"2")
+    other = given.manifest(anybody=True, log_replicas=[ME.peer_id], nonce=b"2")
     request = log_pb2.PrepareRequest(
         network_id=given.network_of(other), slot=1, ballot=ballot(1, ONE), manifest=other
     )
@@ -240,20 +240,20 @@ async def test_what_has_to_go_goes_and_what_it_leaves_is_on_disk_first(
     def crash(path: Path, *args: Any, **more: Any) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    keeper = Asked(tmp_path / "keeper")
-    assert (await keeper.prepare(5, TWO)).promised
+    log_replica = Asked(tmp_path / "keeper")
+    assert (await log_replica.prepare(5, TWO)).promised
     monkeypatch.setattr(Path, "unlink", crash)
     with pytest.raises(ResourceError):
-        await keeper("Prepare", request, ONE.peer_id, log_pb2.PrepareReply)
+        await log_replica("Prepare", request, ONE.peer_id, log_pb2.PrepareReply)
     monkeypatch.setattr(Path, "unlink", unlink)
     assert sorted(os.listdir(tmp_path / "keeper")) == sorted([NETWORK, "floor"])
-    keeper = keeper.again()
-    assert not (await keeper.prepare(5, TWO)).promised
+    log_replica = log_replica.again()
+    assert not (await log_replica.prepare(5, TWO)).promised
     request.ballot.round = 6
-    reply = await keeper("Prepare", request, ONE.peer_id, log_pb2.PrepareReply)
+    reply = await log_replica("Prepare", request, ONE.peer_id, log_pb2.PrepareReply)
     assert reply.promised
     assert sorted(os.listdir(tmp_path / "keeper")) == sorted([request.network_id, "floor"])
-    after = keeper.again()
+    after = log_replica.again()
     assert not (await after.prepare(5, TWO)).promised  # it was promised once, and stays so
     assert (await after.prepare(7, TWO)).promised
 
@@ -269,8 +269,8 @@ async def test_a_crash_while_it_forgets_loses_nothing(
     proof = given.proof_of(history, checkpoint, {ME.peer_id: ME})
     unlink = Path.unlink
     for survivors in range(6):
-        keeper = Asked(tmp_path / str(survivors))
-        await keeper.learn(entries, list(proofs.values()))
+        log_replica = Asked(tmp_path / str(survivors))
+        await log_replica.learn(entries, list(proofs.values()))
         left = survivors
 
         def crash(path: Path, *args: Any, **more: Any) -> None:
@@ -282,9 +282,9 @@ async def test_a_crash_while_it_forgets_loses_nothing(
 
         monkeypatch.setattr(Path, "unlink", crash)
         with contextlib.suppress(ResourceError):
-            await keeper.learn([checkpoint], [proof])
+            await log_replica.learn([checkpoint], [proof])
         monkeypatch.setattr(Path, "unlink", unlink)
-        keeper = keeper.again()
-        assert await keeper.read() == [checkpoint]
-        assert os.listdir(keeper.directory / NETWORK) == ["6"]
-        assert (await keeper.prepare(5, slot=7)).promised
+        log_replica = log_replica.again()
+        assert await log_replica.read() == [checkpoint]
+        assert os.listdir(log_replica.directory / NETWORK) == ["6"]
+        assert (await log_replica.prepare(5, slot=7)).promised

@@ -18,7 +18,7 @@ async def test_any_majority_of_the_machines_is_enough(tmp_path: Path) -> None:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         await train(session, network, 4)
-        assert len((await swarm.log_of(network.network_id)).keepers) == 7
+        assert len((await swarm.log_of(network.network_id)).log_replicas) == 7
         for name in "abcdefg":
             swarm.kill(swarm[name].peer_id)
         await asyncio.sleep(45)

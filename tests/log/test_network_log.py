@@ -14,7 +14,7 @@ from unittest import mock
 
 import log_helpers as given
 import pytest
-from keeper_swarm import KeeperSwarm
+from keeper_swarm import LogReplicaSwarm
 from memory_wire import keypair_of
 from s3_server import S3Server, serving
 from scale import SCALE
@@ -37,7 +37,7 @@ class Place(ABC):
     """Where logs are kept, and what can be done to it. Nodes "a" to "e" can reach it."""
 
     manifest: common_pb2.Signed
-    swarm: KeeperSwarm
+    swarm: LogReplicaSwarm
 
     @property
     def network(self) -> str:
@@ -58,9 +58,9 @@ class Place(ABC):
 
 
 class OnPeers(Place):
-    def __init__(self, swarm: KeeperSwarm, path: Path) -> None:
+    def __init__(self, swarm: LogReplicaSwarm, path: Path) -> None:
         self.swarm = swarm
-        self.manifest = given.manifest(anybody=True, keepers=swarm.ids("abc"))
+        self.manifest = given.manifest(anybody=True, log_replicas=swarm.ids("abc"))
 
     @contextmanager
     def answers_lost(self) -> Iterator[None]:
@@ -74,7 +74,7 @@ class OnPeers(Place):
 
 
 class InDirectory(Place):
-    def __init__(self, swarm: KeeperSwarm, path: Path) -> None:
+    def __init__(self, swarm: LogReplicaSwarm, path: Path) -> None:
         self.swarm, self._path = swarm, path
         self.manifest = given.manifest(anybody=True, url=f"file://{path}/shared")
 
@@ -91,7 +91,7 @@ class InDirectory(Place):
 
 
 class OnS3(Place):
-    def __init__(self, swarm: KeeperSwarm, s3: S3Server) -> None:
+    def __init__(self, swarm: LogReplicaSwarm, s3: S3Server) -> None:
         self.swarm, self._s3 = swarm, s3
         self.manifest = given.manifest(anybody=True, url=f"s3://{BUCKET}/{s3.url[-5:]}")
 
@@ -134,7 +134,7 @@ def on(
 
         @asynccontextmanager
         async def scene() -> AsyncIterator[Place]:
-            async with KeeperSwarm(tmp_path / "nodes", "abcde") as swarm:
+            async with LogReplicaSwarm(tmp_path / "nodes", "abcde") as swarm:
                 place: Place
                 if request.param == "peers":
                     place = OnPeers(swarm, tmp_path)
@@ -382,7 +382,7 @@ async def test_an_old_orchestrator_is_told_of_the_newer_claim(on: Scene) -> None
         await b.catch_up()
         await b.claim()
         assert not await a.commit(20)  # it meets the claim in that slot
-        assert (a.history.epoch, a.history.orchestrator) == (2, B.peer_id)
+        assert (a.history.term, a.history.orchestrator) == (2, B.peer_id)
         with pytest.raises(ForgedError, match="holds the claim"):
             await a.commit(20)
         assert await b.commit(20)
@@ -459,14 +459,14 @@ async def test_keepers_are_replaced_through_the_log_one_by_one(on: Scene) -> Non
     async with on() as place:
         swarm, a = place.swarm, Writer(place, "a")
         await a.claim()
-        for step, keepers in ((20, "abd"), (40, "ade"), (60, "ade")):
-            assert await a.commit(step, keepers=swarm.ids(keepers))
+        for step, log_replicas in ((20, "abd"), (40, "ade"), (60, "ade")):
+            assert await a.commit(step, keepers=swarm.ids(log_replicas))
             await asyncio.sleep(1)
             for gone in "bc":
-                if gone not in keepers:
+                if gone not in log_replicas:
                     swarm[gone].machine.kill()
         # Of the manifest's keepers one is left; a stranger who knows newer ones reads it all.
-        log = open_log(swarm["e"], place.network, place.manifest, keepers=swarm.ids("de"))
+        log = open_log(swarm["e"], place.network, place.manifest, log_replicas=swarm.ids("de"))
         assert await log.read() == a.history.entries
         for back in "bc":  # with what they had
             swarm[back].machine.restart()
@@ -500,7 +500,7 @@ async def test_a_minority_of_keepers_neither_hides_the_log_nor_speaks_for_it(on:
 async def test_a_store_that_cannot_be_used_is_said_in_one_sentence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with KeeperSwarm(tmp_path / "nodes", "a") as swarm:
+    async with LogReplicaSwarm(tmp_path / "nodes", "a") as swarm:
         (tmp_path / "file").write_text("in the way")
         nowhere = given.manifest(anybody=True, url=f"file://{tmp_path}/file")
         log = open_log(swarm["a"], given.network_of(nowhere), nowhere)

@@ -11,7 +11,7 @@ import trio
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import CancelledByUs
 from p2pnet.gossip.gossip_events import Member, State
-from p2pnet.gossip.statements import Capabilities, build_advert
+from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.node.control import Control
 from p2pnet.node.peers import NodePeers
 from p2pnet.v1.control_pb2 import MembersRequest
@@ -35,8 +35,10 @@ async def test_a_lookup_that_the_end_interrupts_is_no_bug() -> None:
 
 async def test_whoever_is_told_of_a_member_can_place_on_it_at_once() -> None:
     """The snapshot that placement uses may be a tenth of a second old until then."""
-    advert = build_advert(KEY, incarnation=1, sequence=1, capabilities=Capabilities(hosting=True))
-    new = Member(KEY.peer_id, State.ALIVE, advert, since=0.0)
+    member_record = build_member_record(
+        KEY, incarnation=1, sequence=1, capabilities=Capabilities(hosting=True)
+    )
+    new = Member(KEY.peer_id, State.ALIVE, member_record, since=0.0)
     gossip = SimpleNamespace(members=lambda: [new], round_trip_s=lambda one, other: None)
     joining = SimpleNamespace(tried=trio.Event())
     finder = SimpleNamespace(joining=joining)

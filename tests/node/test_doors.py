@@ -59,8 +59,8 @@ async def a_node() -> AsyncIterator[tuple[Doors, Libp2pNetwork, trio.Nursery, di
         meetings = Meetings(network, nursery, [], direct=lambda: True, mirrors=tuple)
         relay = f"127.0.0.1:{await port_of(nursery, b'by a relay')}"
         lent = SimpleNamespace(relays=("relay",))
-        adverts = {home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=lent)}
-        yield Doors(nursery, meetings, adverts.get), home, nursery, adverts
+        member_records = {home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=lent)}
+        yield Doors(nursery, meetings, member_records.get), home, nursery, member_records
         nursery.cancel_scope.cancel()
 
 
@@ -81,12 +81,12 @@ async def test_a_door_leads_to_the_relay_of_a_peer_of_an_earlier_version() -> No
 
 async def test_only_peers_that_nobody_can_dial_have_a_door(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port_forwarding, "DOORS_MAX", 1)
-    async with a_node() as (opened, home, _, adverts):
+    async with a_node() as (opened, home, _, member_records):
         first = await opened.to(home.peer_id)
         assert await opened.to("unknown") == ""
-        adverts["direct"] = SimpleNamespace(capabilities=SimpleNamespace(relays=()))
+        member_records["direct"] = SimpleNamespace(capabilities=SimpleNamespace(relays=()))
         assert await opened.to("direct") == ""
-        adverts["other"] = adverts[home.peer_id]
+        member_records["other"] = member_records[home.peer_id]
         assert await opened.to("other") != first
         with trio.fail_after(5):
             while await is_open(first):

@@ -142,7 +142,7 @@ async def test_an_authority_that_begins_an_empty_list_pardons_nobody(tmp_path: P
 def test_a_list_in_a_record_that_expired_long_ago_is_found_again() -> None:
     body = revocation(1, A).SerializeToString(deterministic=True)
     signed = make_record(
-        NODES[0], KEY, SERVICE, epoch=1, sequence=1, ttl_s=86400, issued_at_ms=START_MS, body=body
+        NODES[0], KEY, SERVICE, term=1, sequence=1, ttl_s=86400, issued_at_ms=START_MS, body=body
     )
     held = snapshot.Held([(open_record(signed, KEY, START_MS), "house")])
     data = snapshot.serialise(held, START_MS)

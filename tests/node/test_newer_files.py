@@ -22,11 +22,11 @@ from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
 from p2pnet.features.verification.host_records import KeptRecords
 from p2pnet.gossip import snapshot as members
 from p2pnet.log.entries import open_stored
-from p2pnet.log.replication.replica import Keeper
+from p2pnet.log.replication.replica import LogReplica
 from p2pnet.net import identity
 from p2pnet.records import credentials
 from p2pnet.records.record import open_record
-from p2pnet.storage.dataset_service import DatasetKeeper
+from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 from p2pnet.vnode.hosting.claims import unseal_position
 from p2pnet.vnode.state import decode_state
@@ -47,9 +47,9 @@ def entry() -> common_pb2.Signed:
     return signed(keys.LOG_ENTRY, told.SerializeToString(deterministic=True))
 
 
-def _keeper(file: Path) -> object:
+def _log_replica(file: Path) -> object:
     file.write_bytes(log_pb2.PrepareReply(decided=True, entry=entry()).SerializeToString())
-    return Keeper.load(KEY, {(NETWORK, 1): file.read_bytes()})
+    return LogReplica.load(KEY, {(NETWORK, 1): file.read_bytes()})
 
 
 def _stored_entry(file: Path) -> object:
@@ -61,7 +61,7 @@ def _dataset(file: Path) -> object:
     about = records_pb2.Dataset(owner=KEY.public_key).SerializeToString(deterministic=True)
     file.write_bytes(signed(keys.DATASET, about).SerializeToString())
     peers: Any = SimpleNamespace(keypair=KEY)
-    return DatasetKeeper(peers, None, file.parent)  # type: ignore[arg-type]
+    return DatasetService(peers, None, file.parent)  # type: ignore[arg-type]
 
 
 def _identity(file: Path) -> object:
@@ -85,7 +85,7 @@ def _state(file: Path) -> object:
 
 READERS: dict[str, Callable[[Path], object]] = {
     "identity": _identity,
-    "keeper": _keeper,
+    "keeper": _log_replica,
     "entry": _stored_entry,
     "dataset": _dataset,
     "members": _sealed(members.KIND, members.parse),

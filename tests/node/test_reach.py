@@ -67,12 +67,12 @@ class Members:
     def members(self) -> list[Any]:
         return [
             SimpleNamespace(
-                peer_id=seen, state=SimpleNamespace(live=True), advert=self.advert(seen)
+                peer_id=seen, state=SimpleNamespace(live=True), advert=self.member_record(seen)
             )
             for seen in SEEN
         ]
 
-    def advert(self, peer_id: str) -> Any:
+    def member_record(self, peer_id: str) -> Any:
         relays = ("far",) if peer_id in self.relayed else ()
         addrs = (self.relayed.get(peer_id, SEEN[peer_id]),)
         return SimpleNamespace(addrs=addrs, capabilities=SimpleNamespace(relays=relays))

@@ -20,7 +20,7 @@ from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import CancelledByUs
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known, serialise
-from p2pnet.gossip.statements import Capabilities, build_advert
+from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.node import persistence
 from p2pnet.node.persistence import Ports, Remembered
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.runs_on("trio")
 
 WALL_MS = 1_800_000_000_000
 OURS, OTHER = (KeyPair.from_seed(bytes([n]) * 32) for n in (1, 2))
-OTHERS_ADVERT = build_advert(
+OTHERS_MEMBER_RECORD = build_member_record(
     OTHER, incarnation=1, sequence=0, addrs=("/ip4/192.0.2.7/tcp/4001",)
 )  # fmt: skip
 
@@ -51,7 +51,7 @@ def record(vnode: str) -> tuple[bytes, common_pb2.Signed]:
     accepted = OTHER.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))
     key = vnode_key(body.network_id, vnode)
     signed = make_record(
-        OTHER, key, ALLOCATION, epoch=1, sequence=1, ttl_s=3600, issued_at_ms=WALL_MS,
+        OTHER, key, ALLOCATION, term=1, sequence=1, ttl_s=3600, issued_at_ms=WALL_MS,
         body=accepted.SerializeToString(deterministic=True),
     )  # fmt: skip
     return key, signed
@@ -115,11 +115,11 @@ async def test_what_was_held_is_held_after_a_restart_and_older(tmp_path: Path) -
 async def test_members_are_remembered_and_not_forgotten_by_one_who_meets_nobody(
     tmp_path: Path,
 ) -> None:
-    (tmp_path / "peers").write_bytes(serialise([Known(OTHERS_ADVERT, WALL_MS)]))
+    (tmp_path / "peers").write_bytes(serialise([Known(OTHERS_MEMBER_RECORD, WALL_MS)]))
     for at_s in (100.0, 200.0):
         life = Life(tmp_path, at_s)
         (member,) = await life.begin()
-        assert member == Known(OTHERS_ADVERT, WALL_MS)
+        assert member == Known(OTHERS_MEMBER_RECORD, WALL_MS)
         await life.remembered.save()
 
 

@@ -166,7 +166,7 @@ async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> Non
         assert again.serves(TWO, OWNER) == ""
         assert again.serves(ONE, OWNER) != ""
         old = make_record(
-            STRANGER, service_key(ID), SERVICE, epoch=1, sequence=1 << 60, ttl_s=3600,
+            STRANGER, service_key(ID), SERVICE, term=1, sequence=1 << 60, ttl_s=3600,
             issued_at_ms=WALL_MS, body=signed(1, [ONE]).SerializeToString(deterministic=True),
         )  # fmt: skip
         await world.dhts[1].put(old)
@@ -219,7 +219,7 @@ async def test_two_lists_of_one_version_are_said_once(
             world.nursery.start_soon(scope.run)
             await trio.sleep(1)
             twin = make_record(
-                STRANGER, service_key(ID), SERVICE, epoch=1, sequence=1, ttl_s=3600,
+                STRANGER, service_key(ID), SERVICE, term=1, sequence=1, ttl_s=3600,
                 issued_at_ms=WALL_MS, body=signed(1, [TWO]).SerializeToString(deterministic=True),
             )  # fmt: skip
             await world.dhts[1].put(twin)

@@ -71,21 +71,21 @@ class Swarm:
 def a_takeover(wrong_ms: dict[str, int]) -> Swarm:
     """o places a network on a and b; a dies; o moves it to c."""
     swarm = Swarm(wrong_ms)
-    epoch = 1
+    term = 1
     for hosts in ("ab", "bc"):
-        swarm.emit("o", "recovering", reason="submitted" if epoch == 1 else "a", epoch=epoch - 1)
+        swarm.emit("o", "recovering", reason="submitted" if term == 1 else "a", epoch=term - 1)
         swarm.true_ms += 100
-        swarm.emit("o", "claimed", epoch=epoch, slot=epoch)
+        swarm.emit("o", "claimed", epoch=term, slot=term)
         for host in hosts:
             swarm.send("o", host)
-            swarm.emit(host, "allocated", epoch=epoch, vnodes=["fc1"], peer="o")
+            swarm.emit(host, "allocated", epoch=term, vnodes=["fc1"], peer="o")
             swarm.send(host, "o")
-        swarm.emit("o", "placed", epoch=epoch, placement={"fc1": hosts[0], "fc2": hosts[1]})
+        swarm.emit("o", "placed", epoch=term, placement={"fc1": hosts[0], "fc2": hosts[1]})
         for step in (1, 2, 3):
             swarm.true_ms += 20
-            swarm.emit("o", "decided", step=step, epoch=epoch)
-        swarm.emit("o", "committed", step=3, epoch=epoch)
-        epoch += 1
+            swarm.emit("o", "decided", step=step, epoch=term)
+        swarm.emit("o", "committed", step=3, epoch=term)
+        term += 1
         swarm.true_ms += 1000
     swarm.emit("o", "member_failed", peer="a")
     return swarm

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from p2pnet.graph.shards import Lineup
-from p2pnet.orchestrator.training.shard_balancing import STEPS, LaneBalance, Pace
+from p2pnet.graph.data_parallel import Lineup
+from p2pnet.orchestrator.training.shard_balancing import STEPS, Pace, ShardBalance
 
 
 def after(
@@ -15,7 +15,7 @@ def after(
 ) -> Lineup:
     """The lineup of 8 lanes; `speeds` are seconds a lane takes, `lies` what hosts add."""
     lineup = Lineup(8, {"fc1": tuple(speeds)})
-    balance, now = LaneBalance(lineup), 0.0
+    balance, now = ShardBalance(lineup), 0.0
     for _ in range(steps):
         done = {h: lineup.rows.count(at) * speeds[h] for at, h in enumerate(speeds)}
         for host in speeds:
@@ -26,7 +26,7 @@ def after(
         now += max(done.values()) + 0.01
         if (rows := balance.decided(now)) is not None:
             lineup = lineup.with_rows(rows, 1)
-            balance = LaneBalance(lineup)
+            balance = ShardBalance(lineup)
     return lineup
 
 
@@ -52,7 +52,7 @@ def test_whoever_says_that_others_are_late_gets_more_to_do_and_little_changes() 
 
 
 def test_what_is_no_number_or_no_copy_counts_for_nothing() -> None:
-    balance = LaneBalance(Lineup(4, {"fc1": ("a", "b")}))
+    balance = ShardBalance(Lineup(4, {"fc1": ("a", "b")}))
     for step in range(3 * STEPS):
         balance.late_reported("a", {"b": float("nan"), "c": 5.0})
         balance.late_reported("c", {"b": 5.0})

@@ -329,13 +329,13 @@ async def test_a_network_that_no_longer_fits_waits_for_a_peer(tmp_path: Path) ->
 
 
 async def said(
-    session: MemorySession, network: NetworkInfo, state: str, *, epoch: int = 0
+    session: MemorySession, network: NetworkInfo, state: str, *, term: int = 0
 ) -> orchestrator_pb2.StatusReply:
     """The status, once it says so."""
     async with asyncio.timeout(120):
         while True:
             status = await session.status(network)
-            if status.state == state and status.epoch >= epoch:
+            if status.state == state and status.epoch >= term:
                 return status
             await asyncio.sleep(0.1)
 
@@ -478,7 +478,7 @@ async def test_a_relocation_is_on_record_and_the_former_host_told(tmp_path: Path
         slow = next(host for host in before.values() if host != swarm["a"].peer_id)
         await train(session, network, 4)
         swarm.freeze(slow, noticed=True)
-        status = await said(session, network, "ready", epoch=2)
+        status = await said(session, network, "ready", term=2)
         moved = {it.vnode: it for it in status.relocations}
         assert sorted(moved) == sorted(v for v, host in before.items() if host == slow)
         after = {it.vnode: it.host for it in status.locations}
@@ -510,15 +510,15 @@ async def test_a_report_by_who_does_not_host_the_vnode_is_refused(tmp_path: Path
             for node in swarm.nodes.values():
                 if node.peer_id == hosts[vnode]:
                     continue
-                reply = await swarm.ask("a", held(network, vnode, epoch=1, step=1), by=node.name)
+                reply = await swarm.ask("a", held(network, vnode, term=1, step=1), by=node.name)
                 assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
                 assert reply.refusal.epoch == 1
         for vnode, host in hosts.items():  # and what hosts say of other epochs changes nothing
-            for epoch in (0, 2):
+            for term in (0, 2):
                 await swarm.ask(
-                    "a", held(network, vnode, epoch=epoch, step=1), by=swarm.nodes[host].name
+                    "a", held(network, vnode, term=term, step=1), by=swarm.nodes[host].name
                 )
-                trouble = held(network, vnode, epoch=epoch, step=1)
+                trouble = held(network, vnode, term=term, step=1)
                 trouble.trouble.reason = "it was long ago"
                 await swarm.ask("a", trouble, by=swarm.nodes[host].name)
         await asyncio.sleep(5)
@@ -527,9 +527,9 @@ async def test_a_report_by_who_does_not_host_the_vnode_is_refused(tmp_path: Path
         await run.close()
 
 
-def held(network: NetworkInfo, vnode: str, *, epoch: int, step: int) -> Any:
+def held(network: NetworkInfo, vnode: str, *, term: int, step: int) -> Any:
     return orchestrator_pb2.ReportRequest(
-        id=vnode_pb2.StepId(network_id=network.network_id, epoch=epoch, step=step),
+        id=vnode_pb2.StepId(network_id=network.network_id, epoch=term, step=step),
         vnode=vnode,
         held=orchestrator_pb2.Held(loss=1.0, samples=4),
     )
@@ -616,7 +616,7 @@ async def test_an_orchestrator_that_has_lost_its_claim_commits_nothing_more(tmp_
             swarm["b"].keypair,
             history.manifest,
             placement=history.placement,
-            keepers=history.keepers,
+            log_replicas=history.log_replicas,
             reason="I want it",
         )
         assert await log.append(history, claim) == claim

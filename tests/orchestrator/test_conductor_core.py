@@ -15,12 +15,12 @@ from p2pnet.hops.peers import MemberView
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim
-from p2pnet.log.replication.quorum import KEEPERS
+from p2pnet.log.replication.quorum import LOG_REPLICAS
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Conductor
 from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S, IDLE_HEARTBEAT_S
-from p2pnet.orchestrator.migrations import MORE_KEEPERS_S
+from p2pnet.orchestrator.migrations import MORE_LOG_REPLICAS_S
 from p2pnet.orchestrator.training.snapshots import copies_of
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
@@ -241,8 +241,8 @@ def test_a_log_that_takes_nothing_ends_the_lease_and_nothing_else() -> None:
 def test_a_keepers_majority_that_is_gone_is_waited_for() -> None:
     one = ready(hosts=(A, D))
     one.log_answers = False
-    keepers = one.core.network.history.keepers
-    gone = [peer for peer in keepers if peer not in (A, D)][: len(keepers) // 2 + 1]
+    log_replicas = one.core.network.history.log_replicas
+    gone = [peer for peer in log_replicas if peer not in (A, D)][: len(log_replicas) // 2 + 1]
     for peer in gone:
         one.alive.remove(peer)
         one.feed(m.MemberGone(peer, "has failed"))
@@ -264,16 +264,16 @@ def test_the_log_of_an_idle_network_gets_more_keepers_once_there_are_peers() -> 
     for peer in list(NAMES.values())[3:]:
         one.alive.append(peer)
         one.feed(m.MemberCame(peer, member(peer)))
-    one.run(one.now + MORE_KEEPERS_S - 1)
+    one.run(one.now + MORE_LOG_REPLICAS_S - 1)
     assert [len(it.keepers) for it in one.entries()] == [3]  # they may leave again
-    one.run(one.now + 10 * MORE_KEEPERS_S)
-    assert [len(it.keepers) for it in one.entries()] == [3, KEEPERS]
+    one.run(one.now + 10 * MORE_LOG_REPLICAS_S)
+    assert [len(it.keepers) for it in one.entries()] == [3, LOG_REPLICAS]
     assert one.core.network.phase is Phase.READY
 
 
 def test_each_host_has_others_keep_copies_of_its_states() -> None:
     one = ready(hosts=(A, B, C))
-    one.feed(m.HostLeaves(1, D), m.CutAsked(2))
+    one.feed(m.HostLeaves(1, D), m.SnapshotRequested(2))
     copies = {it.host: tuple(it.request.copy_to) for it in one.asked(vnode_pb2.SaveRequest)}
     assert sorted(copies) == sorted((A, B, C))
     assert len({*copies.values()}) > 1
@@ -298,7 +298,7 @@ def test_an_idle_network_costs_few_heartbeats() -> None:
 def test_every_ask_is_answered_when_it_is_over() -> None:
     one = ready()
     one.log_answers = False
-    one.feed(m.CutAsked(1), m.Resign(2))
+    one.feed(m.SnapshotRequested(1), m.Resign(2))
     other = History(one.core.network.network_id)
     other.extend(one.core.network.history.entries)
     claim = new_claim_of(other, D, one.manifest, one.core.network.placement)
@@ -307,7 +307,7 @@ def test_every_ask_is_answered_when_it_is_over() -> None:
         one.feed(m.Appended(claim))
     assert one.core.network.phase is Phase.OVER
     assert {answer.ask for answer in one.said(m.Answer)} == {1, 2}
-    one.feed(m.CutAsked(3), m.FeederCame(4, B))
+    one.feed(m.SnapshotRequested(3), m.FeederCame(4, B))
     assert one.said(m.Answer)[-1].ask == 3
     assert one.said(m.Tell)[-1].event.HasField("refused")
 
@@ -320,6 +320,6 @@ def new_claim_of(
         KEYS[peer],
         signed,
         placement=placement,
-        keepers=history.keepers,
+        log_replicas=history.log_replicas,
         reason="I want it",
     )

@@ -23,7 +23,7 @@ from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.planner import Planning
 from p2pnet.orchestrator.placement.replicas import choose, count, rows, with_copies
-from p2pnet.orchestrator.training.synchronous import CUT_RETRY_S
+from p2pnet.orchestrator.training.synchronous import SNAPSHOT_RETRY_S
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, records_pb2
 from p2pnet.v1.pnode_pb2 import AllocateRequest, HeartbeatRequest
@@ -262,7 +262,7 @@ class Swarm(One):
             by[peer].append(vnode)
         for peer, vnodes in by.items():
             report = orchestrator_pb2.ReportRequest(vnode=VNODES[0], vnodes=vnodes)
-            report.id.epoch, report.id.step = network.epoch, step
+            report.id.epoch, report.id.step = network.term, step
             report.id.attempt = network.lineup.number if attempt is None else attempt
             report.held.squares.extend([0.25] * len(vnodes))
             report.held.samples = 4
@@ -279,9 +279,9 @@ class Swarm(One):
         self.feed(m.MemberGone(peer, "has failed"))
 
     def last_allocated(self) -> dict[str, pnode_pb2.AllocateRequest]:
-        epoch = self.core.network.epoch
+        term = self.core.network.term
         return {
-            it.host: it.request for it in self.asked(AllocateRequest) if it.request.epoch == epoch
+            it.host: it.request for it in self.asked(AllocateRequest) if it.request.epoch == term
         }
 
     def told(self, what: str) -> list[Any]:
@@ -330,7 +330,7 @@ def test_others_go_on_without_a_dead_host_in_the_same_step() -> None:
     before = network.lineup.copies
     swarm.report(5, but=gone)
     swarm.dies(gone)
-    assert (network.phase, network.epoch) == (Phase.READY, 1)
+    assert (network.phase, network.term) == (Phase.READY, 1)
     for vnode in VNODES:
         first, second = before[vnode]
         assert network.placement[vnode] == (second if first == gone else first)
@@ -353,7 +353,7 @@ def test_a_second_death_sends_all_back_to_a_cut_that_was_made_after_the_first() 
     swarm.report(5)
     assert swarm.core.network.committed_step == 4
     swarm.dies(primary(swarm))
-    assert swarm.core.network.epoch == 2
+    assert swarm.core.network.term == 2
     assert swarm.told("ready")[-1].step >= 4
 
 
@@ -364,12 +364,12 @@ def test_a_copy_that_leaves_is_done_without_and_another_is_found_when_there_is_t
     gone = only[0] if only else primary(swarm)
     swarm.dies(gone)
     swarm.report(4)
-    assert network.epoch == 1
+    assert network.term == 1
     swarm.hosts.append(D)
     swarm.alive.append(D)
     swarm.feed(m.MemberCame(D))
     swarm.run(swarm.now + IMPROVE_S + 5.0)
-    assert network.epoch == 2
+    assert network.term == 2
     assert network.committed_step == 4  # in good order: nothing is done again
     assert {len(hosts) for hosts in network.lineup.left.values()} == {2}
 
@@ -381,7 +381,7 @@ def test_a_copy_whose_host_does_not_agree_is_done_without() -> None:
     swarm.begin()
     assert C not in swarm.core.network.placement.values()
     assert C in swarm.last_allocated()
-    assert swarm.core.network.epoch == 1
+    assert swarm.core.network.term == 1
     assert C not in swarm.core.network.hosts_now
     swarm.steps(1, 2)
     assert swarm.told("decided")[-1].step == 2
@@ -393,7 +393,7 @@ def test_another_orchestrator_goes_on_from_the_cut() -> None:
     gone = A
     swarm.core, swarm.done = other, []
     swarm.hosts.remove(gone)
-    swarm.feed(m.Begin("its orchestrator has failed", epoch=1))
+    swarm.feed(m.Begin("its orchestrator has failed", term=1))
     assert swarm.core.network.phase is Phase.READY
 
 
@@ -404,16 +404,16 @@ def test_full_disks_cost_no_step_and_are_said_aloud() -> None:
     swarm = trained(9)
     swarm.full = True
     swarm.steps(10, 25)
-    assert swarm.core.network.epoch == 1  # nothing begins anew for that
+    assert swarm.core.network.term == 1  # nothing begins anew for that
     assert [it.step for it in swarm.told("decided")][-1] == 25
     assert swarm.core.network.state == "uncommitted"
     assert "no room on its disk" in swarm.core.network.detail
     assert len(swarm.told("uncommitted")) == 1
     tried = len(swarm.asked(SaveRequest))
-    swarm.run(swarm.now + 1.5 * CUT_RETRY_S)
+    swarm.run(swarm.now + 1.5 * SNAPSHOT_RETRY_S)
     assert len(swarm.asked(SaveRequest)) > tried  # now and then
     swarm.full = False
-    swarm.run(swarm.now + 1.5 * CUT_RETRY_S)
+    swarm.run(swarm.now + 1.5 * SNAPSHOT_RETRY_S)
     assert swarm.core.network.committed_step == 25
     assert swarm.core.network.state == "training"
 
@@ -434,7 +434,7 @@ def test_a_local_network_goes_back_to_its_last_cut_when_its_feeder_is_gone() -> 
     assert swarm.core.network.committed_step == 4
     swarm.feed(m.FeederLeft(FEEDER))
     assert swarm.core.network.phase is Phase.READY
-    assert (swarm.core.network.epoch, swarm.core.network.committed_step) == (2, 4)
+    assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
     swarm.feed(m.FeederCame(2, D))
     ready = swarm.told("ready")[-1]
     assert (ready.epoch, ready.step) == (2, 4)
@@ -453,7 +453,7 @@ def test_a_local_cut_that_is_on_its_way_is_waited_for() -> None:
         event = swarm.answer(store)
         assert event is not None
         swarm.feed(event)
-    assert (swarm.core.network.epoch, swarm.core.network.committed_step) == (2, 4)
+    assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
     assert swarm.told("ready")[-1].step == 4
 
 
@@ -463,9 +463,9 @@ def test_a_local_network_moves_at_its_next_cut_and_not_before() -> None:
     leaver = primary(swarm)
     swarm.hosts.append(D)
     swarm.feed(m.HostLeaves(7, leaver))
-    assert swarm.core.network.epoch == 1
+    assert swarm.core.network.term == 1
     swarm.steps(6, 8)
-    assert (swarm.core.network.epoch, swarm.core.network.committed_step) == (2, 8)
+    assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 8)
     assert leaver not in swarm.core.network.placement.values()
     swarm.steps(9, 9)
     assert swarm.told("decided")[-1].step == 9

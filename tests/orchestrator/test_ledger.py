@@ -9,8 +9,6 @@ import pytest
 from p2pnet.base.core import Tick
 from p2pnet.orchestrator.training.step_ledger import (
     STALL_S,
-    Cut,
-    CutWanted,
     Decide,
     Effect,
     EndOfData,
@@ -19,6 +17,8 @@ from p2pnet.orchestrator.training.step_ledger import (
     NotFinite,
     Reported,
     Saved,
+    Snapshot,
+    SnapshotWanted,
     Stalled,
     StepLedger,
     Unsaved,
@@ -27,8 +27,8 @@ from p2pnet.orchestrator.training.step_ledger import (
 VNODES = ("fc1", "out", "loss")
 
 
-def ledger(cut_every: int = 2, epoch: int = 3, step: int = 4) -> StepLedger:
-    return StepLedger(vnodes=VNODES, epoch=epoch, step=step, cut_every=cut_every)
+def ledger(cut_every: int = 2, term: int = 3, step: int = 4) -> StepLedger:
+    return StepLedger(vnodes=VNODES, term=term, step=step, cut_every=cut_every)
 
 
 def feed(core: StepLedger, *events: Event, now: float = 0.0) -> list[Effect]:
@@ -39,9 +39,9 @@ def feed(core: StepLedger, *events: Event, now: float = 0.0) -> list[Effect]:
     return effects
 
 
-def held(step: int, epoch: int = 3, loss: float = 0.5) -> list[Event]:
+def held(step: int, term: int = 3, loss: float = 0.5) -> list[Event]:
     return [
-        Reported((v,), epoch, step, loss, samples=8) if v == "loss" else Reported((v,), epoch, step)
+        Reported((v,), term, step, loss, samples=8) if v == "loss" else Reported((v,), term, step)
         for v in VNODES
     ]
 
@@ -56,7 +56,7 @@ def test_a_step_is_decided_when_the_last_vnode_reports() -> None:
 def test_a_cut_is_due_after_cut_every_steps_and_holds_back_the_next_decision() -> None:
     core = ledger(cut_every=2)
     feed(core, *held(5))
-    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8), Cut(Decide(6, 0.5, 0, 8))]
+    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8), Snapshot(Decide(6, 0.5, 0, 8))]
     assert feed(core, *held(7)) == []  # computed, but state 6 is not stored yet
     assert feed(core, Saved(6)) == [Decide(7, 0.5, 0, 8)]
     assert core.saved == 6
@@ -68,12 +68,12 @@ def test_steps_go_on_during_a_cut_until_a_host_might_drop_its_states() -> None:
     def kept(step: int) -> Event:
         return Reported(VNODES, 3, step, 0.5, samples=8, keeps=True)
 
-    cut = [Decide(6, 0.5, 0, 8), Cut(Decide(6, 0.5, 0, 8))]
-    assert feed(core, kept(5), kept(6))[1:] == cut
+    snapshot = [Decide(6, 0.5, 0, 8), Snapshot(Decide(6, 0.5, 0, 8))]
+    assert feed(core, kept(5), kept(6))[1:] == snapshot
     assert [effect.step for effect in feed(core, kept(7), kept(8))] == [7, 8]
     assert feed(core, kept(9)) == []
     assert [effect.step for effect in feed(core, Saved(6))] == [9, 9]
-    assert feed(core, Saved(9), kept(10), CutWanted())[1:] == [Cut(Decide(10, 0.5, 0, 8))]
+    assert feed(core, Saved(9), kept(10), SnapshotWanted())[1:] == [Snapshot(Decide(10, 0.5, 0, 8))]
     assert feed(core, kept(11)) == []  # nobody keeps the states after 10
 
 
@@ -89,7 +89,7 @@ def test_late_doubled_and_foreign_reports_change_nothing() -> None:
 def test_the_end_of_data_saves_what_is_decided_once() -> None:
     core = ledger(cut_every=100)
     feed(core, *held(5))
-    assert feed(core, EndOfData(5)) == [Cut(Decide(5, 0.5, 0, 8))]
+    assert feed(core, EndOfData(5)) == [Snapshot(Decide(5, 0.5, 0, 8))]
     assert feed(core, Saved(5)) == [Finished(5)]
     assert feed(core, EndOfData(5), Saved(5)) == []
 
@@ -98,7 +98,7 @@ def test_the_end_of_data_waits_for_steps_that_are_still_to_be_done_again() -> No
     core = ledger(cut_every=100)
     assert feed(core, EndOfData(6)) == []
     assert feed(core, *held(5)) == [Decide(5, 0.5, 0, 8)]
-    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8), Cut(Decide(6, 0.5, 0, 8))]
+    assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8), Snapshot(Decide(6, 0.5, 0, 8))]
     assert feed(core, Saved(6)) == [Finished(6)]
 
 
@@ -117,17 +117,17 @@ def test_a_stall_names_who_is_missing_and_is_not_cried_twice() -> None:
 
 def test_a_cut_that_is_wanted_is_made_as_soon_as_there_is_something_to_store() -> None:
     core = ledger(cut_every=100)
-    assert feed(core, CutWanted()) == []
-    assert feed(core, *held(5)) == [Decide(5, 0.5, 0, 8), Cut(Decide(5, 0.5, 0, 8))]
+    assert feed(core, SnapshotWanted()) == []
+    assert feed(core, *held(5)) == [Decide(5, 0.5, 0, 8), Snapshot(Decide(5, 0.5, 0, 8))]
     feed(core, Saved(5))
     assert feed(core, *held(6)) == [Decide(6, 0.5, 0, 8)]  # wanted once, made once
-    assert feed(core, CutWanted()) == [Cut(Decide(6, 0.5, 0, 8))]
+    assert feed(core, SnapshotWanted()) == [Snapshot(Decide(6, 0.5, 0, 8))]
 
 
 def test_nothing_is_decided_after_the_last_cut() -> None:
     core = ledger(cut_every=100)
     feed(core, *held(5))
-    assert feed(core, CutWanted(last=True)) == [Cut(Decide(5, 0.5, 0, 8))]
+    assert feed(core, SnapshotWanted(last=True)) == [Snapshot(Decide(5, 0.5, 0, 8))]
     assert feed(core, *held(6), Saved(5)) == []
     assert core.decided == 5
     assert feed(core, Tick(), now=10 * STALL_S) == []  # and nobody is to blame
@@ -148,7 +148,7 @@ def test_any_order_with_duplicates_decides_each_step_once_in_order(seed: int) ->
         for effect in feed(core, waiting.pop()):
             if isinstance(effect, Decide):
                 decided.append(effect.step)
-            elif isinstance(effect, Cut):
+            elif isinstance(effect, Snapshot):
                 feed(core, Saved(effect.step))
     assert decided == list(range(1, 13))
 
@@ -207,7 +207,7 @@ def test_the_end_of_data_is_not_reached_by_a_cut_that_fails() -> None:
     decided = [e.step for e in feed(core, *held(7), *held(8)) if isinstance(e, Decide)]
     assert decided == [7, 8]  # steps go on, without a cut till one is asked for
     assert feed(core, EndOfData(8)) == []
-    assert feed(core, CutWanted()) == [Cut(Decide(8, 0.5, 0, 8))]
+    assert feed(core, SnapshotWanted()) == [Snapshot(Decide(8, 0.5, 0, 8))]
     assert feed(core, Saved(8)) == [Finished(8)]
 
 
@@ -237,7 +237,7 @@ def test_no_local_vnode_drops_the_state_that_is_being_stored(cut_every: int, lag
     vnode = Vnode(cut_every, window)
     storing: list[tuple[int, int]] = []  # (until which round, step)
     reported = 0
-    cuts = []
+    snapshots = []
     for now in range(600):
         vnode.run(core.decided)  # the fastest, which knows of every decision at once
         effects: list[Effect] = []
@@ -249,26 +249,26 @@ def test_no_local_vnode_drops_the_state_that_is_being_stored(cut_every: int, lag
             assert due[1] in vnode.snapshots
             effects += feed(core, Saved(due[1]))
         for effect in effects:
-            if isinstance(effect, Cut):
+            if isinstance(effect, Snapshot):
                 assert effect.step % cut_every == 0
-                cuts.append(effect.step)
+                snapshots.append(effect.step)
                 storing.append((now + lag, effect.step))
-    assert cuts[:2] == [cut_every, 2 * cut_every]
+    assert snapshots[:2] == [cut_every, 2 * cut_every]
     assert core.decided > 8
 
 
 def test_a_local_cut_that_is_wanted_waits_for_a_step_that_is_kept() -> None:
     core = StepLedger(VNODES, 3, 0, 3, window=3, local=True)
     feed(core, whole(1))
-    assert feed(core, CutWanted(last=True)) == []
+    assert feed(core, SnapshotWanted(last=True)) == []
     decided = feed(core, whole(2), whole(3), whole(4))
     assert [effect.step for effect in decided] == [2, 3, 3]
-    assert isinstance(decided[-1], Cut)
+    assert isinstance(decided[-1], Snapshot)
     assert feed(core, Saved(3)) == []  # step 4 is not decided any more
 
 
 def test_a_local_networks_last_step_is_kept_wherever_it_is() -> None:
     core = StepLedger(VNODES, 3, 0, 3, window=3, local=True)
     feed(core, *(whole(step) for step in (1, 2, 3)), Saved(3), whole(4))
-    assert feed(core, EndOfData(4)) == [Cut(Decide(4, 0.5, 0, 8))]
+    assert feed(core, EndOfData(4)) == [Snapshot(Decide(4, 0.5, 0, 8))]
     assert feed(core, Saved(4)) == [Finished(4)]

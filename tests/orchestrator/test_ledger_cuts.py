@@ -13,7 +13,7 @@ from small_network import batch, plain, submit, train
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import UnreachableError
-from p2pnet.orchestrator.training.snapshots import BLOB_COPIES, Cuts, States
+from p2pnet.orchestrator.training.snapshots import BLOB_COPIES, Snapshots, States
 from p2pnet.orchestrator.training.step_ledger import Decide
 from p2pnet.v1 import common_pb2
 
@@ -27,52 +27,52 @@ def ref(tag: str, *holders: str) -> common_pb2.BlobRef:
     return common_pb2.BlobRef(digest=tag.encode().ljust(32), holders=holders)
 
 
-def stored(host: str, *vnodes: str, step: int = 20, epoch: int = 1) -> tuple[str, int, int, States]:
-    return host, epoch, step, {vnode: ref(f"{vnode}{step}", host) for vnode in vnodes}
+def stored(host: str, *vnodes: str, step: int = 20, term: int = 1) -> tuple[str, int, int, States]:
+    return host, term, step, {vnode: ref(f"{vnode}{step}", host) for vnode in vnodes}
 
 
 def test_a_cut_is_there_when_every_host_has_stored_its_part() -> None:
-    cuts = Cuts()
-    assert cuts.begin(PLACEMENT, 1, 20, RESULT) == {"h1": ("a", "b"), "h2": ("c",)}
-    assert cuts.busy
-    assert cuts.host_stored(*stored("h1", "a", "b")) is None
-    assert cuts.host_stored(*stored("h1", "a", "b")) is None  # twice
-    for late in (stored("h2", "c", step=19), stored("h2", "c", epoch=2), stored("h3", "c")):
-        assert cuts.host_stored(*late) is None
-    cut = cuts.host_stored(*stored("h2", "c"))
-    assert cut is not None
-    assert (cut.epoch, cut.step, cut.result) == (1, 20, RESULT)
-    assert list(cut.states) == ["a", "b", "c"]
-    assert cuts.stored == cut
-    cuts.forget_stored()
-    assert not cuts.busy
+    snapshots = Snapshots()
+    assert snapshots.begin(PLACEMENT, 1, 20, RESULT) == {"h1": ("a", "b"), "h2": ("c",)}
+    assert snapshots.busy
+    assert snapshots.host_stored(*stored("h1", "a", "b")) is None
+    assert snapshots.host_stored(*stored("h1", "a", "b")) is None  # twice
+    for late in (stored("h2", "c", step=19), stored("h2", "c", term=2), stored("h3", "c")):
+        assert snapshots.host_stored(*late) is None
+    snapshot = snapshots.host_stored(*stored("h2", "c"))
+    assert snapshot is not None
+    assert (snapshot.term, snapshot.step, snapshot.result) == (1, 20, RESULT)
+    assert list(snapshot.states) == ["a", "b", "c"]
+    assert snapshots.stored == snapshot
+    snapshots.forget_stored()
+    assert not snapshots.busy
 
 
 def test_other_vnodes_than_asked_for_are_not_taken() -> None:
-    cuts = Cuts()
-    cuts.begin(PLACEMENT, 1, 20, None)
+    snapshots = Snapshots()
+    snapshots.begin(PLACEMENT, 1, 20, None)
     with pytest.raises(ValueError, match="other VNodes"):
-        cuts.host_stored(*stored("h1", "a"))
-    assert cuts.is_for(1, 20)
+        snapshots.host_stored(*stored("h1", "a"))
+    assert snapshots.is_for(1, 20)
 
 
 def test_the_newest_stored_cut_waits_for_the_log() -> None:
-    cuts = Cuts()
+    snapshots = Snapshots()
     for step in (20, 40):
-        cuts.begin({"a": "h1"}, 1, step, None)
-        cuts.host_stored(*stored("h1", "a", step=step))
-    assert cuts.stored is not None
-    assert cuts.stored.step == 40
+        snapshots.begin({"a": "h1"}, 1, step, None)
+        snapshots.host_stored(*stored("h1", "a", step=step))
+    assert snapshots.stored is not None
+    assert snapshots.stored.step == 40
 
 
 def test_what_waits_is_not_let_go() -> None:
-    cuts = Cuts()
-    cuts.begin({"a": "h1"}, 1, 60, None)
-    cuts.host_stored(*stored("h1", "a", step=60))
-    told, digests, _ = cuts.to_retain({"a": ref("a20", "h0")}, {"a": ref("a40", "h1", "h2")})
+    snapshots = Snapshots()
+    snapshots.begin({"a": "h1"}, 1, 60, None)
+    snapshots.host_stored(*stored("h1", "a", step=60))
+    told, digests, _ = snapshots.to_retain({"a": ref("a20", "h0")}, {"a": ref("a40", "h1", "h2")})
     assert told == ("h0", "h1", "h2")
     assert [digest.strip() for digest in digests] == [b"a20", b"a40", b"a60"]
-    told, _, _ = cuts.to_retain({"a": ref("a40", "h1")}, {"a": ref("a60", "h1")})
+    told, _, _ = snapshots.to_retain({"a": ref("a40", "h1")}, {"a": ref("a60", "h1")})
     assert told == ("h0", "h1", "h2")  # whoever held what nobody names any more
 
 
@@ -119,26 +119,31 @@ async def test_the_last_two_cuts_are_kept_and_older_ones_let_go(tmp_path: Path) 
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         run = TrainingRun(session, network)
-        cuts: list[set[str]] = []
+        snapshots: list[set[str]] = []
         for step in range(1, 13):
             x, y = batch(step)
             await run.step({"x": x}, y)
             await asyncio.sleep(40)  # a blob that no commit names is kept for a minute
             if step % 3 == 0:
                 states = (await session.status(network)).states
-                cuts.append({state.digest.hex() for state in states.values()})
+                snapshots.append({state.digest.hex() for state in states.values()})
         await run.finish()
         held = [
-            {digest for node in swarm.nodes.values() for digest in cut if node.store.has(digest)}
-            for cut in cuts
+            {
+                digest
+                for node in swarm.nodes.values()
+                for digest in snapshot
+                if node.store.has(digest)
+            }
+            for snapshot in snapshots
         ]
         # what never changes (an activation has no parameters) may be in several cuts
-        lasting = cuts[2] | cuts[3]
-        assert held[3] == cuts[3]
-        assert held[2] == cuts[2]
+        lasting = snapshots[2] | snapshots[3]
+        assert held[3] == snapshots[3]
+        assert held[2] == snapshots[2]
         assert held[0] <= lasting
         assert held[1] <= lasting
-        assert not cuts[0] <= lasting
+        assert not snapshots[0] <= lasting
 
 
 async def test_steps_do_not_wait_for_copies_that_go_over_a_slow_line(tmp_path: Path) -> None:

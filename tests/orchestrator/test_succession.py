@@ -55,16 +55,16 @@ def is_silent(asked: AskHost) -> HostFailed:
 
 
 def known(
-    epoch: int,
+    term: int,
     orchestrator: str,
-    keepers: Sequence[str],
+    log_replicas: Sequence[str],
     hosts: Sequence[str] = (),
     *,
     closed: bool = False,
     **charter: Any,
 ) -> Known:
     manifest = Manifest(**(charter or {"any_orchestrator": True}))
-    where = epoch, orchestrator, tuple(keepers), tuple(hosts)
+    where = term, orchestrator, tuple(log_replicas), tuple(hosts)
     return Known(NETWORK, Signed(), manifest, *where, closed)
 
 
@@ -114,7 +114,7 @@ def test_the_heirs_act_in_the_order_of_their_distance(rank: int) -> None:
     one.run(10.0 + TURN_S * len(HEIRS))
     assert one.taken_at() == [pytest.approx(10.0 + TURN_S * rank)]
     [taken] = [effect for _, effect in one.done if isinstance(effect, TakeOver)]
-    assert (taken.network_id, taken.epoch) == (NETWORK, 3)
+    assert (taken.network_id, taken.term) == (NETWORK, 3)
     assert "is gone" in taken.reason
 
 

@@ -178,7 +178,7 @@ async def test_all_that_know_a_network_but_one_may_die_at_once(tmp_path: Path) -
             await run.step(*fed(step))
         await swarm.until(lambda: bool(swarm.emitted("committed")))
         history = await swarm.log_of(network.network_id)
-        frozen = [peer for peer in history.keepers if peer != swarm["a"].peer_id][:2]
+        frozen = [peer for peer in history.log_replicas if peer != swarm["a"].peer_id][:2]
         for peer in frozen:
             swarm.freeze(peer, noticed=True)
         swarm.kill(swarm["a"].peer_id)
@@ -188,7 +188,7 @@ async def test_all_that_know_a_network_but_one_may_die_at_once(tmp_path: Path) -
         for peer in frozen:
             swarm.thaw(peer)
         assert (await step5).step == 5
-        assert not thawed or len(history.keepers) > 4
+        assert not thawed or len(history.log_replicas) > 4
         for step in range(6, STEPS + 1):
             await run.step(*fed(step))
         await run.finish()
@@ -241,14 +241,14 @@ async def test_keepers_of_an_idle_network_are_replaced_as_they_go(tmp_path: Path
         a = swarm["a"].peer_id
         network = await submit(session, a)
         await train(session, network, 3)
-        first = (await swarm.log_of(network.network_id)).keepers
+        first = (await swarm.log_of(network.network_id)).log_replicas
         hosts = {it.host for it in (await session.status(network)).locations}
-        for keeper in [peer for peer in first if peer not in hosts and peer != a]:
-            swarm.kill(keeper)
+        for log_replica in [peer for peer in first if peer not in hosts and peer != a]:
+            swarm.kill(log_replica)
             await asyncio.sleep(120)
         history = await swarm.log_of(network.network_id)
         alive = [peer for peer, node in swarm.nodes.items() if not node.dead]
-        assert all(peer in alive for peer in history.keepers)
+        assert all(peer in alive for peer in history.log_replicas)
         swarm.kill(a)
         trained = await train(session, network, STEPS, first=4)
         assert trained.digest == plain(STEPS)[0]
@@ -268,7 +268,7 @@ async def test_a_keeper_that_leaves_is_replaced_before_it_goes(
             await run.finish()
         history = await swarm.log_of(network.network_id)
         hosts = {it.host for it in (await session.status(network)).locations}
-        going = next(peer for peer in history.keepers if peer not in hosts)
+        going = next(peer for peer in history.log_replicas if peer not in hosts)
         leaving = swarm.leave(going)
         if feeding:
             _, step5 = await asyncio.gather(leaving, run.step(*fed(5)))
@@ -276,7 +276,7 @@ async def test_a_keeper_that_leaves_is_replaced_before_it_goes(
         else:
             await leaving
         history = await swarm.log_of(network.network_id)
-        assert going not in history.keepers
+        assert going not in history.log_replicas
         assert len(claims_of(history)) == (1 if feeding else 2)
 
 

@@ -63,7 +63,7 @@ def test_a_restart_with_its_disk_keeps_the_records_that_it_held() -> None:
     peers = _joining(world, 4, save_s=1.0)
     world.run_for(10.0)
     author, key = peers[1], name_key("ant")
-    signed = network_record(author.machine, "ant", epoch=1, ttl_s=600)
+    signed = network_record(author.machine, "ant", term=1, ttl_s=600)
     record = open_record(signed, key, author.machine.wall_ms)
     assert isinstance(author.dht.ask(lambda op: Put(op, record, 5.0)), Stored)
     world.run_for(3.0)

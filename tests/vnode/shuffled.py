@@ -74,7 +74,7 @@ class Shuffled:
         self.stages = {host: stages_of(self.graph, vnodes) for host, vnodes in self.hosts.items()}
         self.cores = {
             host: self.core_type(
-                self.graph.name, stages, pace_of(self.graph), epoch=EPOCH, base_step=self.base_step
+                self.graph.name, stages, pace_of(self.graph), term=EPOCH, base_step=self.base_step
             )
             for host, stages in self.stages.items()
         }

@@ -29,7 +29,7 @@ from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller
 from p2pnet.storage import blob_service, object_store, transfers
 from p2pnet.storage import blob_service as keeping
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.retention import SETTLING_S, UNKNOWN_KEPT_S, UNNAMED_KEPT_S
 from p2pnet.storage.transfers import chunks_of
@@ -109,7 +109,7 @@ async def test_a_full_disk_here_is_no_matter_where_others_have_room(
     tmp_path: Path, copies: str
 ) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
-        full = BlobKeeper(BlobStore(tmp_path / "full", 1000), swarm["a"])
+        full = BlobService(BlobStore(tmp_path / "full", 1000), swarm["a"])
         storing = full.store(DATA, NET, ids(swarm, copies), "")
         if copies:
             assert list((await storing).holders) == ids(swarm, copies)
@@ -275,11 +275,11 @@ async def test_what_no_commit_names_is_let_go_after_a_while(tmp_path: Path) -> N
     old, named, other, young = b"old", b"named", b"another network's", b"young"
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        keeper = swarm["a"].blobs
-        keeper.check_claimant = believed
-        await keeper.store(old, NET, [], "")
-        await keeper.store(named, NET, [], "")
-        await keeper.store(other, "1" * 32, [], "")
+        holder = swarm["a"].blobs
+        holder.check_claimant = believed
+        await holder.store(old, NET, [], "")
+        await holder.store(named, NET, [], "")
+        await holder.store(other, "1" * 32, [], "")
         request = vnode_pb2.RetainRequest(network_id=NET, digests=[sha256(named)])
 
         async def retain() -> list[bool]:
@@ -288,7 +288,7 @@ async def test_what_no_commit_names_is_let_go_after_a_while(tmp_path: Path) -> N
 
         assert await retain() == [True, True, True, False]  # it may be about to be named
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
-        await keeper.store(young, NET, [], "")
+        await holder.store(young, NET, [], "")
         assert await retain() == [False, True, True, True]
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
         assert await retain() == [False, True, True, False]
@@ -338,19 +338,19 @@ async def test_a_state_in_a_directory_that_is_cut_off_or_changed_or_gone_is_lost
     url = f"file://{tmp_path}/shared"
 
     async with MemorySwarm(tmp_path, "a") as swarm:
-        keeper = swarm["a"].blobs
-        ref = await keeper.store(DATA, NET, [], url)
+        holder = swarm["a"].blobs
+        ref = await holder.store(DATA, NET, [], url)
         file = tmp_path / "shared" / ref.digest.hex()
         if spoiled is None:
             file.unlink()
         else:
             file.write_bytes(spoiled)
         with lost("is damaged$" if spoiled is not None else "is not in "):
-            await keeper.fetch(ref, NET, url)
+            await holder.fetch(ref, NET, url)
         said = [message for message in caplog.messages if str(file) in message]
         assert len(said) == (spoiled is not None), "which file it was, for who looks after it"
-        await keeper.store(DATA, NET, [], url)  # who still has it mends it
-        assert await keeper.fetch(ref, NET, url) == DATA
+        await holder.store(DATA, NET, [], url)  # who still has it mends it
+        assert await holder.fetch(ref, NET, url) == DATA
 
 
 @pytest.fixture
@@ -396,36 +396,38 @@ async def test_a_bucket_that_fails_is_said_in_one_sentence(
     url = "s3://states"
 
     async with MemorySwarm(tmp_path, "a") as swarm:
-        keeper = swarm["a"].blobs
-        ref = await keeper.store(DATA, NET, [], url)
+        holder = swarm["a"].blobs
+        ref = await holder.store(DATA, NET, [], url)
         s3.fault = lambda method, key: fault
         with pytest.raises(ResourceError, match=rf"cannot read s3://states/states/\w+: .*{why}"):
-            await keeper.fetch(ref, NET, url)
+            await holder.fetch(ref, NET, url)
         if fault == "503":
             with pytest.raises(ResourceError, match=rf"the object store cannot .*{why}$"):
-                await keeper.store(DATA + b"1", NET, [], url)
+                await holder.store(DATA + b"1", NET, [], url)
             assert len(s3.objects) == 1
 
 
 # What was there before the node started
 
 
-def restarted(swarm: MemorySwarm, directory: Path, bytes_max: int, **ages_s: float) -> BlobKeeper:
+def restarted(swarm: MemorySwarm, directory: Path, bytes_max: int, **ages_s: float) -> BlobService:
     """A keeper that finds blobs, each made of its own name, written so long ago."""
     store = BlobStore(directory, 1 << 30)
     for text, age_s in ages_s.items():
         path = store.path / store.put(text.encode())
         os.utime(path, (time.time() - age_s,) * 2)
     (store.path / ".put-crashed").write_bytes(b"half")
-    keeper = BlobKeeper(BlobStore(directory, bytes_max), swarm["a"])
-    keeper.check_claimant = believed
+    holder = BlobService(BlobStore(directory, bytes_max), swarm["a"])
+    holder.check_claimant = believed
     assert not (store.path / ".put-crashed").exists()
-    return keeper
+    return holder
 
 
-async def retain(swarm: MemorySwarm, keeper: BlobKeeper, *named: bytes, network: str = NET) -> None:
+async def retain(
+    swarm: MemorySwarm, holder: BlobService, *named: bytes, network: str = NET
+) -> None:
     request = vnode_pb2.RetainRequest(network_id=network, digests=map(sha256, named))
-    await keeper._retain(request, Caller(swarm["b"].peer_id, 5))
+    await holder._retain(request, Caller(swarm["b"].peer_id, 5))
 
 
 def left(directory: Path, *texts: str) -> list[str]:
@@ -442,13 +444,13 @@ async def test_what_nobody_names_while_a_node_runs_for_a_month_goes(tmp_path: Pa
         for node in swarm.nodes.values():  # who looks after nothing need not look around
             await node.run(node.orchestrator.close())
             await node.run(node.datasets.close())
-        keeper = restarted(swarm, tmp_path / "x", 1000, old=month + 60, named=month + 60, young=60)
-        await retain(swarm, keeper, b"named")
+        holder = restarted(swarm, tmp_path / "x", 1000, old=month + 60, named=month + 60, young=60)
+        await retain(swarm, holder, b"named")
         assert left(tmp_path / "x", *texts) == ["old", "named", "young"]
         await asyncio.sleep(month + 1)
-        await retain(swarm, keeper, b"else", network="1" * 32)
+        await retain(swarm, holder, b"else", network="1" * 32)
         assert left(tmp_path / "x", *texts) == ["named"]
-        await retain(swarm, keeper, b"else")  # its commits no longer name it
+        await retain(swarm, holder, b"else")  # its commits no longer name it
         assert left(tmp_path / "x", *texts) == []
 
 
@@ -456,36 +458,36 @@ async def test_where_there_is_no_room_the_oldest_unnamed_goes_first(tmp_path: Pa
     texts = ("oldest", "older", "old", "named")
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        keeper = restarted(
+        holder = restarted(
             swarm, tmp_path / "x", 30, older=300, old=200, oldest=400, named=900
         )  # 5 + 3 + 6 + 5 bytes
-        await retain(swarm, keeper, b"named")
+        await retain(swarm, holder, b"named")
         with pytest.raises(ResourceError, match="no space"):  # a network may still name them
-            await keeper.store(b"1" * 20, NET, [], "")
+            await holder.store(b"1" * 20, NET, [], "")
         await asyncio.sleep(SETTLING_S)
-        await keeper.store(b"1" * 20, NET, [], "")
+        await holder.store(b"1" * 20, NET, [], "")
         assert left(tmp_path / "x", *texts) == ["old", "named"]
         with pytest.raises(ResourceError, match="no space"):  # all that could go is gone
-            await keeper.store(b"2" * 11, NET, [], "")
+            await holder.store(b"2" * 11, NET, [], "")
         assert left(tmp_path / "x", *texts) == ["named"]
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
-        await keeper.store(b"2" * 11, NET, [], "")
+        await holder.store(b"2" * 11, NET, [], "")
         assert left(tmp_path / "x", "1" * 20, "2" * 11, *texts) == ["2" * 11, "named"]
         with pytest.raises(ResourceError, match="no space"):  # not if all of it went
-            await keeper.store(b"3" * 31, NET, [], "")
+            await holder.store(b"3" * 31, NET, [], "")
         assert left(tmp_path / "x", "2" * 11) == ["2" * 11]
 
 
 async def test_a_blob_of_two_networks_goes_with_the_second(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        keeper = swarm["a"].blobs
-        keeper.check_claimant = believed
+        holder = swarm["a"].blobs
+        holder.check_claimant = believed
         for network in (NET, "1" * 32):
-            await keeper.store(DATA, network, [], "")
+            await holder.store(DATA, network, [], "")
         await asyncio.sleep(UNNAMED_KEPT_S + 1)
-        await retain(swarm, keeper)
+        await retain(swarm, holder)
         assert has(swarm, "a")
-        await retain(swarm, keeper, network="1" * 32)
+        await retain(swarm, holder, network="1" * 32)
         assert not has(swarm, "a")
 
 

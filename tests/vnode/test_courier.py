@@ -16,7 +16,7 @@ from memory_wire import Letter, keypair_of
 from small_network import batch, plain, small_graph, submit, train
 
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceError, UnreachableError
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.tensors import AUTO, RAW, ZSTD, decode
 from p2pnet.hops.traffic import Traffic
@@ -31,13 +31,13 @@ GRAPH = small_graph()
 NETWORK = network_of(GRAPH)
 
 
-def net_at(epoch: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
+def net_at(term: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
     """What the sender knows of the network."""
     return HostedNetwork(
         network_id=NETWORK,
         graph=GRAPH,
         manifest=manifest_of(GRAPH),
-        epoch=epoch,
+        term=term,
         claimant=keypair_of(BOSS).peer_id,
         base_step=0,
         state_url="",
@@ -49,9 +49,9 @@ def net_at(epoch: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
 PAYLOAD = training_input(GRAPH, "out", "skip", batch(1)[0])[1]
 
 
-def message(vnode: str = "out", epoch: int = 1) -> vnode_pb2.TrainRequest:
+def message(vnode: str = "out", term: int = 1) -> vnode_pb2.TrainRequest:
     source = "x" if vnode == "fc1" else "skip"
-    return training_input(GRAPH, vnode, source, batch(1)[0], epoch=epoch)[0]
+    return training_input(GRAPH, vnode, source, batch(1)[0], term=term)[0]
 
 
 async def nowhere() -> common_pb2.Refusal | None:
@@ -167,7 +167,7 @@ async def test_a_busy_vnode_is_asked_again(tmp_path: Path) -> None:
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
 async def test_a_newer_epoch_ends_the_errand(tmp_path: Path, code: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
-        answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", "no", epoch=2))
+        answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
         net = net_at(1, swarm, out="b")
         with pytest.raises(EpochOver):
             await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
@@ -226,7 +226,7 @@ async def test_hosts_that_point_at_each_other_are_not_followed_for_ever(tmp_path
         other = {swarm["b"].peer_id: swarm["c"].peer_id, swarm["c"].peer_id: swarm["b"].peer_id}
         answering(
             swarm,
-            lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "no", epoch=1, host=other[it.to]),
+            lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "no", term=1, host=other[it.to]),
         )
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="the host of out was not found"):
@@ -241,19 +241,19 @@ async def test_what_the_dht_says_of_other_epochs(tmp_path: Path) -> None:
         courier = Courier(swarm["b"])
         net = net_at(1, swarm)
         net.network_id, net.claimant = network.network_id, swarm["a"].peer_id
-        host, epoch = await courier.locate(net, "fc1", 1)
-        assert epoch == 1
+        host, term = await courier.locate(net, "fc1", 1)
+        assert term == 1
         assert host == next(
             it.host for it in (await session.status(network)).locations if it.vnode == "fc1"
         )
-        net.epoch = 0  # we are behind
+        net.term = 0  # we are behind
         assert await courier.locate(net, "fc1", 0) == (host, 1)
         with pytest.raises(EpochOver):
             await courier.send(net, message("out", 0), PAYLOAD, nowhere)
-        net.epoch = 2  # the DHT is behind
+        net.term = 2  # the DHT is behind
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await courier.locate(net, "fc1", 2)
-        net.epoch, net.claimant = 1, swarm["c"].peer_id  # of a race that another has won
+        net.term, net.claimant = 1, swarm["c"].peer_id  # of a race that another has won
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
             await courier.locate(net, "fc1", 1)
         swarm.dht_answers = False

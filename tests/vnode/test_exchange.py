@@ -12,14 +12,14 @@ from p2pnet.vnode.training.all_reduce import rounded
 
 GRAPH = small_graph(exchange="int8")
 VALUES = np.random.default_rng(5).standard_normal(40 * BLOCK + 3).astype(np.float32)
-LANE = (0, 1)
+SHARD = (0, 1)
 
 
 def test_rounding_does_not_depend_on_how_many_parts_there_are() -> None:
-    whole = rounded(VALUES, GRAPH, "fc1", 3, LANE)
+    whole = rounded(VALUES, GRAPH, "fc1", 3, SHARD)
     cuts = [0, BLOCK, 9 * BLOCK, len(VALUES)]
     parts = [
-        rounded(VALUES[begin:end], GRAPH, "fc1", 3, LANE, begin) for begin, end in pairwise(cuts)
+        rounded(VALUES[begin:end], GRAPH, "fc1", 3, SHARD, begin) for begin, end in pairwise(cuts)
     ]
     assert np.concatenate(parts).tobytes() == whole.tobytes()
     assert through(whole, "int8").tobytes() == whole.tobytes()  # sending it changes nothing
@@ -28,7 +28,7 @@ def test_rounding_does_not_depend_on_how_many_parts_there_are() -> None:
 def test_errors_of_rounding_cancel_out_over_many_steps() -> None:
     nearest = np.abs(through(VALUES, "int8") - VALUES)
     steps = 400
-    mean = sum(rounded(VALUES, GRAPH, "fc1", step, LANE) for step in range(steps)) / steps
+    mean = sum(rounded(VALUES, GRAPH, "fc1", step, SHARD) for step in range(steps)) / steps
     assert np.abs(mean - VALUES).mean() < nearest.mean() / 5
-    other = rounded(VALUES, small_graph(exchange="int8", seed=6), "fc1", 0, LANE)
-    assert (other != rounded(VALUES, GRAPH, "fc1", 0, LANE)).any()
+    other = rounded(VALUES, small_graph(exchange="int8", seed=6), "fc1", 0, SHARD)
+    assert (other != rounded(VALUES, GRAPH, "fc1", 0, SHARD)).any()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm, commits_of
-from small_network import CUT_EVERY, batch, plain, submit, train
+from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.client.training.feeder_shell import TrainingRun
 
@@ -27,7 +27,7 @@ async def test_steps_go_on_while_every_disk_is_full(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id)
         set_room(swarm, "abc", 100)
         run = TrainingRun(session, network)
-        for step in range(1, 2 * CUT_EVERY + 1):
+        for step in range(1, 2 * SNAPSHOT_EVERY + 1):
             x, y = batch(step)
             assert (await run.step({"x": x}, y)).step == step
         await swarm.until(lambda: swarm.emitted("uncommitted"))
@@ -37,14 +37,14 @@ async def test_steps_go_on_while_every_disk_is_full(tmp_path: Path) -> None:
         assert "no space for a state" in status.detail
         assert status.epoch == 1, "nothing was placed anew for it"
         set_room(swarm, "abc", 1 << 30)
-        x, y = batch(2 * CUT_EVERY + 1)
+        x, y = batch(2 * SNAPSHOT_EVERY + 1)
         await run.step({"x": x}, y)
-        assert (await run.finish()).step == 2 * CUT_EVERY + 1
+        assert (await run.finish()).step == 2 * SNAPSHOT_EVERY + 1
         await run.close()
         status = await session.status(network)
         assert (status.state, status.detail) == ("ready", "")
         assert status.epoch == 1
-        trained = await train(session, network, STEPS, first=2 * CUT_EVERY + 2)
+        trained = await train(session, network, STEPS, first=2 * SNAPSHOT_EVERY + 2)
         assert trained.digest == plain(STEPS)[0]
 
 

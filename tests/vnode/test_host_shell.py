@@ -57,7 +57,7 @@ def code(name: str) -> int:
 
 async def test_what_is_agreed_to_comes_back_signed_by_the_host(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
-        reply = await allocate(swarm, "a", GRAPH, ["fc1", "out"], epoch=3)
+        reply = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
         said = [records_pb2.Allocation.FromString(it.payload) for it in reply.acceptances]
         assert [it.vnode for it in said] == ["fc1", "out"]
         for signed, it in zip(reply.acceptances, said, strict=True):
@@ -65,7 +65,7 @@ async def test_what_is_agreed_to_comes_back_signed_by_the_host(tmp_path: Path) -
             assert (it.network_id, it.epoch, it.lease_s) == (NETWORK, 3, 60)
             assert it.claimant == keypair_of(BOSS).peer_id
             assert it.manifest == manifest_of(GRAPH)
-        again = await allocate(swarm, "a", GRAPH, ["fc1", "out"], epoch=3)
+        again = await allocate(swarm, "a", GRAPH, ["fc1", "out"], term=3)
         assert again == reply  # an answer may be lost
         host = swarm["a"].host
         assert host.usage.vnodes == 2
@@ -115,14 +115,14 @@ async def test_a_host_takes_no_more_than_it_lends(tmp_path: Path) -> None:
         reply = await allocate(swarm, "a", GRAPH, ["fc1", "act", "fc2"])
         assert reply.refusal.code == code("NO_MEMORY")
         assert str(lent) in reply.refusal.detail
-        reply = await allocate(swarm, "a", GRAPH, ["fc1"], epoch=2)
+        reply = await allocate(swarm, "a", GRAPH, ["fc1"], term=2)
         assert not reply.HasField("refusal")
         # what the network has here already is free for it
-        reply = await allocate(swarm, "a", GRAPH, ["fc1", "act"], epoch=3)
+        reply = await allocate(swarm, "a", GRAPH, ["fc1", "act"], term=3)
         assert not reply.HasField("refusal")
         reply = await allocate(swarm, "a", small_graph(name="other"), ["fc1"])
         assert reply.refusal.code == code("NO_MEMORY")
-        reply = await allocate(swarm, "client", GRAPH, ["fc1"], epoch=4)
+        reply = await allocate(swarm, "client", GRAPH, ["fc1"], term=4)
         assert reply.refusal.code == code("NOT_GRANTED")
 
 
@@ -149,13 +149,13 @@ async def test_networks_that_are_gone_make_room_for_others(
 
 async def test_only_a_newer_epoch_moves_a_host_on(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
-        assert not (await allocate(swarm, "a", GRAPH, epoch=2)).HasField("refusal")
-        for by, epoch in ((BOSS, 1), (RIVAL, 1), (RIVAL, 2)):
-            reply = await allocate(swarm, "a", GRAPH, epoch=epoch, by=by)
+        assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
+        for by, term in ((BOSS, 1), (RIVAL, 1), (RIVAL, 2)):
+            reply = await allocate(swarm, "a", GRAPH, term=term, by=by)
             assert reply.refusal.code == code("STALE_EPOCH")
             assert reply.refusal.epoch == 2
         assert swarm["a"].host.claimants() == [keypair_of(BOSS).peer_id]
-        reply = await allocate(swarm, "a", GRAPH, ["out"], epoch=3, by=RIVAL)
+        reply = await allocate(swarm, "a", GRAPH, ["out"], term=3, by=RIVAL)
         assert not reply.HasField("refusal")
         assert swarm["a"].host.claimants() == [keypair_of(RIVAL).peer_id]
         assert swarm["a"].host.usage.vnodes == 1  # and no other of that network
@@ -171,8 +171,8 @@ async def test_of_two_allocations_at_once_the_newer_one_holds(
         await claim_for(swarm, GRAPH, 2, BOSS, everywhere)
         await claim_for(swarm, GRAPH, 3, claimant, everywhere)
         calls = [
-            allocate(swarm, "a", GRAPH, epoch=2),
-            allocate(swarm, "a", GRAPH, epoch=3, by=claimant),
+            allocate(swarm, "a", GRAPH, term=2),
+            allocate(swarm, "a", GRAPH, term=3, by=claimant),
         ]
         order = [1, 0] if newer_first else [0, 1]
         answers = dict(zip(order, await asyncio.gather(*(calls[at] for at in order)), strict=True))
@@ -213,7 +213,7 @@ async def test_what_is_the_claimants_is_nobody_elses(tmp_path: Path, method: str
     }
 
     async with MemorySwarm(tmp_path, "a") as swarm:
-        await allocate(swarm, "a", GRAPH, epoch=2)
+        await allocate(swarm, "a", GRAPH, term=2)
         reply = await swarm.ask("a", calls[method], by=by)
         assert reply.refusal.code == code("STALE_EPOCH")
         assert reply.refusal.epoch == 2
@@ -224,23 +224,23 @@ async def test_what_is_the_claimants_is_nobody_elses(tmp_path: Path, method: str
 
 @pytest.mark.parametrize(("epoch", "expected"), [(1, "STALE_EPOCH"), (3, "UNKNOWN_EPOCH")])
 async def test_messages_of_another_epoch_are_refused_with_ours(
-    tmp_path: Path, epoch: int, expected: str
+    tmp_path: Path, term: int, expected: str
 ) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
-        await allocate(swarm, "a", GRAPH, epoch=2)
-        train = training_input(GRAPH, "fc1", "x", batch(1)[0], epoch=epoch)
+        await allocate(swarm, "a", GRAPH, term=2)
+        train = training_input(GRAPH, "fc1", "x", batch(1)[0], term=term)
         reply, _ = await swarm.ask_hop("a", *train)
         assert (reply.refusal.code, reply.refusal.epoch) == (code(expected), 2)
-        forward = vnode_pb2.ForwardRequest(network_id=NETWORK, epoch=epoch, vnode="fc1")
+        forward = vnode_pb2.ForwardRequest(network_id=NETWORK, epoch=term, vnode="fc1")
         reply, _ = await swarm.ask_hop("a", forward)
         assert (reply.refusal.code, reply.refusal.epoch) == (code(expected), 2)
-        collect = vnode_pb2.CollectRequest(network_id=NETWORK, epoch=epoch, vnode="out")
+        collect = vnode_pb2.CollectRequest(network_id=NETWORK, epoch=term, vnode="out")
         collected, _ = await swarm.ask_hop("a", collect)
         assert (collected.refusal.code, collected.refusal.epoch) == (code(expected), 2)
-        save = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=epoch, vnodes=["fc1"])
+        save = vnode_pb2.SaveRequest(network_id=NETWORK, epoch=term, vnodes=["fc1"])
         saved = await swarm.ask("a", save, by=BOSS)
         assert (saved.refusal.code, saved.refusal.epoch) == (code(expected), 2)
-        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=epoch, lease_s=60)
+        beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=term, lease_s=60)
         beaten = await swarm.ask("a", beat, by=BOSS)
         assert (beaten.refusal.code, beaten.refusal.epoch) == (code(expected), 2)
 
@@ -309,7 +309,7 @@ async def test_a_call_for_a_vnode_that_lives_elsewhere_is_told_where(
         for call in calls:
             assert (await refused_by("a", *call)).host == (swarm["b"].peer_id if is_kept else "")
         reply = await allocate(swarm, "b", GRAPH, ["out"], hosts=hosts)
-        await publish(swarm, reply.acceptances[0], epoch=1)
+        await publish(swarm, reply.acceptances[0], term=1)
         for call in calls:  # the DHT knows
             refused = await refused_by("a", *call)
             assert (refused.host, refused.epoch) == (swarm["b"].peer_id, 1)
@@ -317,7 +317,7 @@ async def test_a_call_for_a_vnode_that_lives_elsewhere_is_told_where(
         assert bool((await refused_by("a", *calls[0])).host) == is_kept
 
 
-async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, epoch: int) -> None:
+async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, term: int) -> None:
     """As an orchestrator does: the host's word under the orchestrator's record."""
     vnode = records_pb2.Allocation.FromString(accepted.payload).vnode
     key = vnode_key(NETWORK, vnode)
@@ -326,7 +326,7 @@ async def publish(swarm: MemorySwarm, accepted: common_pb2.Signed, *, epoch: int
         boss,
         key,
         ALLOCATION,
-        epoch=epoch,
+        term=term,
         sequence=wall_ms(),
         ttl_s=60,
         issued_at_ms=wall_ms(),
@@ -433,7 +433,7 @@ async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -
         await place(swarm, GRAPH, EVERYWHERE_A)
         await trained_alone(swarm, 2)
         states = dict((await saved(swarm, 2)).states)
-        reply = await allocate(swarm, "b", GRAPH, epoch=2, step=2, states=states)
+        reply = await allocate(swarm, "b", GRAPH, term=2, step=2, states=states)
         assert not reply.HasField("refusal")
         load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=2, states=states)
         loaded = await swarm.ask("b", load, by=BOSS)
@@ -444,7 +444,7 @@ async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -
             assert again.states[vnode].digest == states[vnode].digest
 
         # the state of another step is not taken for that of this one
-        reply = await allocate(swarm, "b", GRAPH, ["fc1"], epoch=3, step=5, states=states)
+        reply = await allocate(swarm, "b", GRAPH, ["fc1"], term=3, step=5, states=states)
         load.epoch, load.step = 3, 5
         for vnode in ORDER[1:]:
             del load.states[vnode]
@@ -458,10 +458,10 @@ async def test_a_host_goes_on_from_the_states_that_it_is_given(tmp_path: Path) -
 
 async def test_dropping_is_of_the_epoch_that_is_named_and_older_ones(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
-        await allocate(swarm, "a", GRAPH, epoch=5)
+        await allocate(swarm, "a", GRAPH, term=5)
 
-        async def drop(epoch: int, *vnodes: str) -> int:
-            request = pnode_pb2.DropRequest(network_id=NETWORK, epoch=epoch, vnodes=vnodes)
+        async def drop(term: int, *vnodes: str) -> int:
+            request = pnode_pb2.DropRequest(network_id=NETWORK, epoch=term, vnodes=vnodes)
             reply = await swarm.ask("a", request, by=BOSS)
             assert not reply.HasField("refusal")
             return swarm["a"].host.usage.vnodes
@@ -480,9 +480,9 @@ async def test_health_and_first_contact(tmp_path: Path) -> None:
             ("fc1", 1, 0, False),
             ("out", 1, 0, False),
         ]
-        request = pnode_pb2.RegisterRequest(advert=swarm["b"].advert())
+        request = pnode_pb2.RegisterRequest(advert=swarm["b"].member_record())
         reply = await swarm.ask("a", request, by="b")
-        assert reply.advert == swarm["a"].advert()
+        assert reply.advert == swarm["a"].member_record()
         with pytest.raises(RefusedError):  # somebody else's
             await swarm.ask("a", request, by="c")
 
@@ -501,7 +501,7 @@ async def test_a_host_that_cannot_begin_says_so_and_goes_on(
         beat = pnode_pb2.HeartbeatRequest(network_id=NETWORK, epoch=1, lease_s=10)
         said = await swarm.ask("a", beat, by=BOSS)
         assert said.refusal.code == code("NOT_HOSTED")
-        assert not (await allocate(swarm, "a", GRAPH, epoch=2)).HasField("refusal")
+        assert not (await allocate(swarm, "a", GRAPH, term=2)).HasField("refusal")
 
 
 async def test_those_who_wait_for_an_answer_are_counted(
@@ -523,11 +523,11 @@ async def test_those_who_wait_for_an_answer_are_counted(
 async def test_a_host_that_was_restarted_falls_for_no_older_claim(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await claim_for(swarm, GRAPH, 1, RIVAL, dict.fromkeys(ORDER, "b"))
-        assert not (await allocate(swarm, "b", GRAPH, epoch=2)).HasField("refusal")
+        assert not (await allocate(swarm, "b", GRAPH, term=2)).HasField("refusal")
         swarm["b"].machine.restart()
         assert swarm["b"].host.usage.vnodes == 0
         swarm.kill(swarm["a"].peer_id)  # the keeper: nobody can be asked
-        reply = await allocate(swarm, "b", GRAPH, epoch=1, by=RIVAL)
+        reply = await allocate(swarm, "b", GRAPH, term=1, by=RIVAL)
         assert (reply.refusal.code, reply.refusal.epoch) == (code("STALE_EPOCH"), 2)
 
 
@@ -550,7 +550,7 @@ async def test_a_claim_that_its_keepers_hear_of_later(tmp_path: Path) -> None:
         await claim_for(swarm, GRAPH, 1, BOSS, dict.fromkeys(ORDER, "a"))
         log = log_of(swarm, GRAPH)
         claim = log.claim(BOSS, dict.fromkeys(ORDER, "b"))
-        request = allocation(GRAPH, ORDER, claim, epoch=2)
+        request = allocation(GRAPH, ORDER, claim, term=2)
         asking = asyncio.ensure_future(swarm.ask("b", request, by=BOSS))
         await asyncio.sleep(0.5)
         assert not asking.done()
@@ -580,13 +580,13 @@ async def test_a_host_gets_ready_before_it_is_given_anything(tmp_path: Path) -> 
         fetched = [letter for letter in swarm.letters if letter.method == "Blob/Get"]
         assert len(fetched) == len({ref.digest for ref in states.values()})
         swarm.letters.clear()
-        reply = await allocate(swarm, "b", GRAPH, epoch=2, step=1, states=states)
+        reply = await allocate(swarm, "b", GRAPH, term=2, step=1, states=states)
         assert not reply.HasField("refusal")
         load = vnode_pb2.LoadRequest(network_id=NETWORK, epoch=2, step=1, states=states)
         loaded = await swarm.ask("b", load, by=BOSS)
         assert not loaded.HasField("refusal"), loaded.refusal
         # and under the next claim, which leaves it where it is, nothing is fetched either
-        reply = await allocate(swarm, "b", GRAPH, epoch=3, step=1, states=states)
+        reply = await allocate(swarm, "b", GRAPH, term=3, step=1, states=states)
         assert not reply.HasField("refusal")
         load.epoch = 3
         loaded = await swarm.ask("b", load, by=BOSS)

@@ -139,10 +139,10 @@ async def give(
 
 
 async def collect(
-    swarm: MemorySwarm, name: str, request_id: bytes, timeout_s: float = 5.0, *, epoch: int = 1
+    swarm: MemorySwarm, name: str, request_id: bytes, timeout_s: float = 5.0, *, term: int = 1
 ) -> tuple[vnode_pb2.HopReply, memoryview | None]:
     request = vnode_pb2.CollectRequest(
-        network_id=NETWORK, epoch=epoch, request_id=request_id, vnode="out"
+        network_id=NETWORK, epoch=term, request_id=request_id, vnode="out"
     )
     return await swarm.ask_hop(name, request, timeout_s=timeout_s)
 
@@ -331,9 +331,9 @@ async def test_outputs_that_nobody_fetches_give_way_to_newer_ones(
         assert answered == [True, True, True, True, False, False]
 
 
-def moved(log_hosts: Any, swarm: MemorySwarm, name: str, epoch: int, **changes: Any) -> Any:
+def moved(log_hosts: Any, swarm: MemorySwarm, name: str, term: int, **changes: Any) -> Any:
     mine = [vnode for vnode in ORDER if log_hosts[vnode] == name]
-    return allocate(swarm, name, GRAPH, mine, epoch=epoch, hosts=log_hosts, **changes)
+    return allocate(swarm, name, GRAPH, mine, term=term, hosts=log_hosts, **changes)
 
 
 async def test_a_pass_goes_where_the_vnodes_live_now(tmp_path: Path) -> None:
@@ -353,7 +353,7 @@ async def test_a_pass_goes_where_the_vnodes_live_now(tmp_path: Path) -> None:
         assert (refused.host, refused.epoch) == (swarm["b"].peer_id, 2)
         there[0].epoch = 2
         assert (await give(swarm, "b", there)).code == 0
-        assert is_right(await collect(swarm, "d", b"id", epoch=2), x)
+        assert is_right(await collect(swarm, "d", b"id", term=2), x)
 
 
 async def test_a_client_with_old_allocations_is_sent_on(tmp_path: Path) -> None:
@@ -365,16 +365,16 @@ async def test_a_client_with_old_allocations_is_sent_on(tmp_path: Path) -> None:
         rows = await session.where_is(network)
         names = {row.vnode: swarm.nodes[row.peer_id].name for row in rows}
         history = await swarm.log_of(network.network_id)
-        keepers = swarm.names(history.keepers)
-        log = Log.of(GRAPH, history, keepers)
+        log_replicas = swarm.names(history.log_replicas)
+        log = Log.of(GRAPH, history, log_replicas)
         following = dict(zip("abcd", "bcda", strict=True))
         now = {vnode: following[name] for vnode, name in names.items()}
         claim = log.claim("a", now)
-        await teach(swarm, log, names=keepers, by="a")
+        await teach(swarm, log, names=log_replicas, by="a")
         for name in dict.fromkeys(now.values()):
             mine = [vnode for vnode in ORDER if now[vnode] == name]
             request = allocation(
-                GRAPH, mine, claim, epoch=2, network_id=network.network_id,
+                GRAPH, mine, claim, term=2, network_id=network.network_id,
                 manifest=log.manifest,
             )  # fmt: skip
             reply = await swarm.ask(name, request, by="a")

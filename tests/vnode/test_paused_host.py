@@ -54,7 +54,7 @@ async def test_it_lets_go_and_takes_vnodes_again(tmp_path: Path) -> None:
         host.pause()
         host.drop_all()
         await swarm.until(lambda: host.usage.vnodes == 0)
-        refused = await allocate(swarm, "a", GRAPH, epoch=2)
+        refused = await allocate(swarm, "a", GRAPH, term=2)
         assert refused.refusal.code == common_pb2.REFUSAL_CODE_DRAINING
         host.accept_again()
         await place(swarm, GRAPH, HERE, epoch=3)

@@ -15,7 +15,7 @@ from small_network import small_graph
 from p2pnet.client import session
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError
-from p2pnet.storage.dataset_service import DatasetKeeper
+from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import encode_state
 from p2pnet.vnode.training.stage_runner import make_component
@@ -86,7 +86,7 @@ async def test_a_promise_outlives_a_restart_and_its_holders_absence(tmp_path: Pa
 
         async def restart() -> None:
             await node.datasets.close()
-            node.datasets = DatasetKeeper(node, node.blobs, node.directory / "datasets")
+            node.datasets = DatasetService(node, node.blobs, node.directory / "datasets")
             node.datasets.start()
 
         cut_off.clear()

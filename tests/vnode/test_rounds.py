@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from scale import examples
 
 from p2pnet.base.core import Tick
-from p2pnet.features.diloco.round import (
+from p2pnet.features.diloco.rounds import (
     GRACE_S,
     NO_MAJORITY,
     STALL_S,

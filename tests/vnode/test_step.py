@@ -242,7 +242,7 @@ def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -
 
     class Local(StepCore):
         def __init__(self, name: str, stages: Sequence[Stage], _: Pace, **kwargs: int) -> None:
-            cut = [  # no gradient leaves a host
+            snapshot = [  # no gradient leaves a host
                 Stage(
                     stage.nodes,
                     tuple(replace(edge, wants_gradient=False) for edge in stage.inputs),
@@ -252,7 +252,7 @@ def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -
                 )
                 for stage in stages
             ]
-            super().__init__(name, cut, pace, **kwargs)
+            super().__init__(name, snapshot, pace, **kwargs)
 
     hosts = {"h0": ["a"], "h1": ["b", "c"], "h2": ["loss"]}
     states = []
@@ -428,7 +428,7 @@ def gradient(step: int = 1, **changes: object) -> GradientArrived:
 
 
 def new_core(pace: Pace = Pace(), stage: Stage = STAGE, base_step: int = 0) -> StepCore:  # noqa: B008
-    return StepCore("net", [stage], pace, epoch=EPOCH, base_step=base_step)
+    return StepCore("net", [stage], pace, term=EPOCH, base_step=base_step)
 
 
 def a_core(*args: object, **kwargs: object) -> Callable[[Event], list[object]]:
@@ -483,7 +483,7 @@ def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
     far = replace(STAGE, inputs=(InputEdge("v", 0, "a", True),), elsewhere="hivemind")
     near = Stage(("n",), (InputEdge("n", 0, "x", False),), (OutputEdge("n", "w", 0, True),), True,
                  False)  # fmt: skip
-    core = StepCore("net", [far, near], pace, epoch=EPOCH, base_step=0)
+    core = StepCore("net", [far, near], pace, term=EPOCH, base_step=0)
 
     def arrives(part: int, **changes: object) -> list[RunForward]:
         effects = core.handle(activation(1, 0, micro_batch=part, **changes), 0.0)
@@ -626,7 +626,7 @@ def test_a_step_is_of_the_network_or_of_parts() -> None:
     assert handle(parts) == []
     assert refusal(handle(activation(1, 0))) == pb.REFUSAL_CODE_BAD_REQUEST
     assert refusal(handle(replace(parts, step=0))) == pb.REFUSAL_CODE_BAD_REQUEST
-    assert refusal(handle(replace(parts, epoch=EPOCH - 1))) == pb.REFUSAL_CODE_STALE_EPOCH
+    assert refusal(handle(replace(parts, term=EPOCH - 1))) == pb.REFUSAL_CODE_STALE_EPOCH
     assert refusal(handle(replace(parts, step=99))) == pb.REFUSAL_CODE_BUSY
     assert handle(PartsDone(1)) == [Report(1, None)]
     assert handle(Decided(EPOCH, 1)) == [RunApply(1, 0.0)]

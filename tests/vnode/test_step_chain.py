@@ -266,12 +266,12 @@ def test_a_saved_state_goes_on_bit_for_bit() -> None:
 
     before = hosts_of(network)
     swarm(network, before, random.Random(3)).train(18)
-    cut = states_of(before, 18)
+    snapshot = states_of(before, 18)
     swarm(network, before, random.Random(4), base_step=18).train(5)  # work that is lost
     after = hosts_of(network, 2)  # elsewhere, and in other stages
     for hosted in after.values():
         for vnode in hosted.vnodes:
-            assert hosted.do_make(vnode, cut[vnode]) == 18
+            assert hosted.do_make(vnode, snapshot[vnode]) == 18
     swarm(network, after, random.Random(5), base_step=18).train(12)
 
     assert states_of(after, 30) == states_of(whole, 30)

@@ -140,7 +140,7 @@ class Rig:
         self.core.check()
 
     def hosted(self) -> list[tuple[str, int]]:
-        return [(it.claimant, it.epoch) for it in self.core.tenants()]
+        return [(it.claimant, it.term) for it in self.core.tenants()]
 
 
 def test_a_decided_claim_is_followed_and_on_disk_before_the_answer() -> None:
@@ -166,9 +166,9 @@ def signed_again(
     return keypair_of(by).sign(keys.LOG_ENTRY, entry.SerializeToString(deterministic=True))
 
 
-def renumbered(claim: common_pb2.Signed, epoch: int) -> common_pb2.Signed:
+def renumbered(claim: common_pb2.Signed, term: int) -> common_pb2.Signed:
     def change(entry: log_pb2.LogEntry) -> None:
-        entry.claim.epoch = epoch
+        entry.claim.epoch = term
 
     return signed_again(claim, "boss", change)
 
@@ -645,10 +645,10 @@ def test_those_who_wait_for_reads_are_counted() -> None:
 
 
 def beat(
-    rig: Rig, log: Log, epoch: int, by: str = "boss", lease_s: int = 10, every_s: int = 0
+    rig: Rig, log: Log, term: int, by: str = "boss", lease_s: int = 10, every_s: int = 0
 ) -> str:
     request = pnode_pb2.HeartbeatRequest(
-        network_id=log.network_id, epoch=epoch, lease_s=lease_s, every_s=every_s
+        network_id=log.network_id, epoch=term, lease_s=lease_s, every_s=every_s
     )
     return rig.code(rig.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request)))
 
@@ -669,14 +669,14 @@ def test_what_the_service_no_longer_lists_is_let_go_at_the_next_heartbeat() -> N
     assert beat(rig, log, 1, by="stranger") == "STALE_EPOCH"
 
 
-def drop(rig: Rig, log: Log, epoch: int, *vnodes: str, by: str = "boss") -> str:
-    request = pnode_pb2.DropRequest(network_id=log.network_id, epoch=epoch, vnodes=vnodes)
+def drop(rig: Rig, log: Log, term: int, *vnodes: str, by: str = "boss") -> str:
+    request = pnode_pb2.DropRequest(network_id=log.network_id, epoch=term, vnodes=vnodes)
     return rig.code(rig.ask(lambda ask: Asked(ask, keypair_of(by).peer_id, request)))
 
 
-def called(rig: Rig, log: Log, epoch: int, vnode: str = "fc1") -> tuple[str, int, str]:
+def called(rig: Rig, log: Log, term: int, vnode: str = "fc1") -> tuple[str, int, str]:
     try:
-        rig.core.check_call(log.network_id, epoch, vnode, rig.now)
+        rig.core.check_call(log.network_id, term, vnode, rig.now)
     except RefusedError as no:
         code = common_pb2.RefusalCode.Name(no.code).removeprefix("REFUSAL_CODE_")
         return code, no.epoch, no.host
@@ -787,7 +787,7 @@ def test_who_has_moved_a_vnode_tells_its_old_host_and_callers_are_sent_on() -> N
     assert beat(rig, log, 1) == "STALE_EPOCH"
     kept = Tenancy.load(rig.limits, rig.disk).position(log.network_id)
     assert kept is not None
-    assert kept.epoch == 2, "and it remembers"
+    assert kept.term == 2, "and it remembers"
 
 
 def test_who_says_that_he_orchestrates() -> None:
@@ -841,13 +841,13 @@ def schedule(seed: int) -> Sequence[str]:
         nonlocal newest
         tenants = rig.core.tenants()
         for tenant in tenants:
-            assert accepted.setdefault(tenant.epoch, tenant.claimant) == tenant.claimant
+            assert accepted.setdefault(tenant.term, tenant.claimant) == tenant.claimant
             entry = log_pb2.LogEntry.FromString(log.history.entries[0].payload)
             assert entry.claim.epoch == 1
             decided = {claim.epoch: claim.orchestrator for _, claim in log.history.claims}
-            assert decided.get(tenant.epoch) == tenant.claimant, "not what the log says"
-            assert tenant.epoch >= newest, "an older epoch came back"
-            newest = tenant.epoch
+            assert decided.get(tenant.term) == tenant.claimant, "not what the log says"
+            assert tenant.term >= newest, "an older epoch came back"
+            newest = tenant.term
 
     for _ in range(60):
         what = rng.choice(
@@ -891,8 +891,8 @@ def schedule(seed: int) -> Sequence[str]:
         elif what == "tick":
             rig.now += 2 * rng.random() * LOOK_AGAIN_S
             rig.do(Tick())
-        elif what in ("beat", "drop") and log.history.epoch:
-            (beat if what == "beat" else drop)(rig, log, rng.randint(1, log.history.epoch), by=who)
+        elif what in ("beat", "drop") and log.history.term:
+            (beat if what == "beat" else drop)(rig, log, rng.randint(1, log.history.term), by=who)
         note()
     rig.answer_reads()
     note()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from claims import Log
-from hosting import BOSS, GRANTED, KEEPER, ORDER, allocation, manifest_of
+from hosting import BOSS, GRANTED, LOG_REPLICA, ORDER, allocation, manifest_of
 from memory_swarm import MemorySwarm
 from small_network import small_graph
 
@@ -28,8 +28,8 @@ PIECES = -(-ENTRIES // BATCH_ENTRIES)
 
 @pytest.fixture(scope="module")
 def taught() -> tuple[Log, list[log_pb2.Proof]]:
-    log = Log(GRAPH, GRANTED, keepers=[KEEPER])
-    log.claim(BOSS, dict.fromkeys(ORDER, KEEPER))
+    log = Log(GRAPH, GRANTED, log_replicas=[LOG_REPLICA])
+    log.claim(BOSS, dict.fromkeys(ORDER, LOG_REPLICA))
     for step in range(1, ENTRIES - 1):
         log.commit(BOSS, step)
     log.claim(BOSS, dict.fromkeys(ORDER, "b"))
@@ -68,7 +68,7 @@ async def begun(swarm: MemorySwarm, log: Log, proofs: list[log_pb2.Proof], page_
             entries=log.entries[at : at + BATCH_ENTRIES],
             proofs=proofs[at : at + BATCH_ENTRIES],
         )
-        await swarm.ask(KEEPER, request, by=BOSS)
+        await swarm.ask(LOG_REPLICA, request, by=BOSS)
     swarm.latency_s = lambda letter: page_s if letter.method == "Keeper/ReadLog" else 0.001
     swarm.letters.clear()
 
@@ -82,7 +82,7 @@ async def test_a_host_that_reads_for_long_is_busy_and_reads_everything_once(
 ) -> None:
     log, proofs = taught
     parts = Parts(monkeypatch)
-    request = allocation(GRAPH, ORDER, log.entries[-1], epoch=2)
+    request = allocation(GRAPH, ORDER, log.entries[-1], term=2)
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await begun(swarm, log, proofs, page_s=0.2)
@@ -97,10 +97,10 @@ async def test_a_host_that_reads_for_long_is_busy_and_reads_everything_once(
 
         await ask()
         assert 5 < pages(swarm) < PIECES / 2, "nowhere near the end"
-        swarm.freeze(swarm[KEEPER].peer_id)  # the read breaks off, and begins again
+        swarm.freeze(swarm[LOG_REPLICA].peer_id)  # the read breaks off, and begins again
         for _ in range(5):
             await ask()
-        swarm.thaw(swarm[KEEPER].peer_id)
+        swarm.thaw(swarm[LOG_REPLICA].peer_id)
         while answers[-1] == BUSY:
             reply = await ask()
         assert len(reply.acceptances) == len(ORDER), reply.refusal
@@ -135,7 +135,7 @@ async def test_a_host_that_gets_ready_has_read_the_log_when_the_claim_comes(
         assert not reply.HasField("refusal"), reply.refusal
         read = pages(swarm)
         assert read >= PIECES
-        request = allocation(GRAPH, ORDER, log.entries[-1], epoch=2)
+        request = allocation(GRAPH, ORDER, log.entries[-1], term=2)
         allocated = await swarm.ask("b", request, by=BOSS)
         assert allocated.acceptances, allocated.refusal
         assert pages(swarm) <= read + 2

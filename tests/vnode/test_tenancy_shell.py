@@ -45,7 +45,7 @@ class Scene:
         monkeypatch.setattr(tenancy_shell, "open_log", self._open)
         self.logs = Logs(None)  # type: ignore[arg-type]
 
-    def _open(self, swarm: Any, network_id: str, manifest: Any, *, keepers: Any) -> Fake:
+    def _open(self, swarm: Any, network_id: str, manifest: Any, *, log_replicas: Any) -> Fake:
         self.opened.append((network_id, Fake()))
         return self.opened[-1][1]
 

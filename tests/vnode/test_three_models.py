@@ -175,14 +175,16 @@ def test_where_the_vnodes_are_changes_no_bit(name: str, scale: Scale) -> None:
     ],
 )
 def test_lanes_equal_torch_with_the_same_sums(
-    name: str, optimizer: str, micro_batches: int, lanes: int, clip_norm: float, scale: Scale
+    name: str, optimizer: str, micro_batches: int, shards: int, clip_norm: float, scale: Scale
 ) -> None:
     steps = STEPS if scale.as_written else SHORT_STEPS
-    graph = graph_of(name, optimizer, micro_batches=micro_batches, lanes=lanes, clip_norm=clip_norm)
+    graph = graph_of(
+        name, optimizer, micro_batches=micro_batches, lanes=shards, clip_norm=clip_norm
+    )
     placed = placements(graph.vnodes(), 3, seed=1)
     ours, losses = trained(name, graph, placed, random.Random(1), steps)
     plain, expected = plainly_trained(
-        name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP, lanes
+        name, optimizer, steps, micro_batches, clip_norm, RAGGED_STEP, shards
     )
     error, tensor = worst_error(ours, plain)
     # On some CPUs torch's convolutions hand back gradients in another layout: BatchNorm then adds

@@ -123,13 +123,13 @@ class LargeSwarm:
             locations=locations, traffic=traffic, graph=self.graph.to_json(),
         )  # fmt: skip
         lent = gossip_pb2.Capabilities(cpus=2, memory_bytes=1 << 30, vnodes=3)
-        adverts = [gossip_pb2.Advert(peer_id=it, capabilities=lent) for it in self.hosts]
+        member_records = [gossip_pb2.Advert(peer_id=it, capabilities=lent) for it in self.hosts]
         self.members = control_pb2.MembersReply(
             members=[
                 control_pb2.MemberRow(
                     state="alive", advert=common_pb2.Signed(payload=it.SerializeToString())
                 )
-                for it in adverts
+                for it in member_records
             ]
         )
 

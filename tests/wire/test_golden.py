@@ -26,10 +26,10 @@ from p2pnet.dht import snapshot
 from p2pnet.dht import wire as kad
 from p2pnet.dht.store import Hint, Mark
 from p2pnet.gossip import snapshot as known
-from p2pnet.gossip.statements import build_advert, open_advert
+from p2pnet.gossip.statements import build_member_record, open_member_record
 from p2pnet.hops.frames import first_frame
 from p2pnet.hops.tensors import INT8, RAW, encode
-from p2pnet.log.replication.replica import Keeper
+from p2pnet.log.replication.replica import LogReplica
 from p2pnet.log.replication.replica_store import decided_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.varint import frame
@@ -63,7 +63,7 @@ def allocation() -> common_pb2.Signed:
     )  # fmt: skip
     accepted = HOST.sign(keys.ACCEPTANCE, body.SerializeToString(deterministic=True))
     return make_record(
-        CLAIMANT, vnode_key(network_id, "fc1"), ALLOCATION, epoch=7, sequence=9, ttl_s=60,
+        CLAIMANT, vnode_key(network_id, "fc1"), ALLOCATION, term=7, sequence=9, ttl_s=60,
         issued_at_ms=WALL_MS, body=accepted.SerializeToString(deterministic=True),
     )  # fmt: skip
 
@@ -85,7 +85,7 @@ def step_id() -> vnode_pb2.StepId:
 
 def training_log() -> Log:
     """A network's log of one claim and one commit, on one keeper."""
-    log = Log(small_graph(), keepers=["keeper"])
+    log = Log(small_graph(), log_replicas=["keeper"])
     log.claim("orchestrator", dict.fromkeys(log.graph.vnodes(), "host"))
     log.commit("orchestrator", 3)
     return log
@@ -94,7 +94,9 @@ def training_log() -> Log:
 def files() -> dict[str, bytes]:
     """The files of a data dir, by what they hold."""
     log = training_log()
-    advert = build_advert(HOST, incarnation=1, sequence=2, addrs=("/ip4/127.0.0.1/tcp/4001",))
+    member_record = build_member_record(
+        HOST, incarnation=1, sequence=2, addrs=("/ip4/127.0.0.1/tcp/4001",)
+    )
     key = vnode_key(network_id_of(manifest()), "fc1")
     record = open_record(allocation(), key, WALL_MS)
     held = snapshot.Held(
@@ -104,7 +106,7 @@ def files() -> dict[str, bytes]:
     )
     standing, newest = follow(LogPosition(log.network_id), log.manifest, log.entries)
     return {
-        "file peers": known.serialise([known.Known(advert, WALL_MS)]),
+        "file peers": known.serialise([known.Known(member_record, WALL_MS)]),
         "file records": snapshot.serialise(held, WALL_MS),
         "file hosting": standing.seal(newest),
         "file keeper 1": decided_record(log.entries[0], log.proofs[0]),
@@ -128,7 +130,7 @@ def examples() -> dict[str, bytes | str]:
         "manifest": manifest(),
         "allocation": allocation(),
         "log entry": log_entry(),
-        "advert": build_advert(HOST, incarnation=1, sequence=2).signed,
+        "advert": build_member_record(HOST, incarnation=1, sequence=2).signed,
         "session proof": session_pb2.OpenRequest(
             proof=HOST.sign(
                 keys.SESSION, session_pb2.SessionProof(nonce=b"\1" * 32).SerializeToString()
@@ -180,8 +182,14 @@ def test_what_was_written_then_is_read_now() -> None:
     opened = open_record(record, vnode_key(network_id, "fc1"), WALL_MS)
     assert isinstance(opened.content, records_pb2.Allocation)
     assert (opened.author, opened.content.host) == (CLAIMANT.peer_id, HOST.peer_id)
-    advert = open_advert(common_pb2.Signed.FromString(bytes.fromhex(golden["advert"])))
-    assert (advert.peer_id, advert.incarnation, advert.sequence) == (HOST.peer_id, 1, 2)
+    member_record = open_member_record(
+        common_pb2.Signed.FromString(bytes.fromhex(golden["advert"]))
+    )
+    assert (member_record.peer_id, member_record.incarnation, member_record.sequence) == (
+        HOST.peer_id,
+        1,
+        2,
+    )
 
 
 def test_a_data_dir_of_then_is_opened_now() -> None:
@@ -190,25 +198,25 @@ def test_a_data_dir_of_then_is_opened_now() -> None:
     log = training_log()
 
     [member], dropped = known.parse(stored["file peers"])
-    assert (member.advert.peer_id, member.heard_at_ms, dropped) == (HOST.peer_id, WALL_MS, 0)
+    assert (member.member_record.peer_id, member.heard_at_ms, dropped) == (HOST.peer_id, WALL_MS, 0)
 
     [held] = snapshot.parse(stored["file records"], lambda: WALL_MS)
     assert [(record.author, source) for record, source in held.records] == [
         (CLAIMANT.peer_id, "10.0.0.0/24")
     ]
-    assert [(mark.author, mark.epoch, mark.sequence) for mark in held.marks] == [
+    assert [(mark.author, mark.term, mark.sequence) for mark in held.marks] == [
         (OWNER.peer_id, 6, 5)
     ]
     assert [hint.provider.peer_id for hint in held.hints] == [HOST.peer_id]
     assert not held.dropped
 
     standing, newest = unseal_position(log.network_id, stored["file hosting"])
-    assert (standing.slot, standing.epoch, standing.committed_step) == (2, 1, 3)
+    assert (standing.slot, standing.term, standing.committed_step) == (2, 1, 3)
     assert newest is not None
     assert newest[0] == log.entries[0]
 
     slots = {(log.network_id, slot): stored[f"file keeper {slot}"] for slot in (1, 2)}
-    [history] = Keeper.load(HOST, slots).histories()
+    [history] = LogReplica.load(HOST, slots).histories()
     assert tuple(history.entries) == log.entries
 
 

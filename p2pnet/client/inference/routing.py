@@ -28,7 +28,7 @@ from p2pnet.hops.refusals import Meaning, meaning
 from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.v1 import gossip_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.batching import ALL, Choice
 
 REDIRECTS_MAX = 4
@@ -81,11 +81,11 @@ async def send_to_vnode(
     """
     why = f"{vnode} has moved {REDIRECTS_MAX} times during the request"
     for _ in range(REDIRECTS_MAX):
-        host, epoch = place
+        host, term = place
         if isinstance(request, vnode_pb2.GradientRequest):
-            request.id.epoch = epoch
+            request.id.epoch = term
         else:
-            request.epoch = epoch
+            request.epoch = term
         try:
             with waiting(f"peer {short(host)} to compute an answer"):
                 answer = await session.hop(host, request, payload, timeout_s=timeout_s)
@@ -96,7 +96,7 @@ async def send_to_vnode(
         refusal = answer[0].refusal
         there = (refusal.host or host, refusal.epoch)
         means = meaning(refusal.code)
-        is_news = means is Meaning.ELSEWHERE and refusal.epoch >= epoch and there != place
+        is_news = means is Meaning.ELSEWHERE and refusal.epoch >= term and there != place
         if means is Meaning.AGAIN:
             why = refusal.detail
             await asyncio.sleep(BUSY_PAUSE_S)
@@ -302,8 +302,8 @@ class Passes:
             for member in members
             if member.state not in GONE
         }
-        away = [short(keeper) for keeper in network.keepers if keeper not in there]
-        if host in there or network.state_url or 2 * len(away) < max(1, len(network.keepers)):
+        away = [short(holder) for holder in network.log_replicas if holder not in there]
+        if host in there or network.state_url or 2 * len(away) < max(1, len(network.log_replicas)):
             return ""
         return (
             f"a machine with a part of {network.name} is gone, and nobody can take it over without "
@@ -338,7 +338,7 @@ class Passes:
         if self.graph.experts != TRAIN and loop_time() >= self._looked_at + LOOK_AGAIN_S:
             self._looked_at = loop_time()
             self._served = [
-                _Route(0, dict.fromkeys(self.graph.vnodes(), (peer, SERVED_EPOCH)), served=True)
+                _Route(0, dict.fromkeys(self.graph.vnodes(), (peer, SERVED_TERM)), served=True)
                 for peer in await self._session.who_serves(self._network)
             ]
         return self._served

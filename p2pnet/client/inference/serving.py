@@ -101,11 +101,11 @@ async def serve(
             avoid = {peer: until for peer, until in avoid.items() if until > now()}
             volunteers = [
                 Volunteer(
-                    advert.peer_id,
-                    is_idle=not advert.capabilities.vnodes,
-                    serves=network.network_id in advert.capabilities.serving,
+                    member_record.peer_id,
+                    is_idle=not member_record.capabilities.vnodes,
+                    serves=network.network_id in member_record.capabilities.serving,
                 )
-                for advert in await session.hosting_adverts()
+                for member_record in await session.hosting_member_records()
             ]
             chosen = choose(network.network_id, volunteers, copies, (*own, *avoid))
             await _release(session, network, [peer for peer in asked if peer not in chosen])
@@ -155,7 +155,7 @@ async def ask_to_serve(
 ) -> pnode_pb2.ServeReply:
     """Has a peer answer for a network so long; 0: no longer."""
     request = pnode_pb2.ServeRequest(
-        manifest=network.manifest, lease_s=lease_s, keepers=network.keepers
+        manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas
     )
     try:
         return await session.call(peer, request, timeout_s=CALL_TIMEOUT_S)

@@ -109,7 +109,7 @@ class PartCalls:
         ]
         try:
             places = [await self._place(home) for home in homes]
-            if len({epoch for _, epoch in places}) > 1:
+            if len({term for _, term in places}) > 1:
                 raise NotReached(f"VNodes that take {name} are being moved")
             # A host answers for all of its VNodes, so each is asked once. All places must be of the
             # same epoch; otherwise a consumer's gradient might be missing, or counted twice.

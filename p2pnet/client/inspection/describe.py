@@ -21,22 +21,22 @@ def fields(source: object, names: str) -> dict[str, Any]:
 
 def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     """A member as `p2pnet members --json` prints it."""
-    advert = gossip_pb2.Advert.FromString(row.advert.payload)
-    lent = advert.capabilities
-    authorities = authorities_of(lent.credentials, advert.peer_id, wall_ms())
+    member_record = gossip_pb2.Advert.FromString(row.advert.payload)
+    lent = member_record.capabilities
+    authorities = authorities_of(lent.credentials, member_record.peer_id, wall_ms())
     capabilities = (
         "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
         "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s"
     )
     return {
-        "peer_id": advert.peer_id,
+        "peer_id": member_record.peer_id,
         "state": row.state,
-        "addrs": list(advert.addrs),
+        "addrs": list(member_record.addrs),
         "capabilities": fields(lent, capabilities),
         "trust": "registered" if authorities else "untrusted",
         "authorities": list(authorities),
         "vnodes": lent.vnodes,
-        "grpc": list(advert.grpc_targets),
+        "grpc": list(member_record.grpc_targets),
         "round_trip_s": row.round_trip_s or None,
     }
 
@@ -56,12 +56,12 @@ def status_json(
     graph = graph or CompiledGraph.from_json(reply.graph)
     hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
     standbys: dict[str, list[str]] = {}
-    lanes: dict[str, dict[str, list[int]]] = {}
+    shards: dict[str, dict[str, list[int]]] = {}
     for location in reply.locations:
         if location.standby:
             standbys.setdefault(location.vnode, []).append(location.host)
         if location.lanes:
-            lanes.setdefault(location.vnode, {})[location.host] = list(location.lanes)
+            shards.setdefault(location.vnode, {})[location.host] = list(location.lanes)
     vnodes = []
     for location in reply.locations:
         if location.standby:
@@ -72,7 +72,7 @@ def status_json(
                 "vnode": location.vnode,
                 "peer_id": location.host,
                 "standbys": standbys.get(location.vnode, []),
-                "lanes": lanes.get(location.vnode, {}),
+                "lanes": shards.get(location.vnode, {}),
                 "epoch": location.epoch,
                 "step": health.step if health else reply.committed_step,  # where it begins
                 "instantiated": bool(health and health.instantiated),

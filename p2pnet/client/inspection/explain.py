@@ -65,11 +65,11 @@ def vnode_history(checked: Sequence[Checked], vnode: str) -> list[dict[str, Any]
     """All claims with the VNode's host in each, and all void entries."""
     rows: list[dict[str, Any]] = []
     before: str | None = None
-    epoch = 0
+    term = 0
     for each in checked:
         row = _row(each)
         if row["kind"] == "claim":
-            if row["epoch"] != epoch + 1:
+            if row["epoch"] != term + 1:
                 before = None  # forgotten
             host = placement_of(each.entry.claim).get(vnode)
             rows.append({**row, "host": host, "from": None, "commits": []})
@@ -77,7 +77,7 @@ def vnode_history(checked: Sequence[Checked], vnode: str) -> list[dict[str, Any]
                 continue
             if before is not None and host != before:
                 rows[-1]["from"] = before
-            before, epoch = host, row["epoch"]
+            before, term = host, row["epoch"]
         elif each.void or row["kind"] == "closing":
             rows.append({**row, "host": None, "from": None, "commits": []})
         elif row["kind"] == "commit":
@@ -93,11 +93,11 @@ def network_history(checked: Sequence[Checked], kept: Container[int] = ()) -> li
     """
     rows: list[dict[str, Any]] = []
     before: Mapping[str, str] = {}
-    epoch = 0
+    term = 0
     for each in checked:
         row = _row(each)
         if row["kind"] == "claim":
-            if row["epoch"] != epoch + 1:
+            if row["epoch"] != term + 1:
                 before = {}  # forgotten
             placement = placement_of(each.entry.claim)
             moved = [
@@ -107,7 +107,7 @@ def network_history(checked: Sequence[Checked], kept: Container[int] = ()) -> li
             ]
             row |= {"hosts": list(each.entry.claim.hosts), "moved": moved}
             if not each.void:
-                before, epoch = placement, row["epoch"]
+                before, term = placement, row["epoch"]
                 _undo(rows, each.entry.claim.from_step)
         elif row["kind"] == "commit":
             commit = each.entry.commit
@@ -213,11 +213,11 @@ def _kind(each: Checked) -> str:
 
 def _row(each: Checked) -> dict[str, Any]:
     entry, kind = each.entry, _kind(each)
-    epoch = {"claim": entry.claim.epoch, "commit": entry.commit.epoch}.get(kind)
+    term = {"claim": entry.claim.epoch, "commit": entry.commit.epoch}.get(kind)
     return {
         "slot": entry.slot,
         "kind": kind,
-        "epoch": epoch,
+        "epoch": term,
         "orchestrator": each.signer or (entry.claim.orchestrator if kind == "claim" else None),
         "reason": _reason(entry, kind),
         "signature_ok": bool(each.signer),

@@ -207,7 +207,7 @@ def chrome_trace(timeline: Timeline) -> Record:
     arrows = 0
     for happening, ms in zip(happenings, timeline.times_ms(), strict=True):
         pid, ts = pids[happening.node], ms * 1000
-        network, epoch = _text(happening, "network_id"), _text(happening, "epoch")
+        network, term = _text(happening, "network_id"), _text(happening, "epoch")
         role = (happening.node, network)
         if happening.event in _ENDS_PLACING and role in placing:
             began, since = placing.pop(role)
@@ -224,9 +224,9 @@ def chrome_trace(timeline: Timeline) -> Record:
             continue
         records.append(_moment(happening, pid, ts))
         if happening.event == "claimed":
-            claims[network, epoch] = (happening, ts)
-        elif happening.event == "allocated" and (network, epoch) in claims:
-            cause, when = claims[network, epoch]
+            claims[network, term] = (happening, ts)
+        elif happening.event == "allocated" and (network, term) in claims:
+            cause, when = claims[network, term]
             if when <= ts:  # times are only accurate to within a round trip
                 arrows += 1
                 records.append(_arrow("s", arrows, pids[cause.node], when, "log"))

@@ -68,7 +68,7 @@ class BatchSender:
         self._patience_s = BUSY_S + graph.slow_step_s
         self._decided = 0, 0  # epoch and step
         self._decided_at = 0.0
-        self._epoch = 0
+        self._term = 0
         self._steps: asyncio.Queue[FeedStep] = asyncio.Queue()  # limited by the window
         self._worker: asyncio.Task[None] | None = None
         self._room = asyncio.Semaphore(HOPS_MAX)
@@ -81,16 +81,16 @@ class BatchSender:
 
     def feed(self, out: FeedStep) -> None:
         """Queues a batch; cancels messages that it makes obsolete."""
-        self._note_decision(out.epoch, out.decided_step)
-        if out.epoch != self._epoch:
+        self._note_decision(out.term, out.decided_step)
+        if out.term != self._term:
             self._stop()
-            self._epoch, self._steps = out.epoch, asyncio.Queue()
+            self._term, self._steps = out.term, asyncio.Queue()
         for hop, step in self._hops.items():
             if step <= out.decided_step:
                 hop.cancel()
         if self._held is not None:
             told, _ = self._held
-            if told.epoch != out.epoch or told.step <= out.decided_step:
+            if told.term != out.term or told.step <= out.decided_step:
                 self._drop_held_decision()
         self._steps.put_nowait(out)
         if self._worker is None:
@@ -102,7 +102,7 @@ class BatchSender:
         Only the newest decision is sent. If callers may train the network (`experts: train`), all
         hosts are told at once, since callers may ask for the result next.
         """
-        self._note_decision(decided.epoch, decided.step)
+        self._note_decision(decided.term, decided.step)
         self._drop_held_decision()
         if self._graph.experts == TRAIN:
             self._send_decision_to_all(decided)
@@ -110,9 +110,9 @@ class BatchSender:
         timer = asyncio.get_running_loop().call_later(HOLD_S, self._send_decision_to_all, decided)
         self._held = decided, timer
 
-    def _note_decision(self, epoch: int, step: int) -> None:
-        if (epoch, step) != self._decided:
-            self._decided, self._decided_at = (epoch, step), asyncio.get_running_loop().time()
+    def _note_decision(self, term: int, step: int) -> None:
+        if (term, step) != self._decided:
+            self._decided, self._decided_at = (term, step), asyncio.get_running_loop().time()
 
     def _drop_held_decision(self) -> None:
         if self._held is not None:
@@ -167,8 +167,8 @@ class BatchSender:
         task.add_done_callback(done)
         return task
 
-    def _host(self, out: FeedStep, node: str, lane: int = 0) -> str:
-        return out.lineup.host(self._graph.home(node), lane)
+    def _host(self, out: FeedStep, node: str, shard: int = 0) -> str:
+        return out.lineup.host(self._graph.home(node), shard)
 
     # Batches
 
@@ -183,19 +183,19 @@ class BatchSender:
                 await self._feed_all(out, content)
 
     async def _feed_all(self, out: FeedStep, content: StepBatch) -> None:
-        parts, lanes = split(content, self._graph.micro_batches), self._graph.lanes
-        in_lane = len(parts) // lanes
+        parts, shards = split(content, self._graph.micro_batches), self._graph.lanes
+        in_shard = len(parts) // shards
         # One of each lane at a time, so that all hosts can begin.
-        for place, lane in product(
-            range(in_lane), range(lanes) if out.lanes is None else out.lanes
+        for place, shard in product(
+            range(in_shard), range(shards) if out.shards is None else out.shards
         ):
-            index = lane * in_lane + place
+            index = shard * in_shard + place
             part = parts[index]
             for name, array in (*part.inputs.items(), (TARGET, part.target)):
                 tensor, payload = await self._encode(name, array)
                 for node, slot in self._graph.consumers(name):
                     request = vnode_pb2.TrainRequest(
-                        id=self._id(out, index, out.lineup.attempts[lane]),
+                        id=self._id(out, index, out.lineup.attempts[shard]),
                         vnode=node,
                         direction=vnode_pb2.DIRECTION_FORWARD,
                         source=name,
@@ -205,7 +205,7 @@ class BatchSender:
                         batch_samples=len(content.target),
                         norms=out.norms,
                     )
-                    await self._send(out, self._host(out, node, lane), node, request, payload)
+                    await self._send(out, self._host(out, node, shard), node, request, payload)
 
     async def _feed_parts(self, out: FeedStep, apart: PartsBatch) -> None:
         """Tells every host of the step, and sends the parts' batches to their hosts."""
@@ -228,7 +228,7 @@ class BatchSender:
     def _id(self, out: FeedStep, micro_batch: int = 0, attempt: int = 0) -> vnode_pb2.StepId:
         return vnode_pb2.StepId(
             network_id=self._network.network_id,
-            epoch=out.epoch,
+            epoch=out.term,
             step=out.step,
             micro_batch=micro_batch,
             attempt=attempt,
@@ -287,7 +287,7 @@ class BatchSender:
                 told = self._unsent_decisions[host]
                 request = vnode_pb2.DecidedRequest(
                     network_id=self._network.network_id,
-                    epoch=told.epoch,
+                    epoch=told.term,
                     step=told.step,
                     norms=told.norms,
                 )
@@ -318,8 +318,8 @@ class BatchSender:
             LocalError: the local node has stopped.
         """
 
-        def failed(reason: str, newer_epoch: int = 0) -> None:
-            self._on_failed(FeedFailed(out.epoch, step, host, reason, newer_epoch))
+        def failed(reason: str, newer_term: int = 0) -> None:
+            self._on_failed(FeedFailed(out.term, step, host, reason, newer_term))
 
         loop = asyncio.get_running_loop()
         began, backoff = loop.time(), Backoff(BUSY_PAUSE_S, BUSY_PAUSE_MAX_S)

@@ -26,7 +26,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
@@ -191,7 +191,7 @@ class TrainingCore:
                 self._norms_kept = min(event.norms, NORMS_MAX)
                 self._keeps_more = event.keeps_more
                 self._usual_stall_s = self._stall_s = STALL_S + event.slow_step_s
-                self._lineup = Lineup(event.lanes, self._lineup.copies)
+                self._lineup = Lineup(event.shards, self._lineup.copies)
             case ev.BatchGiven():
                 assert self._started
                 assert not self.full
@@ -206,10 +206,10 @@ class TrainingCore:
                     self._repeat_end()
             case ev.FeedFailed() if event.host in self._lineup.gone:
                 pass  # others have its lanes
-            case ev.FeedFailed() if event.epoch == link.epoch and self._is_out(event.step):
+            case ev.FeedFailed() if event.term == link.term and self._is_out(event.step):
                 self._report_failure(event.step, event.host, event.reason)
-                if event.newer_epoch > link.epoch:
-                    link.newer_epoch_seen(now)
+                if event.newer_term > link.term:
+                    link.newer_term_seen(now)
             case _:
                 pass  # late, or a Tick
         if not link.ready:
@@ -263,7 +263,7 @@ class TrainingCore:
 
         That step is committed, or a later one that all VNodes still have (`live_step`).
         """
-        epoch, why, step = self._link.epoch, self._link.why, max(ready.step, ready.live_step)
+        term, why, step = self._link.term, self._link.why, max(ready.step, ready.live_step)
         if not self._link.accept(ready.epoch, now):
             return
         if not self._started:
@@ -271,7 +271,7 @@ class TrainingCore:
             self._sure = self._committed = self._fed = self._last = step
             self._results.start_after(step)
             self._emit(ev.Started(step, ready.graph))
-        elif ready.epoch > epoch and not self._recovery_reported:
+        elif ready.epoch > term and not self._recovery_reported:
             self._recovery_began(why)
         if step < self._sure:
             raise RolledBackError(
@@ -288,7 +288,7 @@ class TrainingCore:
         copies: dict[str, tuple[str, ...]] = {}
         for location in sorted(ready.locations, key=lambda location: location.standby):
             copies[location.vnode] = (*copies.get(location.vnode, ()), location.host)
-        self._lineup = Lineup(self._lineup.lanes, copies)
+        self._lineup = Lineup(self._lineup.shards, copies)
         self._recovery_reported = False
         self._decided = self._out = self._sent_decision = step
         self._norms = tuple(ready.norms[-NORMS_MAX:])
@@ -297,7 +297,7 @@ class TrainingCore:
 
     def _step_decided(self, decided: pb.StepDecided, now: float) -> None:
         step = decided.step
-        if not self._link.ready or decided.epoch != self._link.epoch:
+        if not self._link.ready or decided.epoch != self._link.term:
             return
         result = ev.StepResult(step, decided.loss, decided.correct, decided.samples)
         if step <= self._decided:  # a repeated decision
@@ -387,7 +387,7 @@ class TrainingCore:
 
     def _feed(self, now: float) -> None:
         """Sends as many steps as allowed, with the last decision, or only the decision."""
-        epoch, decided = self._link.epoch, self._decided
+        term, decided = self._link.term, self._decided
         if self._out == decided:
             self._since = now
         while self._out < min(self._last, decided + self._window):
@@ -397,7 +397,7 @@ class TrainingCore:
             self._emit(self._step(self._out))
         if self._sent_decision < decided:
             self._sent_decision = decided
-            self._emit(ev.SendDecision(epoch, decided, self._lineup, self._norms))
+            self._emit(ev.SendDecision(term, decided, self._lineup, self._norms))
 
     def _feed_moved(self, moved: pnode_pb2.LanesMoved) -> None:
         """Sends what undecided steps have of lanes that other hosts compute now."""
@@ -406,13 +406,13 @@ class TrainingCore:
             return
         self._lineup = before.after(moved)
         both = enumerate(zip(self._lineup.attempts, before.attempts, strict=True))
-        lanes = tuple(lane for lane, (attempt, earlier) in both if attempt != earlier)
+        shards = tuple(shard for shard, (attempt, earlier) in both if attempt != earlier)
         for step in range(self._decided + 1, self._out + 1):
-            self._emit(self._step(step, lanes))
+            self._emit(self._step(step, shards))
 
-    def _step(self, step: int, lanes: tuple[int, ...] | None = None) -> ev.FeedStep:
-        epoch, batch, decided = self._link.epoch, self._held[step], self._decided
-        return ev.FeedStep(epoch, step, batch, self._lineup, decided, self._norms, lanes)
+    def _step(self, step: int, shards: tuple[int, ...] | None = None) -> ev.FeedStep:
+        term, batch, decided = self._link.term, self._held[step], self._decided
+        return ev.FeedStep(term, step, batch, self._lineup, decided, self._norms, shards)
 
     def _pause(self, now: float) -> None:
         """Ends the run at the orchestrator, which commits everything, before starting another."""
@@ -435,7 +435,7 @@ class TrainingCore:
 
     def _report_failure(self, step: int, host: str, reason: str) -> None:
         failed = pb.TrainFailed(
-            epoch=self._link.epoch, step=step, host=host, reason=reason[:REASON_CHARS_MAX]
+            epoch=self._link.term, step=step, host=host, reason=reason[:REASON_CHARS_MAX]
         )
         self._emit(ev.Send(self._link.stream, pb.TrainCommand(failed=failed)))
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import P2PNetError
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.v1 import orchestrator_pb2
 
 
@@ -45,7 +45,7 @@ class OrchestratorFound:
     """The network's orchestrator, and its epoch as far as known. Also starts a run."""
 
     peer: str
-    epoch: int
+    term: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,7 @@ class Pace:
 
     window: int
     norms: int
-    lanes: int = 1
+    shards: int = 1
     slow_step_s: int = 0
     keeps_more: bool = False
 
@@ -115,11 +115,11 @@ class FeedFailed:
     `newer_epoch`: the newer epoch that the host knows, or 0.
     """
 
-    epoch: int
+    term: int
     step: int
     host: str
     reason: str
-    newer_epoch: int = 0
+    newer_term: int = 0
 
 
 Event = (
@@ -171,20 +171,20 @@ class FeedStep:
     they have moved since.
     """
 
-    epoch: int
+    term: int
     step: int
     batch: Batch
     lineup: Lineup
     decided_step: int
     norms: tuple[float, ...] = ()
-    lanes: tuple[int, ...] | None = None
+    shards: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class SendDecision:
     """Tell a decision to the hosts that take inputs, since no batch is sent to them now."""
 
-    epoch: int
+    term: int
     step: int
     lineup: Lineup
     norms: tuple[float, ...] = ()
@@ -194,7 +194,7 @@ class SendDecision:
 class SendDigests:
     """Tell the orchestrator the digests of a step's batch, which is being checked."""
 
-    epoch: int
+    term: int
     step: int
     batch: Batch
 

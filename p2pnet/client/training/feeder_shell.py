@@ -113,7 +113,7 @@ class TrainingRun:
         self._wait = Wait(f"the training of {network.name}", explain=self._why_waiting)
         self._wait.restart()
         newest = session.newest(network)
-        self._driver.feed(ev.OrchestratorFound(newest.orchestrator, newest.epoch))
+        self._driver.feed(ev.OrchestratorFound(newest.orchestrator, newest.term))
 
     async def start(self) -> CompiledGraph:
         """Waits until the network is ready to be trained; returns its graph."""
@@ -311,7 +311,7 @@ class TrainingRun:
         if isinstance(content, StepBatch) and self._graph is not None:
             found = await asyncio.to_thread(digests, self._graph, content)
             count = answers(content.target)
-            fed = pb.TrainFed(epoch=effect.epoch, step=effect.step, digests=found, answers=count)
+            fed = pb.TrainFed(epoch=effect.term, step=effect.step, digests=found, answers=count)
             commands.put_nowait(pb.TrainCommand(fed=fed))
 
     # The stream to the orchestrator
@@ -359,7 +359,7 @@ class TrainingRun:
         except P2PNetError as error:  # the local node has stopped
             self._end(error)
         else:
-            self._driver.feed(ev.OrchestratorFound(found.orchestrator, found.epoch))
+            self._driver.feed(ev.OrchestratorFound(found.orchestrator, found.term))
 
 
 # Epochs

@@ -228,7 +228,7 @@ async def _in_rounds(
     session: Session, network: NetworkInfo, course: Course
 ) -> tuple[int, orchestrator_pb2.TrainDone]:
     """Has peers train apart until then, and likely some steps more; see
-    `p2pnet.features.diloco.round`.
+    `p2pnet.features.diloco.rounds`.
     """
     status = await session.status(network)
     after = int(course.begin.after_step)

@@ -40,7 +40,7 @@ class OrchestratorLink:
         self.stream = 0  # the number of the last stream; 0: none yet
         self.up = False  # a stream is open, or being opened
         self.ready = False  # the orchestrator accepts batches
-        self.epoch = 0  # of the last `ready`
+        self.term = 0  # of the last `ready`
         self.why = ""  # the last failure: why the run is waiting
         self._name = name
         self._floor = 0  # orchestrators with an older epoch are ignored
@@ -60,15 +60,15 @@ class OrchestratorLink:
     def found(self, found: ev.OrchestratorFound, now: float) -> None:
         """Handles an answer to `FindOrchestrator`, or the start of the run."""
         self._finding = False
-        newer = found.epoch > max(self.epoch, self._floor - 1)
+        newer = found.term > max(self.term, self._floor - 1)
         # The record of our present orchestrator may be older than its last claim.
-        same = found.peer == self.peer and self._floor <= self.epoch
+        same = found.peer == self.peer and self._floor <= self.term
         if self.up and found.peer != self.peer and newer:
             self.close_stream("the network has another orchestrator now", now)
             self._open(found.peer, now)
         elif self.up:
             self._find_at = now + SILENT_S
-        elif same or newer or found.epoch >= self._floor:
+        elif same or newer or found.term >= self._floor:
             self._is_redirected = False
             self._open(found.peer, now)
         else:
@@ -94,12 +94,12 @@ class OrchestratorLink:
         self.opened(now)
         self._has_answered, self._answered_at = True, now
 
-    def accept(self, epoch: int, now: float) -> bool:
+    def accept(self, term: int, now: float) -> bool:
         """Notes that the orchestrator is ready; if its epoch is old, hangs up and returns False."""
-        if epoch < self._floor:
+        if term < self._floor:
             self.close_stream(f"{short(self.peer)} is still at an older claim", now)
             return False
-        self.epoch = self._floor = epoch
+        self.term = self._floor = term
         self.ready = True
         if self._wait_reported:
             self._emit(
@@ -128,10 +128,10 @@ class OrchestratorLink:
 
     def superseded(self) -> None:
         """Notes that a newer claim has replaced our orchestrator's."""
-        if self.epoch:
-            self._floor = self.epoch + 1
+        if self.term:
+            self._floor = self.term + 1
 
-    def newer_epoch_seen(self, now: float) -> None:
+    def newer_term_seen(self, now: float) -> None:
         """A host says that there is a newer epoch: looks for the orchestrator."""
         if self._asked_at is None or now >= self._asked_at + RETRY_MAX_S:
             self._find_at = now
@@ -190,7 +190,7 @@ class OrchestratorLink:
 
     @property
     def _limit_s(self) -> float:
-        return ORCHESTRATOR_GONE_S if self.epoch else BEGIN_S
+        return ORCHESTRATOR_GONE_S if self.term else BEGIN_S
 
     def _gone_at(self) -> float | None:
         """When to give up; None while the orchestrator has sent anything on the open stream."""

@@ -127,8 +127,8 @@ class Liar(StageRunner):
 
     def _share(self, step: int, vnode: str, held: Held) -> None:
         if (how := self._spoils(HELD, step)) is not None:
-            for place, lane_sum in held.sums.items():
-                for number, tensor in enumerate(lane_sum.total):
+            for place, shard_sum in held.sums.items():
+                for number, tensor in enumerate(shard_sum.total):
                     right = to_array(tensor).copy()
                     to_array(tensor)[...] = self._spoil(how, (vnode, place, number), right)
         super()._share(step, vnode, held)

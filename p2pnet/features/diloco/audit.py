@@ -15,7 +15,7 @@ from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError
-from p2pnet.features.diloco import outer_step, round
+from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.inner_loop import Start, TrainsAlone
 from p2pnet.features.diloco.shard_data import SHARD_BYTES_MAX, Data, select_shard
 from p2pnet.features.verification.audit import (
@@ -107,7 +107,7 @@ async def _read(session: Session, network: NetworkInfo) -> tuple[list[Commit], d
             starts[step] = {}
         if history.job is not None:
             begun = history.terms, history.job.begin.dataset
-            starts[step][round.base_in(history, last)] = begun
+            starts[step][rounds.base_in(history, last)] = begun
     return commits, dict(starts)
 
 
@@ -124,7 +124,7 @@ async def _units(
         raise NotFoundError(f"the log does not name what peers have trained for step {commit.step}")
     signed = await session.fetch(commit.log.journal, network.state_url)
     journal = orchestrator_pb2.StepJournal.FromString(signed)
-    return dict(round.open_unit(it, network.network_id, starts) for it in journal.units)
+    return dict(rounds.open_unit(it, network.network_id, starts) for it in journal.units)
 
 
 async def _shard(

@@ -3,7 +3,7 @@
 A part of `Conductor`. Whoever has room takes part, from the next round on: it is asked again and
 again, first to get ready, then for its part of the round, and at the end to make the next states of
 all updates that count. `Round` decides which these are, and `CheckedRounds` who repeats others'
-work, which may go on while the next round is trained. See `p2pnet.features.diloco.round`.
+work, which may go on while the next round is trained. See `p2pnet.features.diloco.rounds`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import cast
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
-from p2pnet.features.diloco import round
+from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.participants import Trainer, Trainers
 from p2pnet.features.diloco.verified_rounds import CheckedRounds, Found, Made
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
@@ -61,7 +61,7 @@ class TrainingRounds:
         self._decided = decided
         self._checks = checks
         self._trainers = Trainers(network)
-        self._round: round.Round | None = None
+        self._round: rounds.Round | None = None
         self._base = b""
         self._after = self._steps = 0  # the commit that the round begins with, and its length
         self._made: dict[str, common_pb2.Signed] = {}  # units, by peer
@@ -160,9 +160,9 @@ class TrainingRounds:
             assert self._round is not None
             for peer in self._round.peers:
                 if peer not in network.hosts.alive:
-                    self._tell(round.Failed(peer, "has left, or has failed"))
+                    self._tell(rounds.Failed(peer, "has left, or has failed"))
                 elif not network.hosts.may_host(peer, now):  # it is not asked, so it has no vote
-                    self._tell(round.Failed(peer, "is leaving, or is excluded"))
+                    self._tell(rounds.Failed(peer, "is leaving, or is excluded"))
             self._tell(Tick())
         if self._commits.busy:
             return  # it is over, and will be committed
@@ -179,7 +179,7 @@ class TrainingRounds:
             it = self._trainers.by_peer.setdefault(peer, Trainer(heard_at=now))
             if it.asked or now < it.at:
                 continue
-            if network.hosts.may_host(peer, now) and (it.ready or count < round.TRAINERS_MAX):
+            if network.hosts.may_host(peer, now) and (it.ready or count < rounds.TRAINERS_MAX):
                 count += not it.ready
                 self._ask(peer, it)
             else:
@@ -188,7 +188,7 @@ class TrainingRounds:
     def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
         """A peer says how far it is, or why it takes no part."""
         if isinstance(event.asked.request, vnode_pb2.LoadRequest):
-            is_now = event.asked.request.epoch == self._network.epoch
+            is_now = event.asked.request.epoch == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # it begins anew from the commit
                 self._network.trouble(event.reason, event.asked.host)
             return
@@ -205,7 +205,7 @@ class TrainingRounds:
             else:
                 self._trainers.refused(host, event.code, event.reason, int(asked.after_step))
                 if is_now:
-                    self._tell(round.Failed(host, event.reason))
+                    self._tell(rounds.Failed(host, event.reason))
                 if error := self._trainers.final_error():
                     self._network.tell_feeder(refused(BAD_REQUEST, error))
             self.tick()
@@ -228,7 +228,7 @@ class TrainingRounds:
 
     @property
     def _is_under_way(self) -> bool:
-        return self._round is not None and self._round.phase is not round.Phase.OVER
+        return self._round is not None and self._round.phase is not rounds.Phase.OVER
 
     def _begin(self) -> None:
         """Begins a round once all that could take part are ready, or have had the time."""
@@ -247,14 +247,14 @@ class TrainingRounds:
         graph, self._after = network.graph, network.committed_step
         self._steps = min(graph.rounds, job.last_step - self._after)
         assert network.history.commit is not None
-        self._base = round.base_in(network.history, network.history.commit)
+        self._base = rounds.base_in(network.history, network.history.commit)
         self._units = ()
         self._made.clear()
         # Also who still gets ready: otherwise the quickest to get ready would be the majority.
         willing = [peer for peer, trainer in self._trainers.present().items() if trainer.invited]
         idle = [peer for peer in willing if peer not in shares]
         verified = self._checks is not None
-        self._round = round.Round(shares, now, network.key.peer_id, idle, verified)
+        self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
         self._began = now
         for peer in self._round.peers:
             self._trainers.by_peer[peer].states, self._trainers.by_peer[peer].at = None, now
@@ -270,7 +270,7 @@ class TrainingRounds:
             if it.ready and not self._repeats(peer)
         ]
         speeds = {peer: self._trainers.speeds.get(peer, 0.0) for peer in ready}
-        return round.divided(network.job.begin.batch_size, speeds, network.graph.micro_batches)
+        return rounds.divided(network.job.begin.batch_size, speeds, network.graph.micro_batches)
 
     @property
     def _goes_on(self) -> bool:
@@ -289,7 +289,7 @@ class TrainingRounds:
             case = self._checks.asked(peer, network.now)
         request = pnode_pb2.RoundRequest(
             manifest=network.manifest,
-            keepers=network.history.keepers,
+            keepers=network.history.log_replicas,
             after_step=self._after if takes_part or not self._wanted else network.committed_step,
             steps=self._steps if takes_part else 0,
             samples=part.samples if part else 0,
@@ -310,21 +310,21 @@ class TrainingRounds:
         if asked.over and list(asked.units) == list(self._units) and _has_folded(reply):
             it.states = dict(reply.states)
             digest = _digest(it.states) if it.states else b""
-            told = round.Folded(host, digest, tuple(reply.missing), tuple(reply.invalid))
+            told = rounds.Folded(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._tell(told)
         elif not asked.samples:
             return
         elif reply.HasField("unit") and host not in self._made:
             try:
-                peer, unit = round.open_unit(reply.unit, network.network_id, (self._base,))
+                peer, unit = rounds.open_unit(reply.unit, network.network_id, (self._base,))
             except RemoteError as error:
-                self._tell(round.Failed(host, str(error)))
+                self._tell(rounds.Failed(host, str(error)))
                 return
             assert self._round is not None
             is_its_own = (peer, unit.steps) == (host, self._steps)
             # An orchestrator before this one may have asked for fewer samples.
             if not is_its_own or unit.samples > self._round.parts[host].samples:
-                self._tell(round.Failed(host, "it shows something else than its part"))
+                self._tell(rounds.Failed(host, "it shows something else than its part"))
                 return
             self._made[host], count = reply.unit, int(unit.samples * unit.steps)
             seconds = self._trainers.trained(host, count, reply.seconds, network.now - self._began)
@@ -332,9 +332,9 @@ class TrainingRounds:
             waits = self._checks is not None and self._checks.made(
                 made, self._after, seconds, self._trainers.verifiers()
             )
-            self._tell(round.Finished(host, count, waits))
+            self._tell(rounds.Finished(host, count, waits))
         elif host not in self._made:
-            self._tell(round.Working(host, min(reply.steps, self._steps)))
+            self._tell(rounds.Working(host, min(reply.steps, self._steps)))
 
     # Checks
 
@@ -360,7 +360,7 @@ class TrainingRounds:
             return
         first = pnode_pb2.Unit.FromString(asked.repeat.payload)
         try:
-            peer, unit = round.open_unit(
+            peer, unit = rounds.open_unit(
                 reply.repeated, self._network.network_id, (first.base,), case.made.peer
             )
         except RemoteError as error:
@@ -379,28 +379,28 @@ class TrainingRounds:
         for peer, why in left_out.items():
             is_now = self._is_under_way and (found.after == self._after or peer in found.liars)
             if is_now and self._round is not None and peer in self._round.parts:
-                self._tell(round.Checked(peer, why))
+                self._tell(rounds.Checked(peer, why))
         if self._is_under_way and self._round is not None and self._checks is not None:
             for peer, part in self._round.parts.items():
                 if part.unsure and not self._checks.awaits(peer, self._after):
-                    self._tell(round.Checked(peer))
+                    self._tell(rounds.Checked(peer))
         for peer, units in found.liars.items():
             if peer not in network.hosts.condemned:
                 network.condemn(log_pb2.Verdict(host=peer, step=found.after, units=units))
 
-    def _tell(self, event: round.Event) -> None:
+    def _tell(self, event: rounds.Event) -> None:
         assert self._round is not None
         now = self._network.now
         for effect in self._round.handle(event, now):
             match effect:
-                case round.Fold(peers):
+                case rounds.Fold(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
                     for peer in self._round.peers:
                         if peer in self._trainers.by_peer:
                             self._trainers.by_peer[peer].at = now
-                case round.Commit(holders):
+                case rounds.Commit(holders):
                     self._commit(holders)
-                case round.GiveUp(why):
+                case rounds.GiveUp(why):
                     self._over(why)
                     self._waits_until = now + RETRY_S
 
@@ -437,7 +437,7 @@ class TrainingRounds:
         for host, vnodes in by_host(first).items():
             request = vnode_pb2.LoadRequest(
                 network_id=network.network_id,
-                epoch=network.epoch,
+                epoch=network.term,
                 step=network.committed_step,
                 states={vnode: network.states[vnode] for vnode in vnodes},
             )

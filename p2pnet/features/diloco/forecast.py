@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from p2pnet.features.diloco import round as rounds
+from p2pnet.features.diloco import rounds
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.orchestrator.placement.cost_model import (
     UNMEASURED_BYTES_PER_S,

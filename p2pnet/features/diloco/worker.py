@@ -26,8 +26,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.features.diloco import outer_step
-from p2pnet.features.diloco import round as rounds
+from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.inner_loop import Start, TrainsAlone
 from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of
 from p2pnet.features.diloco.worker_state import FETCHED_AT_ONCE, Begun, Part, Trained
@@ -39,7 +38,7 @@ from p2pnet.log.network_log import open_log
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.keyspace import dataset_key
 from p2pnet.records.manifest import network_id_of
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
@@ -66,7 +65,7 @@ class Trainer:
     def __init__(
         self,
         swarm: Peers,
-        blobs: BlobKeeper,
+        blobs: BlobService,
         limits: Limits,
         compute: ComputeThread,
         memory: Reservations,
@@ -110,7 +109,9 @@ class Trainer:
             if len(self._trained) >= NETWORKS_MAX and not self._end_idlest():
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
-            log = open_log(self._swarm, network_id, request.manifest, keepers=request.keepers[:16])
+            log = open_log(
+                self._swarm, network_id, request.manifest, log_replicas=request.keepers[:16]
+            )
             alone = TrainsAlone(self._compute, self._faults.make_runner)
             it = self._trained[network_id] = Trained(log, alone)
         if caller != it.caller:

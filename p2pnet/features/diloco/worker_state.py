@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pnet.base import keys
 from p2pnet.errors import RefusedError
-from p2pnet.features.diloco import round
+from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.inner_loop import Data, Start, TrainsAlone
 from p2pnet.log.network_log import Log
 from p2pnet.records.datasets import OpenDataset
@@ -31,7 +31,7 @@ class Begun:
     @property
     def base(self) -> bytes:
         """What names it."""
-        return round.base_of(self.start.step, self.refs, self.told)
+        return rounds.base_of(self.start.step, self.refs, self.told)
 
     def then(self, step: int, states: Mapping[str, bytes]) -> Begun:
         """What the next round begins with, if nobody says anything else. Slow."""

@@ -44,7 +44,7 @@ _FILE_BYTES_MAX = SIGNED_BYTES_MAX + HEAD_BYTES
 logger = logging.getLogger(__name__)
 
 
-class ListKeeper:
+class ListStoreShell:
     """Stores `lists`. Files: `<directory>/<service id>` has the newest list of a service.
 
     Older ones that count as well are in `<service id>.1` and so on. Runs on trio.
@@ -118,7 +118,7 @@ class ListKeeper:
             ranks, known = of_copy, copy
         body = known.signed.SerializeToString(deterministic=True)
         return self._records.sign(
-            key, SERVICE, epoch=ranks[key], ttl_s=ttl_s, now_ms=self._wall_ms(), body=body
+            key, SERVICE, term=ranks[key], ttl_s=ttl_s, now_ms=self._wall_ms(), body=body
         )
 
     # In the DHT

@@ -21,7 +21,7 @@ from p2pnet.features.sim.nodes.dht_node import RECORD_PROTOCOL, DhtNode
 from p2pnet.features.sim.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import OpenAdvert, Versions, build_accusation
+from p2pnet.gossip.statements import MemberRecord, Versions, build_accusation
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
 from p2pnet.v1 import gossip_pb2, records_pb2
@@ -107,14 +107,16 @@ class FalseAccuser(Liar):
     as they would be ignored otherwise.
     """
 
-    def __init__(self, machine: Machine, advert: OpenAdvert) -> None:
+    def __init__(self, machine: Machine, member_record: MemberRecord) -> None:
         super().__init__(machine, GOSSIP_PROTOCOL)
-        self.advert = advert
+        self.member_record = member_record
 
     def serve(self, peer_id: str, payload: object) -> object:
         """See `Program`."""
         self.asked += 1
-        return write_message(Kinds.KIND_PROBE_ACK, Versions(), adverts=[self.advert.raw])
+        return write_message(
+            Kinds.KIND_PROBE_ACK, Versions(), member_records=[self.member_record.raw]
+        )
 
     def tell(self, to: Sequence[Machine], message: bytes) -> None:
         """Sends gossip to machines whose addresses it knows."""
@@ -137,7 +139,7 @@ class FalseAccuser(Liar):
         news = write_message(
             Kinds.KIND_NEWS,
             Versions(),
-            adverts=[self.advert.raw],
+            member_records=[self.member_record.raw],
             accusations=[accusation.raw],
         )
         self.tell(to, news)
@@ -194,9 +196,9 @@ class ForgingMember(GossipNode):
             return reply
         message = gossip_pb2.GossipMessage.FromString(reply)
         for signed in message.adverts:
-            advert = gossip_pb2.Advert.FromString(signed.payload)
-            advert.incarnation += 1
-            signed.payload = advert.SerializeToString(deterministic=True)
+            member_record = gossip_pb2.Advert.FromString(signed.payload)
+            member_record.incarnation += 1
+            signed.payload = member_record.SerializeToString(deterministic=True)
         return message.SerializeToString()
 
 

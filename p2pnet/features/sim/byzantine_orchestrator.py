@@ -16,7 +16,7 @@ from p2pnet.base.keys import LOG_ENTRY, sha256
 from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.nodes.pnode import Process
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.shards import copies_of
+from p2pnet.graph.data_parallel import copies_of
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.log.replication.quorum import majority, prove
@@ -66,7 +66,7 @@ class Villain:
             return
         for entry in history.entries:
             self._saw(entry)
-        if history.epoch and history.closing is None:
+        if history.term and history.closing is None:
             await what(history)
 
     async def _host_undecided(self, history: History) -> None:
@@ -98,7 +98,7 @@ class Villain:
         mine = history.orchestrator == self._node.machine.peer_id
         if mine:
             entry.commit.epoch = max(1, entry.commit.epoch - 1)
-        if entry.commit.epoch < history.epoch or not mine:
+        if entry.commit.epoch < history.term or not mine:
             await self._propose(history, entry)
 
     async def _claim_ahead(self, history: History) -> None:
@@ -119,26 +119,26 @@ class Villain:
             "slot": history.next_slot,
             "ballot": ballot,
         }
-        keepers, promised, votes = history.keepers, 0, dict[str, bytes]()
-        for keeper in keepers:
+        log_replicas, promised, votes = history.log_replicas, 0, dict[str, bytes]()
+        for log_replica in log_replicas:
             prepare = log_pb2.PrepareRequest(**slot)
-            answer = await self._call(keeper, prepare)
+            answer = await self._call(log_replica, prepare)
             if answer is not None and answer.promised and not answer.HasField("accepted"):
                 promised += 1
-        if promised < majority(keepers):
+        if promised < majority(log_replicas):
             return
-        for keeper in keepers:
+        for log_replica in log_replicas:
             accept = log_pb2.AcceptRequest(**slot, entry=signed)
-            vote = await self._call(keeper, accept)
+            vote = await self._call(log_replica, accept)
             if vote is not None and vote.accepted:
-                votes[keeper] = vote.vote
-        if len(votes) < majority(keepers):
+                votes[log_replica] = vote.vote
+        if len(votes) < majority(log_replicas):
             return
         learn = log_pb2.LearnRequest(
             network_id=history.network_id, entries=[signed], proofs=[prove(ballot, votes)]
         )
-        for keeper in keepers:
-            await self._call(keeper, learn)
+        for log_replica in log_replicas:
+            await self._call(log_replica, learn)
 
     async def _call(self, peer: str, request: Asks[M]) -> M | None:
         try:

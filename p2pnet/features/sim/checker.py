@@ -45,7 +45,7 @@ class Accepted:
     """`host` has signed that it hosts a VNode."""
 
     vnode: str
-    epoch: int
+    term: int
     claimant: str
     host: str
 
@@ -170,7 +170,7 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
                 )
             )
     slots: list[_Slot] = []
-    epoch, claimant, previous, closed = 0, "", b"", False
+    term, claimant, previous, closed = 0, "", b"", False
     for number in range(1, len(first) + 1):
         if number not in first:
             found.append(
@@ -187,26 +187,26 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
         if entry.previous != previous or entry.network_id != recording.network_id:
             found.append(Violation("a chain", f"slot {number} does not follow the entry before it"))
         previous = keys.sha256(signed.payload)
-        why = _why_void(entry, signer, epoch, claimant, closed=closed)
+        why = _why_void(entry, signer, term, claimant, closed=closed)
         if not why and entry.WhichOneof("what") == "claim":
-            epoch, claimant = entry.claim.epoch, signer
+            term, claimant = entry.claim.epoch, signer
         closed = closed or (not why and entry.WhichOneof("what") == "closing")
         slots.append(_Slot(signed, entry, signer, why))
     return slots, found
 
 
 def _why_void(
-    entry: log_pb2.LogEntry, signer: str, epoch: int, claimant: str, *, closed: bool
+    entry: log_pb2.LogEntry, signer: str, term: int, claimant: str, *, closed: bool
 ) -> str:
     what = entry.WhichOneof("what")
     if closed:
         return "its owner had closed the network"
-    if what == "claim" and entry.claim.epoch != epoch + 1:
-        return f"the epoch before it is {epoch}"
+    if what == "claim" and entry.claim.epoch != term + 1:
+        return f"the epoch before it is {term}"
     if what == "claim" and entry.claim.orchestrator != signer:
         return "somebody else signed it"
-    if what == "commit" and (entry.commit.epoch, signer) != (epoch, claimant):
-        return f"the last claim is of epoch {epoch} and by {short(claimant)}"
+    if what == "commit" and (entry.commit.epoch, signer) != (term, claimant):
+        return f"the last claim is of epoch {term} and by {short(claimant)}"
     return ""
 
 
@@ -303,18 +303,18 @@ def _accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Iterator[
     }
     hosts: dict[tuple[str, int, str], Accepted] = {}
     for one in accepted:
-        other = hosts.setdefault((one.vnode, one.epoch, one.claimant), one)
+        other = hosts.setdefault((one.vnode, one.term, one.claimant), one)
         if other.host != one.host:
             yield Violation(
                 "one host a claim",
-                f"two hosts accepted {one.vnode} under epoch {one.epoch} of {short(one.claimant)}",
+                f"two hosts accepted {one.vnode} under epoch {one.term} of {short(one.claimant)}",
                 (short(other.host), short(one.host)),
             )
-        claim = claims.get((one.epoch, one.claimant))
+        claim = claims.get((one.term, one.claimant))
         if claim is None:
             yield Violation(
                 "no host without a claim",
-                f"{short(one.host)} accepted {one.vnode} under epoch {one.epoch} of "
+                f"{short(one.host)} accepted {one.vnode} under epoch {one.term} of "
                 f"{short(one.claimant)}, which the log does not have",
             )
         elif claim.placement and (
@@ -323,7 +323,7 @@ def _accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Iterator[
             yield Violation(
                 "the host that the claim names",
                 f"{short(one.host)} accepted {one.vnode}, which the claim of epoch "
-                f"{one.epoch} gives to another",
+                f"{one.term} gives to another",
             )
 
 

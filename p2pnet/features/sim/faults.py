@@ -16,7 +16,7 @@ from p2pnet.features.sim.environment.world import World
 _CLOCK_OFFSET_S = 3000.0  # two such clocks are apart by less than records allow
 _DRIFT = 0.02
 _PAUSE_S_MAX = 8.0
-_CUT_S_MAX = 8.0
+_SNAPSHOT_S_MAX = 8.0
 
 
 def any_links(rng: random.Random) -> Links:
@@ -161,4 +161,4 @@ class Faults:
         return f"set the wall clock of {machine.number}"
 
     def _lasts_s(self) -> float:
-        return self._rng.uniform(0.5, _CUT_S_MAX)
+        return self._rng.uniform(0.5, _SNAPSHOT_S_MAX)

@@ -79,9 +79,9 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
             reply = await session.call(peer_id, request, timeout_s=timeout_s)
         except P2PNetError:
             return None
-        vnodes, epoch = job.graph.vnodes(), int(reply.epoch)
+        vnodes, term = job.graph.vnodes(), int(reply.epoch)
         info = NetworkInfo(
-            network_id, job.graph.name, peer_id, vnodes, epoch, "", manifest=job.manifest
+            network_id, job.graph.name, peer_id, vnodes, term, "", manifest=job.manifest
         )
         return None if reply.HasField("refusal") else info
 

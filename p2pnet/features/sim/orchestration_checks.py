@@ -57,7 +57,7 @@ class Drill:
         me, now = machine.peer_id, self.world.now
         for job in self.swarm.jobs.values():
             found = self.swarm.conductors(job)
-            newest = max(found, key=lambda machine: found[machine].epoch, default=None)
+            newest = max(found, key=lambda machine: found[machine].term, default=None)
             if newest is None or job.done:
                 continue
             for vnode, host in found[newest].placement.items():
@@ -107,7 +107,7 @@ class Drill:
                 if at[0] == network_id and placement.get(at[1]) != who:
                     del self._homeless[at]
                     self.relocation_s.append(now - since)
-        elif event == "committed" and network.epoch:
+        elif event == "committed" and network.term:
             self.committed.append((now, machine.number, int(str(fields["step"]))))
 
     # The report

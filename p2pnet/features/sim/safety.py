@@ -36,7 +36,7 @@ def _manifest(seed: bytes, name: str) -> common_pb2.Signed:
 
 
 def network_record(
-    author: Machine, name: str, *, epoch: int, sequence: int = 1, ttl_s: int = 60
+    author: Machine, name: str, *, term: int, sequence: int = 1, ttl_s: int = 60
 ) -> common_pb2.Signed:
     """A machine's record of a network with that name, dated by the machine's clock."""
     manifest = _manifest(author.key.seed, name)
@@ -44,7 +44,7 @@ def network_record(
         network_id=network_id_of(manifest),
         name=name,
         manifest=manifest,
-        epoch=epoch,
+        epoch=term,
         orchestrator=author.peer_id,
         vnodes=["fc1"],
         state_url="peers:",
@@ -53,7 +53,7 @@ def network_record(
         author.key,
         name_key(name),
         NETWORK,
-        epoch=epoch,
+        term=term,
         sequence=sequence,
         ttl_s=ttl_s,
         issued_at_ms=author.wall_ms,
@@ -116,22 +116,22 @@ class MembershipSafety:
         """A new process has signed its first advert."""
         own = peer.gossip.core.member(peer.peer_id)
         if own is not None:
-            self._signed[own.advert.signed.payload] = None
+            self._signed[own.member_record.signed.payload] = None
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
-        advert = change.advert
+        member_record = change.member_record
         if change.peer_id == node.peer_id:
-            self._signed[advert.signed.payload] = None
+            self._signed[member_record.signed.payload] = None
             return
-        if advert.signed.payload not in self._signed:
+        if member_record.signed.payload not in self._signed:
             raise SafetyViolation(
-                f"{node.machine} took incarnation {advert.incarnation} of a peer that never "
+                f"{node.machine} took incarnation {member_record.incarnation} of a peer that never "
                 "signed it"
             )
         process = (node.machine.number, node.machine.boots, change.peer_id)
-        if advert.order < self._order.get(process, advert.order):
+        if member_record.order < self._order.get(process, member_record.order):
             raise SafetyViolation(f"{node.machine} went back to an older advert")
-        self._order[process] = advert.order
+        self._order[process] = member_record.order
 
 
 class RecordSafety:

@@ -15,7 +15,7 @@ OWNER = KeyPair.from_seed(sha256(b"owner"))
 
 @lru_cache(maxsize=64)
 def chain(
-    name: str, vnodes: int, cut_every: int, replicas: int = 1, lanes: int = 1
+    name: str, vnodes: int, cut_every: int, replicas: int = 1, shards: int = 1
 ) -> CompiledGraph:
     """A chain of this many VNodes, its loss included."""
     inputs = ["x", *(f"fc{number}" for number in range(1, vnodes - 1))]
@@ -31,13 +31,15 @@ def chain(
         loss=Draft("loss", "CrossEntropyLoss", {}, (nodes[-1].id,)),
         optimizer="SGD",
         optimizer_config={"lr": 0.1},
-        settings=Settings(cut_every=cut_every, replicas=replicas, lanes=lanes, micro_batches=lanes),
+        settings=Settings(
+            cut_every=cut_every, replicas=replicas, lanes=shards, micro_batches=shards
+        ),
     )
 
 
 @lru_cache(maxsize=1024)
 def manifest_of(
-    name: str, spec_digest: bytes, keepers: tuple[str, ...], hosts_min: int = 0
+    name: str, spec_digest: bytes, log_replicas: tuple[str, ...], hosts_min: int = 0
 ) -> common_pb2.Signed:
     """A manifest by `OWNER`; any peer may orchestrate."""
     manifest = records_pb2.Manifest(
@@ -45,7 +47,7 @@ def manifest_of(
         name=name,
         spec_digest=spec_digest,
         any_orchestrator=True,
-        keepers=keepers,
+        keepers=log_replicas,
         limits=records_pb2.Limits(hosts_min=hosts_min) if hosts_min else None,
     )
     return OWNER.sign(MANIFEST, manifest.SerializeToString(deterministic=True))

@@ -17,7 +17,7 @@ from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.snapshot import Known, choose
-from p2pnet.gossip.statements import OpenAdvert
+from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.records.keyspace import POSITION_BITS, peer_position
 
@@ -71,13 +71,13 @@ class Peer:
     def where(self, peer_id: str) -> Sequence[str]:
         """The addresses at which it knows a living member."""
         member = self.gossip.core.member(peer_id)
-        return () if member is None or not member.state.live else member.advert.addrs
+        return () if member is None or not member.state.live else member.member_record.addrs
 
     def join(self) -> None:
         """Tries the bootstrap peers and the members of its last run, as `bootstrap.joining`."""
         known: Sequence[Known] = self.machine.disk.get(_FILE, ())
         first = {other.peer_id: other.addrs for other in self.bootstrap}
-        before = {it.advert.peer_id: it.advert.addrs for it in known}
+        before = {it.member_record.peer_id: it.member_record.addrs for it in known}
         self._try(self._tries("first", first), first, self._reached)
         self._try(self._tries("before", before), before, self._needless)
 
@@ -128,13 +128,13 @@ class Peer:
 
     def _tell_dht(self, change: MemberChanged) -> None:
         if change.new.live:
-            self._see(change.advert)
+            self._see(change.member_record)
         else:
             self.dht.gone(change.peer_id)
 
-    def _see(self, advert: OpenAdvert) -> None:
-        hidden = bool(advert.capabilities.relays)
-        self.dht.seen(advert.peer_id, advert.addrs, hidden=hidden)
+    def _see(self, member_record: MemberRecord) -> None:
+        hidden = bool(member_record.capabilities.relays)
+        self.dht.seen(member_record.peer_id, member_record.addrs, hidden=hidden)
 
     def _keep_fresh(self) -> None:
         self.machine.after(_REFRESH_S, self._refresh)
@@ -144,7 +144,7 @@ class Peer:
         rng = self.machine.world.rng
         for member in rng.sample(alive, min(len(alive), _REFRESH_PEERS)):
             if member.peer_id != self.peer_id:
-                self._see(member.advert)
+                self._see(member.member_record)
         self.remember()
         self._keep_fresh()
 
@@ -240,14 +240,14 @@ def _contact(node: DhtNode) -> Contact:
 
 def acquaint_gossip(nodes: Sequence[GossipNode]) -> None:
     """Lets all nodes know each other: they start from one shared roster."""
-    adverts = []
+    member_records = []
     for node in nodes:
         if node.machine.home is not None:
             node.core = fresh_membership(node)  # with the addresses of its relays
         own = node.core.member(node.peer_id)
         assert own is not None, "a client is no member"
-        adverts.append(own.advert)
-    roster = Roster.shared(adverts, nodes[0].machine.now)
+        member_records.append(own.member_record)
+    roster = Roster.shared(member_records, nodes[0].machine.now)
     for node in nodes:
         node.core = fresh_membership(node, roster)
         node.booted()

@@ -37,8 +37,8 @@ from p2pnet.features.sim.swarm_builder import Peer, acquaint_gossip
 from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.history import History
-from p2pnet.log.replication.quorum import first_keepers
-from p2pnet.log.replication.replica import Keeper, Persist
+from p2pnet.log.replication.quorum import first_log_replicas
+from p2pnet.log.replication.replica import LogReplica, Persist
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Conductor
 from p2pnet.orchestrator.controller_shell import ConductedNetwork
@@ -52,7 +52,7 @@ from p2pnet.vnode.training.step import StepCore
 SUBMIT_TIMEOUT_S = 8.0
 GFLOPS = 10.0, 40.0
 _CODE = 100  # in the trace, and from there on one a kind of core
-_CORES: tuple[Any, ...] = (Keeper, Tenancy, Succession, Conductor, StepCore, TrainingCore)
+_CORES: tuple[Any, ...] = (LogReplica, Tenancy, Succession, Conductor, StepCore, TrainingCore)
 
 # (machine, network, event, fields): what an orchestrator notes
 NoteWatcher = Callable[[Machine, ConductorState, str, Mapping[str, object]], None]
@@ -176,15 +176,15 @@ class Orchestra:
         vnodes: int = 3,
         cut_every: int = 2,
         replicas: int = 1,
-        lanes: int = 1,
+        shards: int = 1,
         name: str = "job",
         orchestrators: Sequence[int] = (0,),
     ) -> Job:
         """Submits a network to one node, or to several that will race, and feeds it."""
-        graph = chain(name, vnodes, cut_every, replicas, lanes)
+        graph = chain(name, vnodes, cut_every, replicas, shards)
         peers = [machine.peer_id for machine in self._machines]
         spread = min(vnodes, len(peers))  # so that more can fail
-        manifest = manifest_of(name, graph.digest, first_keepers(name, peers, ()), spread)
+        manifest = manifest_of(name, graph.digest, first_log_replicas(name, peers, ()), spread)
         network_id = network_id_of(manifest)
         job = self.jobs[network_id] = Job(
             manifest, graph, Recording(network_id), steps, self.world.now
@@ -220,7 +220,7 @@ class Orchestra:
 
     def newest(self, job: Job) -> History | None:
         """Its log, as far as any keeper has it."""
-        kept = [log for node in self.nodes for log in node.keeper.histories()]
+        kept = [log for node in self.nodes for log in node.log_replica.histories()]
         logs = [log for log in kept if log.network_id == job.network_id]
         return max(logs, key=lambda log: log.next_slot, default=None)
 
@@ -291,7 +291,7 @@ class Orchestra:
 
     def _look(self, machine: Machine, core: Any, event: Any, effects: Sequence[Any]) -> None:
         who = machine.peer_id
-        if isinstance(core, Keeper):
+        if isinstance(core, LogReplica):
             for effect in effects:
                 if isinstance(effect, Persist):
                     history = core.history(effect.network_id)

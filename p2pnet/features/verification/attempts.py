@@ -12,8 +12,8 @@ from p2pnet.base.keys import STEP, verify
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.graph.attestations import Named, norms_name, parse_name, unpack_norms
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Lineup
 from p2pnet.log.entries import STATEMENTS_MAX
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
@@ -35,7 +35,7 @@ class Statement:
 
 
 def open_statement(
-    signed: common_pb2.Signed, host: str, network_id: str, epoch: int, step: int
+    signed: common_pb2.Signed, host: str, network_id: str, term: int, step: int
 ) -> Statement:
     """Opens a host's statement of a step.
 
@@ -48,7 +48,7 @@ def open_statement(
         said = orchestrator_pb2.StepStatement.FromString(signed.payload)
     except DecodeError:
         raise MalformedError("a host's statement cannot be read") from None
-    if (said.network_id, said.epoch, said.step) != (network_id, epoch, step):
+    if (said.network_id, said.epoch, said.step) != (network_id, term, step):
         raise ForgedError("a host's statement is of another step")
     for name in (*said.got, *said.made):
         parse_name(name)
@@ -100,7 +100,7 @@ class Order:
         nodes = (*graph.inputs, TARGET, *(node.id for node in graph.nodes), graph.loss.id)
         self._at = {node: at for at, node in enumerate(nodes)}
         self._micro_batches = graph.micro_batches
-        self._in_lane = graph.micro_batches // graph.lanes
+        self._in_shard = graph.micro_batches // graph.lanes
 
     def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
         """Whether a host has made something wrong of what was right; `values` has what is right."""
@@ -127,11 +127,11 @@ class Order:
         node, last = self._at.get(tensor.node, 0), 2 * len(self._at)
         if tensor.micro_batch is not None:  # backward passes come in the opposite order
             return (node if tensor.slot is None else last - node), (tensor.micro_batch,)
-        if tensor.lanes is None:  # norms: they follow from all sums
+        if tensor.shards is None:  # norms: they follow from all sums
             return last + 1, range(self._micro_batches)
-        first, end = tensor.lanes
-        lanes = range(first * self._in_lane, end * self._in_lane)
-        return (last if tensor.node else len(self._at) - 1), lanes
+        first, end = tensor.shards
+        shards = range(first * self._in_shard, end * self._in_shard)
+        return (last if tensor.node else len(self._at) - 1), shards
 
 
 def _is_same_norm(name: str, one: bytes, other: bytes) -> bool:
@@ -164,9 +164,9 @@ def agree(one: Attempt, other: Attempt) -> bool:
 def by_others(graph: CompiledGraph, one: Lineup, other: Lineup) -> bool:
     """Whether no host has computed the same in both lineups."""
     return all(
-        one.host(vnode, lane) != other.host(vnode, lane)
+        one.host(vnode, shard) != other.host(vnode, shard)
         for vnode in graph.vnodes()
-        for lane in range(one.lanes)
+        for shard in range(one.shards)
     )
 
 

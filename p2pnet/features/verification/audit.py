@@ -99,7 +99,7 @@ class Commit:
     step: int
     states: Mapping[str, common_pb2.BlobRef]
     terms: TrainingTerms = NO_TERMS  # by which hosts trained until then
-    epoch: int = 0
+    term: int = 0
     loss: float | None = None  # of the step
     log: log_pb2.Commit = field(default_factory=log_pb2.Commit)
     hosts: Mapping[str, str] = field(default_factory=dict)  # by VNode, and others as ""
@@ -164,11 +164,11 @@ async def _compare(
         mine = await ours.train_to(commit.step)
         other = [vnode for vnode, ref in commit.states.items() if sha256(mine[vnode]) != ref.digest]
         if not other:
-            right, alike = commit, commit.epoch
+            right, alike = commit, commit.term
             continue
         kind = commit.log.losses.fingerprint
         # Without copies the same hosts compute for a whole epoch.
-        is_alike = alike == commit.epoch and not graph.copied
+        is_alike = alike == commit.term and not graph.copied
         if kind and ours.fingerprint:
             is_alike = kind == ours.fingerprint
             why = "" if is_alike else OTHER_KIND
@@ -220,7 +220,7 @@ async def _signed(
         return Wrong(left, why="its log does not name what hosts have signed about these steps")
     try:
         data = await session.fetch(log.journal, network.state_url)
-        journal = open_journal(data, network.network_id, commit.epoch, commit.hosts)
+        journal = open_journal(data, network.network_id, commit.term, commit.hosts)
     except (RemoteError, LocalError):
         return Wrong(left, why="nobody has any more what hosts have signed about these steps")
     return wrong_by_statements(graph, steps, journal, ours.values, ours.fingerprint)

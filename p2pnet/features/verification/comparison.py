@@ -32,8 +32,8 @@ import numpy as np
 
 from p2pnet.graph.attestations import gradient_name, is_coarse, output_name, unpack_result
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Span
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.attestations import Statements
@@ -54,13 +54,13 @@ class Task:
 
     step: int
     vnode: str
-    lanes: tuple[int, ...]
+    shards: tuple[int, ...]
     answers: int
 
     def micro_batches(self, graph: CompiledGraph) -> list[int]:
         """The micro-batches of its lanes."""
-        in_lane = graph.micro_batches // graph.lanes
-        return [lane * in_lane + place for lane in self.lanes for place in range(in_lane)]
+        in_shard = graph.micro_batches // graph.lanes
+        return [shard * in_shard + place for shard in self.shards for place in range(in_shard)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +112,7 @@ def do_repeat(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Ma
     sums: dict[Span, Array] = {}
     metrics: dict[int, list[Metrics]] = {}
     beside = runner.beside(task.vnode, step)
-    beside.statements, beside.shared = notes, {task.vnode: task.lanes}
+    beside.statements, beside.shared = notes, {task.vnode: task.shards}
     beside.on_sums = lambda step, vnode, found: sums.update(found)
     target = graph.tensor(TARGET)
     per_sample = 1 if target.dtype.startswith("float") else math.prod(target.shape)
@@ -122,13 +122,13 @@ def do_repeat(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Ma
             samples = task.answers // per_sample
             _, measured = beside.do_forward(index, step, micro_batch, inputs, samples)
             if measured is not None:
-                lane = micro_batch * graph.lanes // graph.micro_batches
-                metrics.setdefault(lane, []).append(measured)
+                shard = micro_batch * graph.lanes // graph.micro_batches
+                metrics.setdefault(shard, []).append(measured)
         for index, stage in reversed(list(enumerate(beside.stages))):
             if stage.learns:
                 gradients = [given[name] for name in _gradients(stage, micro_batch)]
                 beside.do_backward(index, step, micro_batch, gradients)
-    return Made(notes.tensors, sums, {lane: combined(parts) for lane, parts in metrics.items()})
+    return Made(notes.tensors, sums, {shard: combined(parts) for shard, parts in metrics.items()})
 
 
 def is_near(

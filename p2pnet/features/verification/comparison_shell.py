@@ -73,9 +73,9 @@ class Comparison:
         graph, mine = self._runner.graph, self._compute.fingerprint
         found = [
             name
-            for lane, metrics in made.results.items()
+            for shard, metrics in made.results.items()
             if not comparison.is_near_result(
-                metrics, self._stated.get(name := result_name(lane), b""), mine
+                metrics, self._stated.get(name := result_name(shard), b""), mine
             )
         ]
         for name, array in made.tensors.items():

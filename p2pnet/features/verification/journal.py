@@ -89,7 +89,7 @@ def reference(data: bytes, holders: tuple[str, ...]) -> common_pb2.BlobRef | Non
 
 
 def open_journal(
-    data: bytes, network_id: str, epoch: int, hosts: Mapping[str, object]
+    data: bytes, network_id: str, term: int, hosts: Mapping[str, object]
 ) -> dict[int, list[Statement]]:
     """What these hosts have signed about steps of an epoch, by step.
 
@@ -103,7 +103,7 @@ def open_journal(
             step = int(orchestrator_pb2.StepStatement.FromString(signed.payload).step)
             host = peer_id_of(signed.public_key)
             if host in hosts:
-                said = open_statement(signed, host, network_id, epoch, step)
+                said = open_statement(signed, host, network_id, term, step)
                 found.setdefault(step, []).append(said)
     except DecodeError:
         raise MalformedError("a journal of steps cannot be read") from None

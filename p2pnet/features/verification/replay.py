@@ -13,8 +13,8 @@ from p2pnet.base.units import CPU
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup, Span, halves
 from p2pnet.graph.draft import OFF, TRAIN
-from p2pnet.graph.shards import Lineup, Span, halves
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.training.all_reduce import Exchange
@@ -74,7 +74,7 @@ class Replay:
         self._notes: Statements | None = None
         if graph.checked != OFF:
             self._notes = self._runner.statements = Statements()
-            self._runner.lanes_apart = True
+            self._runner.shards_separately = True
         if graph.is_rounded or graph.checked != OFF:  # as a host without other copies does
             lineup = Lineup(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
             self._exchange = exchange = Exchange(graph, _HERE, lineup)
@@ -105,12 +105,12 @@ class Replay:
             assert metrics is not None  # the whole network is here
             found.append(metrics)
             runner.do_backward(0, number, index, ())
-        lanes = self._lanes(found)
+        shards = self._shards(found)
         if self._exchange is not None:
             runner.do_hold(number, self._exchange.totals(number))
             self._exchange.applied(number)
-        self._note_numbers(number, lanes)
-        self.metrics = lanes[0] if len(lanes) == 1 else combined(lanes)
+        self._note_numbers(number, shards)
+        self.metrics = shards[0] if len(shards) == 1 else combined(shards)
         runner.do_apply(number, math.sqrt(math.fsum(runner.do_squares(number))))
         return self.metrics.loss
 
@@ -122,15 +122,15 @@ class Replay:
         self._notes.forget(step)
         return got | made | self._numbers
 
-    def _lanes(self, found: Sequence[Metrics]) -> list[Metrics]:
-        in_lane = len(found) // self._graph.lanes
-        return [combined(found[at : at + in_lane]) for at in range(0, len(found), in_lane)]
+    def _shards(self, found: Sequence[Metrics]) -> list[Metrics]:
+        in_shard = len(found) // self._graph.lanes
+        return [combined(found[at : at + in_shard]) for at in range(0, len(found), in_shard)]
 
-    def _note_numbers(self, step: int, lanes: Sequence[Metrics]) -> None:
+    def _note_numbers(self, step: int, shards: Sequence[Metrics]) -> None:
         """Notes what statements have as numbers, not as digests."""
         self._numbers = {
-            result_name(lane): pack_result(it.loss, it.correct, it.samples)
-            for lane, it in enumerate(lanes)
+            result_name(shard): pack_result(it.loss, it.correct, it.samples)
+            for shard, it in enumerate(shards)
         }
         for vnode in self._graph.vnodes() if self._graph.clip_norm else ():
             squares = self._runner.do_squares(step, (vnode,))

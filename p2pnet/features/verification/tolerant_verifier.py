@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import result_name, unpack_result
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class Comparison:
 
     by: str
     host: str
-    lanes: Mapping[str, tuple[int, ...]]
+    shards: Mapping[str, tuple[int, ...]]
     stated: Mapping[str, bytes]
     answers: int
 
@@ -60,11 +60,11 @@ def comparisons(
     """
     found: dict[tuple[str, str], dict[str, tuple[int, ...]]] = {}
     for vnode in lineup.copies:
-        lanes: dict[str, tuple[int, ...]] = {}
-        for lane in range(lineup.lanes):
-            host = lineup.host(vnode, lane)
-            lanes[host] = (*lanes.get(host, ()), lane)
-        for host, mine in lanes.items():
+        shards: dict[str, tuple[int, ...]] = {}
+        for shard in range(lineup.shards):
+            host = lineup.host(vnode, shard)
+            shards[host] = (*shards.get(host, ()), shard)
+        for host, mine in shards.items():
             others = [it for it in lineup.living(vnode) if it != host]
             if not others:
                 return ()
@@ -79,10 +79,10 @@ def comparisons(
 def _answers(lineup: Lineup, stated: Mapping[str, Mapping[str, bytes]]) -> int:
     total = 0
     for said in stated.values():
-        for lane in range(lineup.lanes):
-            if result_name(lane) in said:
+        for shard in range(lineup.shards):
+            if result_name(shard) in said:
                 try:
-                    total += unpack_result(said[result_name(lane)])[2]
+                    total += unpack_result(said[result_name(shard)])[2]
                 except MalformedError:  # its host is found out by the loss
                     continue
     return total

@@ -21,10 +21,10 @@ from p2pnet.features.verification.verifier import (
     Unchecked,
 )
 from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
-from p2pnet.graph.shards import Lineup, others
+from p2pnet.graph.data_parallel import Lineup, others
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ConductorState
-from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredCut
+from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredSnapshot
 from p2pnet.orchestrator.training.step_ledger import Approved, Reported
 from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2
 
@@ -60,12 +60,12 @@ class CheckedSteps:
             return None
         try:
             said = open_statement(
-                report.held.statement, host, network.network_id, network.epoch, step
+                report.held.statement, host, network.network_id, network.term, step
             )
             results = [
-                (lane, *unpack_result(said.made[name]))
-                for lane in range(lineup.lanes)
-                if (name := result_name(lane)) in said.made
+                (shard, *unpack_result(said.made[name]))
+                for shard in range(lineup.shards)
+                if (name := result_name(shard)) in said.made
             ]
             squares = [
                 square
@@ -80,7 +80,7 @@ class CheckedSteps:
         self._checks.stated(said, step, lineup)
         self._journal.stated(step, said, lineup.repeats)
         return Reported(
-            vnodes, network.epoch, step,
+            vnodes, network.term, step,
             squares=tuple(squares), results=tuple(results), attempt=lineup.number,
         )  # fmt: skip
 
@@ -97,13 +97,13 @@ class CheckedSteps:
                 if not self._returns(found.verdicts):
                     return Approved(step)
             case Repeat(lineup):
-                network.note("repeated", step=step, epoch=network.epoch)
+                network.note("repeated", step=step, epoch=network.term)
                 return lineup
             case Compare() as found:
-                network.note("repeated", step=step, epoch=network.epoch, within_rounding=True)
+                network.note("repeated", step=step, epoch=network.term, within_rounding=True)
                 if network.feeder.begin.says_fed:
                     self._to_compare = step, found
-                    which = orchestrator_pb2.WhichBatch(epoch=network.epoch, step=step)
+                    which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
                     network.tell_feeder(orchestrator_pb2.TrainEvent(which=which))
                 else:
                     self._compare(step, found)
@@ -120,7 +120,7 @@ class CheckedSteps:
     def fed(self, fed: orchestrator_pb2.TrainFed) -> None:
         """Compares what hosts say they got with what they were sent, before others repeat it."""
         network, waiting = self._network, self._to_compare
-        if waiting is None or (fed.epoch, fed.step) != (network.epoch, waiting[0]):
+        if waiting is None or (fed.epoch, fed.step) != (network.term, waiting[0]):
             return
         if not network.ready:
             return
@@ -146,13 +146,13 @@ class CheckedSteps:
         for it in found.comparisons:
             request = vnode_pb2.CompareRequest(
                 network_id=network.network_id,
-                epoch=network.epoch,
+                epoch=network.term,
                 step=step,
                 repeats=found.repeats,
                 host=it.host,
                 parts=(
-                    vnode_pb2.ComparedPart(vnode=vnode, lanes=lanes)
-                    for vnode, lanes in it.lanes.items()
+                    vnode_pb2.ComparedPart(vnode=vnode, lanes=shards)
+                    for vnode, shards in it.shards.items()
                 ),
                 stated=it.stated,
                 answers=answers or it.answers,
@@ -164,7 +164,7 @@ class CheckedSteps:
     ) -> Approved | None:
         """A copy has repeated what another host has computed; returns whether the step counts."""
         network, by, step = self._network, event.asked.host, int(asked.step)
-        if not network.ready or asked.epoch != network.epoch:
+        if not network.ready or asked.epoch != network.term:
             return None
         if isinstance(event, m.HostFailed):
             network.hosts.blame(asked.host, by, network.now)
@@ -181,10 +181,10 @@ class CheckedSteps:
 
     # Lies
 
-    def states_agree(self, cut: StoredCut) -> None:
+    def states_agree(self, snapshot: StoredSnapshot) -> None:
         """All copies have the same states after a step."""
-        point, copies = self._point(cut.step), self._network.lineup.copies
-        self._judge(cut.step, self._checks.states_agree(point, cut.states, copies))
+        point, copies = self._point(snapshot.step), self._network.lineup.copies
+        self._judge(snapshot.step, self._checks.states_agree(point, snapshot.states, copies))
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
         """Two copies have stored different states after a step."""

@@ -44,8 +44,8 @@ from p2pnet.features.verification.reputation import Judge
 from p2pnet.features.verification.tolerant_verifier import Comparison, Open, comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import ALL
-from p2pnet.graph.shards import Lineup
 from p2pnet.v1 import common_pb2
 
 REGISTERED_SHARE = 0.25  # of the steps that are always checked between two cuts, for such hosts
@@ -329,8 +329,8 @@ class Checks:
             within = int(self._draw() * self._graph.cut_every)
             spares = self._draw() >= REGISTERED_SHARE
             self._interval = _Interval(saved, saved + 1 + within, spares)
-        lanes = range(lineup.lanes)
-        hosts = {lineup.host(vnode, lane) for vnode in lineup.copies for lane in lanes}
+        shards = range(lineup.shards)
+        hosts = {lineup.host(vnode, shard) for vnode in lineup.copies for shard in shards}
         known = {host: self._judge.registered(host) for host in hosts}
         always = not (self._interval.spares and all(known.values()))
         rate = max(self._judge.rate(host) for host in hosts)
@@ -457,7 +457,7 @@ class Checks:
                 continue
             found[said.host] = None
             for vnode in self._graph.vnodes():
-                for lane in range(self._graph.lanes):
-                    if first.lineup.host(vnode, lane) == said.host:
-                        found[again.lineup.host(vnode, lane)] = None
+                for shard in range(self._graph.lanes):
+                    if first.lineup.host(vnode, shard) == said.host:
+                        found[again.lineup.host(vnode, shard)] = None
         return tuple(found) or tuple({**first.statements, **again.statements})

@@ -16,7 +16,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, RemoteError
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.history import History, check_entry, keepers_of_next
+from p2pnet.log.history import History, check_entry, log_replicas_of_next
 from p2pnet.log.replication.quorum import (
     BallotKey,
     check_decided,
@@ -47,7 +47,7 @@ class Begin:
 class Answered:
     """A keeper's answer to the last request of a `Send`."""
 
-    keeper: str
+    log_replica: str
     request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
     reply: log_pb2.PrepareReply | log_pb2.AcceptReply
 
@@ -56,7 +56,7 @@ class Answered:
 class Missed:
     """A keeper did not answer the last request of a `Send`, or refused it."""
 
-    keeper: str
+    log_replica: str
     request: log_pb2.PrepareRequest | log_pb2.AcceptRequest
     reason: str
 
@@ -69,7 +69,7 @@ class Send:
     Learns are ignored.
     """
 
-    keeper: str
+    log_replica: str
     requests: tuple[Request, ...]
 
 
@@ -119,17 +119,18 @@ class Proposer:
             raise ForgedError(why)
         self._network_id = history.network_id
         self._slot = history.next_slot
-        self._keepers = keepers_of_next(history, entry)
-        if not self._keepers:
+        self._log_replicas = log_replicas_of_next(history, entry)
+        if not self._log_replicas:
             raise ValueError("this network's log is in a store, not on peers")
-        self._majority = majority(self._keepers)
+        self._majority = majority(self._log_replicas)
         self._proofs = dict(proofs)
         self._rng = rng
         self._timeout_s = round_timeout_s
         self._rounds_left = rounds_max
         self._rounds = 0
         self._ballot: BallotKey = (0, me)
-        self._seen = dict.fromkeys(self._keepers, 0)  # the highest round that each has reported
+        # the highest round that each has reported
+        self._seen = dict.fromkeys(self._log_replicas, 0)
         self._value: common_pb2.Signed | None = None  # proposed in this round; None: preparing
         self._yes: dict[str, log_pb2.PrepareReply | log_pb2.AcceptReply] = {}
         self._no: dict[str, str] = {}
@@ -148,16 +149,16 @@ class Proposer:
             if self._deadline is None or now < self._deadline:
                 return []
             return self._start_round(now) if self._waiting else self._end_round(now, "no answer")
-        if event.keeper not in self._keepers:
+        if event.log_replica not in self._log_replicas:
             return []
         if isinstance(event, Answered) and isinstance(event.reply, log_pb2.PrepareReply):
-            return self._on_prepare(event.keeper, event.request, event.reply, now)
+            return self._on_prepare(event.log_replica, event.request, event.reply, now)
         preparing = isinstance(event.request, log_pb2.PrepareRequest)
         if to_key(event.request.ballot) != self._ballot or preparing != (self._value is None):
             return []  # late: that round or phase is over
         if isinstance(event, Missed):
-            return self._on_no(event.keeper, event.reason, now)
-        return self._on_accept(event.keeper, event.reply, now)
+            return self._on_no(event.log_replica, event.reason, now)
+        return self._on_accept(event.log_replica, event.reply, now)
 
     def deadline(self) -> float | None:
         """When the round, or the wait before the next, ends."""
@@ -165,8 +166,8 @@ class Proposer:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert all(keeper in self._keepers for keeper in (*self._yes, *self._no))
-        assert not any(keeper in self._no for keeper in self._yes)
+        assert all(log_replica in self._log_replicas for log_replica in (*self._yes, *self._no))
+        assert not any(log_replica in self._no for log_replica in self._yes)
         assert self._rounds_left >= 0
 
     # --- rounds ---
@@ -181,12 +182,12 @@ class Proposer:
         self._yes, self._no, self._taught = {}, {}, {}
         self._waiting = False
         self._deadline = now + self._timeout_s
-        return [Send(keeper, (self._prepare(),)) for keeper in self._keepers]
+        return [Send(log_replica, (self._prepare(),)) for log_replica in self._log_replicas]
 
     def _end_round(self, now: float, why: str) -> list[Effect]:
-        for keeper in self._keepers:
-            if keeper not in self._yes:
-                self._no.setdefault(keeper, why)
+        for log_replica in self._log_replicas:
+            if log_replica not in self._yes:
+                self._no.setdefault(log_replica, why)
         if self._rounds_left == 0:
             return self._fail()
         # Growing random waits let one of several proposers through (as in Ethernet).
@@ -197,11 +198,13 @@ class Proposer:
 
     def _fail(self) -> list[Effect]:
         self._done = True
-        reasons = "; ".join(f"{short(keeper)}: {why}" for keeper, why in sorted(self._no.items()))
+        reasons = "; ".join(
+            f"{short(log_replica)}: {why}" for log_replica, why in sorted(self._no.items())
+        )
         return [
             Failed(
                 f"slot {self._slot} of the log was not decided in {self._rounds} rounds: it takes "
-                f"{self._majority} of {len(self._keepers)} keepers ({reasons})"
+                f"{self._majority} of {len(self._log_replicas)} keepers ({reasons})"
             )
         ]
 
@@ -217,7 +220,7 @@ class Proposer:
 
     def _on_prepare(
         self,
-        keeper: str,
+        log_replica: str,
         request: log_pb2.PrepareRequest | log_pb2.AcceptRequest,
         reply: log_pb2.PrepareReply,
         now: float,
@@ -226,25 +229,25 @@ class Proposer:
             try:
                 check_decided(reply.entry, reply.proof, self._history)
             except RemoteError as error:
-                return self._on_no(keeper, f"its decided entry is invalid: {error}", now)
+                return self._on_no(log_replica, f"its decided entry is invalid: {error}", now)
             return self._decided(reply.entry, reply.proof)
-        self._see(keeper, reply.ballot)
+        self._see(log_replica, reply.ballot)
         if to_key(request.ballot) != self._ballot or self._value is not None or self._waiting:
             return []
         if not reply.HasField("ballot"):
             # It lacks earlier entries: send them and ask again, once per round.
-            if keeper in self._taught:
-                return self._on_no(keeper, "does not know the log", now)
-            self._taught[keeper] = None
+            if log_replica in self._taught:
+                return self._on_no(log_replica, "does not know the log", now)
+            self._taught[log_replica] = None
             unknown = self._history.since(reply.next_slot)
             lessons = learn_requests(self._network_id, unknown, self._proofs)
-            return [Send(keeper, (*lessons, self._prepare()))]
+            return [Send(log_replica, (*lessons, self._prepare()))]
         if not reply.promised:
-            return self._on_no(keeper, "has promised a higher ballot", now)
+            return self._on_no(log_replica, "has promised a higher ballot", now)
         if reply.HasField("accepted") and not self._holds(reply.entry):
-            return self._on_no(keeper, "its accepted entry is invalid", now)
-        self._no.pop(keeper, None)
-        self._yes[keeper] = reply
+            return self._on_no(log_replica, "its accepted entry is invalid", now)
+        self._no.pop(log_replica, None)
+        self._yes[log_replica] = reply
         if not (quorum := self._quorum()):
             return []
         accepted = [
@@ -260,7 +263,7 @@ class Proposer:
             ballot=to_ballot(self._ballot),
             entry=self._value,
         )
-        return [Send(other, (proposal,)) for other in self._keepers]
+        return [Send(other, (proposal,)) for other in self._log_replicas]
 
     def _quorum(self) -> list[log_pb2.PrepareReply]:
         """A majority of promises to choose the entry by; empty while there is none.
@@ -278,20 +281,20 @@ class Proposer:
         return next((found for found in by_refusal.values() if len(found) >= self._majority), [])
 
     def _on_accept(
-        self, keeper: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float
+        self, log_replica: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float
     ) -> list[Effect]:
         assert isinstance(reply, log_pb2.AcceptReply)
         assert self._value is not None
-        self._see(keeper, reply.ballot)
+        self._see(log_replica, reply.ballot)
         if not reply.accepted:
-            return self._on_no(keeper, "has promised a higher ballot", now)
+            return self._on_no(log_replica, "has promised a higher ballot", now)
         ballot = to_ballot(self._ballot)
         try:
-            check_vote(keeper, reply.vote, ballot, self._value)
+            check_vote(log_replica, reply.vote, ballot, self._value)
         except RemoteError as error:
-            return self._on_no(keeper, str(error), now)
-        self._no.pop(keeper, None)
-        self._yes[keeper] = reply
+            return self._on_no(log_replica, str(error), now)
+        self._no.pop(log_replica, None)
+        self._yes[log_replica] = reply
         if len(self._yes) < self._majority:
             return []
         votes = {
@@ -302,32 +305,32 @@ class Proposer:
         proof = with_handovers(prove(ballot, votes), self._value, self._history, self._proofs)
         return self._decided(self._value, proof)
 
-    def _on_no(self, keeper: str, why: str, now: float) -> list[Effect]:
-        if self._waiting or keeper in self._yes:
+    def _on_no(self, log_replica: str, why: str, now: float) -> list[Effect]:
+        if self._waiting or log_replica in self._yes:
             return []
-        self._no[keeper] = why
-        if len(self._keepers) - len(self._no) >= self._majority:
+        self._no[log_replica] = why
+        if len(self._log_replicas) - len(self._no) >= self._majority:
             return []
         return self._end_round(now, "no answer")
 
     def _decided(self, entry: common_pb2.Signed, proof: log_pb2.Proof) -> list[Effect]:
         self._done = True
-        old = self._keepers
-        new = [keeper for keeper in parse_entry(entry).keepers if keeper not in old]
+        old = self._log_replicas
+        new = [log_replica for log_replica in parse_entry(entry).keepers if log_replica not in old]
         proofs = {**self._proofs, parse_entry(entry).slot: proof}
         tail = learn_requests(self._network_id, [entry], proofs)
         everything = learn_requests(self._network_id, [*self._history.entries, entry], proofs)
         # Former keepers learn that others keep the log now, and may evict it.
-        former = [keeper for keeper in self._history.deciders if keeper not in old]
+        former = [log_replica for log_replica in self._history.deciders if log_replica not in old]
         return [
             Decided(entry, proof, ours=entry.payload == self._entry.payload),
-            *(Send(keeper, tail) for keeper in (*old, *former) if keeper not in new),
-            *(Send(keeper, everything) for keeper in new),
+            *(Send(log_replica, tail) for log_replica in (*old, *former) if log_replica not in new),
+            *(Send(log_replica, everything) for log_replica in new),
         ]
 
-    def _see(self, keeper: str, ballot: log_pb2.Ballot) -> None:
+    def _see(self, log_replica: str, ballot: log_pb2.Ballot) -> None:
         if ballot.round < ROUND_MAX:
-            self._seen[keeper] = max(self._seen[keeper], ballot.round)
+            self._seen[log_replica] = max(self._seen[log_replica], ballot.round)
 
     def _round_of_a_majority(self) -> int:
         """The lowest round that a majority has not exceeded, by their own reports.

@@ -9,15 +9,15 @@ from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.compaction import handovers
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.history import History, check_entry, keepers_of_next
+from p2pnet.log.history import History, check_entry, log_replicas_of_next
 from p2pnet.records.keyspace import name_key, network_key, peer_position, position
 from p2pnet.v1 import common_pb2, log_pb2
 
-KEEPERS = 9
-KEEPERS_LEAST = 3
+LOG_REPLICAS = 9
+LOG_REPLICAS_MIN = 3
 
 
-def first_keepers(
+def first_log_replicas(
     name: str, alive: Sequence[str], granted: Sequence[str] = (), relayed: Collection[str] = ()
 ) -> tuple[str, ...]:
     """The keepers of the first slot, sorted: those closest to the network's name.
@@ -27,7 +27,7 @@ def first_keepers(
     return _choose(name_key(name), (), alive, granted, relayed)
 
 
-def next_keepers(
+def next_log_replicas(
     network_id: str,
     present: Sequence[str],
     alive: Sequence[str],
@@ -71,8 +71,8 @@ def _choose(
         (peer for peer in stay if peer not in closest),
         key=lambda peer: peer_position(peer) ^ target,
     )
-    least = min(KEEPERS_LEAST, _odd(len(stay)))
-    wanted = max(least, _odd(min(KEEPERS, len(closest))))
+    least = min(LOG_REPLICAS_MIN, _odd(len(stay)))
+    wanted = max(least, _odd(min(LOG_REPLICAS, len(closest))))
     return tuple(sorted((closest + away)[:wanted]))
 
 
@@ -99,21 +99,21 @@ def _odd(number: int) -> int:
 BallotKey = tuple[int, str]
 
 
-def majority(keepers: Sequence[str]) -> int:
+def majority(log_replicas: Sequence[str]) -> int:
     """The quorum: how many of a slot's keepers must accept."""
-    return len(keepers) // 2 + 1
+    return len(log_replicas) // 2 + 1
 
 
-def vote(keeper: KeyPair, ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
+def vote(log_replica: KeyPair, ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
     """A keeper's signature that it has accepted an entry under a ballot."""
-    return keeper.sign(keys.VOTE, _payload(ballot, signed)).signature
+    return log_replica.sign(keys.VOTE, _payload(ballot, signed)).signature
 
 
 def check_vote(
-    keeper: str, signature: bytes, ballot: log_pb2.Ballot, signed: common_pb2.Signed
+    log_replica: str, signature: bytes, ballot: log_pb2.Ballot, signed: common_pb2.Signed
 ) -> None:
     """Raises ForgedError or MalformedError unless the vote is that keeper's."""
-    _check(keeper, signature, _payload(ballot, signed))
+    _check(log_replica, signature, _payload(ballot, signed))
 
 
 def prove(ballot: log_pb2.Ballot, votes: Mapping[str, bytes]) -> log_pb2.Proof:
@@ -121,21 +121,25 @@ def prove(ballot: log_pb2.Ballot, votes: Mapping[str, bytes]) -> log_pb2.Proof:
     return log_pb2.Proof(ballot=ballot, votes=dict(sorted(votes.items())))
 
 
-def check_proof(proof: log_pb2.Proof, signed: common_pb2.Signed, keepers: Sequence[str]) -> None:
+def check_proof(
+    proof: log_pb2.Proof, signed: common_pb2.Signed, log_replicas: Sequence[str]
+) -> None:
     """Checks that `keepers`, those of the entry's slot, have decided it.
 
     Raises:
         ForgedError, MalformedError: the proof does not show it.
     """
-    if len(proof.votes) > len(keepers) or not majority(keepers) <= len(proof.votes):
+    if len(proof.votes) > len(log_replicas) or not majority(log_replicas) <= len(proof.votes):
         raise ForgedError(
-            f"a log entry has {len(proof.votes)} votes, but {len(keepers)} keepers decide"
+            f"a log entry has {len(proof.votes)} votes, but {len(log_replicas)} keepers decide"
         )
     payload = _payload(proof.ballot, signed)
-    for keeper in sorted(proof.votes):
-        if keeper not in keepers:
-            raise ForgedError(f"a log entry has a vote of {keeper[:64]}, which is not a keeper")
-        _check(keeper, proof.votes[keeper], payload)
+    for log_replica in sorted(proof.votes):
+        if log_replica not in log_replicas:
+            raise ForgedError(
+                f"a log entry has a vote of {log_replica[:64]}, which is not a keeper"
+            )
+        _check(log_replica, proof.votes[log_replica], payload)
 
 
 def check_decided(
@@ -151,7 +155,7 @@ def check_decided(
         history = history.before_checkpoint(signed)
     else:
         check_entry(signed, history)
-    check_proof(proof, signed, keepers_of_next(history, signed))
+    check_proof(proof, signed, log_replicas_of_next(history, signed))
     _check_handovers(proof, entry, history)
     return entry
 
@@ -161,7 +165,7 @@ def add_decided(signed: common_pb2.Signed, proof: log_pb2.Proof, history: Histor
     if history.next_slot == 1 or parse_entry(signed).HasField("checkpoint"):
         check_decided(signed, proof, history)
     else:
-        check_proof(proof, signed, keepers_of_next(history, signed))
+        check_proof(proof, signed, log_replicas_of_next(history, signed))
     history.add(signed)  # refuses entries that would not count
 
 
@@ -203,10 +207,10 @@ def _check_handovers(proof: log_pb2.Proof, entry: log_pb2.LogEntry, history: His
     changes = list(handovers(entry.checkpoint, first))
     if sorted(proof.handovers) != [slot for slot, _, _ in changes]:
         raise ForgedError("a log entry does not prove who its keepers are")
-    for slot, signed, keepers in changes:
+    for slot, signed, log_replicas in changes:
         if proof.handovers[slot].handovers:
             raise ForgedError("a log entry has a proof within a proof")
-        check_proof(proof.handovers[slot], signed, keepers)
+        check_proof(proof.handovers[slot], signed, log_replicas)
 
 
 def _payload(ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
@@ -219,11 +223,11 @@ def _payload(ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
     ).SerializeToString(deterministic=True)
 
 
-def _check(keeper: str, signature: bytes, payload: bytes) -> None:
+def _check(log_replica: str, signature: bytes, payload: bytes) -> None:
     statement = common_pb2.Signed(
-        payload=payload, public_key=keys.public_key_of(keeper), signature=signature
+        payload=payload, public_key=keys.public_key_of(log_replica), signature=signature
     )
     try:
         keys.verify(keys.VOTE, statement)
     except MalformedError:
-        raise ForgedError(f"the vote of {keeper} has an invalid signature") from None
+        raise ForgedError(f"the vote of {log_replica} has an invalid signature") from None

@@ -22,7 +22,7 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import add_decided, majority
 from p2pnet.log.replication.replica_store import BYTES_MAX
-from p2pnet.records.manifest import check_keepers
+from p2pnet.records.manifest import check_log_replicas
 from p2pnet.v1 import common_pb2, log_pb2
 
 GRACE_S = 0.3  # wait this long for further answers after a majority's
@@ -41,7 +41,7 @@ class Begin:
 class Answered:
     """A keeper's answer to an `Ask`."""
 
-    keeper: str
+    log_replica: str
     reply: log_pb2.ReadLogReply
 
 
@@ -49,7 +49,7 @@ class Answered:
 class Missed:
     """A keeper did not answer an `Ask`, or refused."""
 
-    keeper: str
+    log_replica: str
     reason: str
 
 
@@ -57,7 +57,7 @@ class Missed:
 class Ask:
     """A request to one keeper; answered by `Answered` or `Missed`."""
 
-    keeper: str
+    log_replica: str
     request: log_pb2.ReadLogRequest
 
 
@@ -139,13 +139,13 @@ class LogReader:
             self._no |= dict.fromkeys(self._asked, "no answer")
             self._asked = {}
             return [*self._ask_later(now), *self._judge(now)]
-        if event.keeper not in self._asked:
+        if event.log_replica not in self._asked:
             return []  # late, or unasked
-        from_slot = self._asked.pop(event.keeper)
+        from_slot = self._asked.pop(event.log_replica)
         if isinstance(event, Missed):
-            self._no[event.keeper] = event.reason
+            self._no[event.log_replica] = event.reason
             return [*self._ask_later(now), *self._judge(now)]
-        effects = self._entries_received(event.keeper, from_slot, event.reply, now)
+        effects = self._entries_received(event.log_replica, from_slot, event.reply, now)
         return [*effects, *self._ask_later(now), *self._judge(now)]
 
     def deadline(self) -> float | None:
@@ -159,36 +159,36 @@ class LogReader:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         assert self._rounds_left >= 0
-        assert not any(keeper in self._told for keeper in self._asked)
+        assert not any(log_replica in self._told for log_replica in self._asked)
 
-    def _keepers(self) -> tuple[str, ...]:
+    def _log_replicas(self) -> tuple[str, ...]:
         """The keepers of the next slot."""
-        return self._history.keepers or self._first
+        return self._history.log_replicas or self._first
 
     def _start_round(self, now: float) -> list[Effect]:
         self._rounds_left -= 1
         self._asked, self._told, self._no, self._later = {}, {}, {}, {}
         self._grace = self._resumes = None
         self._round_ends = now + ROUND_TIMEOUT_S
-        return self._ask(dict.fromkeys((*self._keepers(), *self._hints)))
+        return self._ask(dict.fromkeys((*self._log_replicas(), *self._hints)))
 
-    def _ask(self, keepers: dict[str, None]) -> list[Effect]:
+    def _ask(self, log_replicas: dict[str, None]) -> list[Effect]:
         asks: list[Effect] = []
-        for keeper in keepers:
-            self._asked[keeper] = self._history.next_slot
+        for log_replica in log_replicas:
+            self._asked[log_replica] = self._history.next_slot
             request = log_pb2.ReadLogRequest(
                 network_id=self._history.network_id, from_slot=self._history.next_slot
             )
-            asks.append(Ask(keeper, request))
+            asks.append(Ask(log_replica, request))
         return asks
 
     def _entries_received(
-        self, keeper: str, from_slot: int, reply: log_pb2.ReadLogReply, now: float
+        self, log_replica: str, from_slot: int, reply: log_pb2.ReadLogReply, now: float
     ) -> list[Effect]:
         if reply.keepers:
-            return self._hint_received(keeper, reply.keepers)
+            return self._hint_received(log_replica, reply.keepers)
         if not reply.entries:
-            self._told[keeper] = None
+            self._told[log_replica] = None
             return []
         history = self._history
         found: list[Effect] = []
@@ -206,26 +206,26 @@ class LogReader:
                 add_decided(signed, proof, history)
                 found.append(Found(slot, signed, proof))
         except RemoteError as error:
-            self._no[keeper] = str(error)
+            self._no[log_replica] = str(error)
             if isinstance(error, NewerError):
                 self._newer = str(error)
             return found
         if not found:
-            self._later[keeper] = None
+            self._later[log_replica] = None
             return []
         # It may know more; and an entry may have named new keepers.
-        self._teller = keeper
+        self._teller = log_replica
         self._round_ends = now + ROUND_TIMEOUT_S
-        unheard = [who for who in self._keepers() if not self._is_heard(who)]
-        return [*found, *self._ask(dict.fromkeys((keeper, *unheard)))]
+        unheard = [who for who in self._log_replicas() if not self._is_heard(who)]
+        return [*found, *self._ask(dict.fromkeys((log_replica, *unheard)))]
 
-    def _hint_received(self, keeper: str, named: Sequence[str]) -> list[Effect]:
+    def _hint_received(self, log_replica: str, named: Sequence[str]) -> list[Effect]:
         """A former keeper names the present ones: only a hint whom to ask."""
-        self._no[keeper] = "keeps it no longer"
+        self._no[log_replica] = "keeps it no longer"
         try:
-            check_keepers(named)
+            check_log_replicas(named)
         except RemoteError as error:
-            self._no[keeper] = str(error)
+            self._no[log_replica] = str(error)
             return []
         unheard = [who for who in named if not self._is_heard(who)][: NAMED_MAX - self._named]
         self._named += len(unheard)
@@ -239,14 +239,14 @@ class LogReader:
         self._round_ends = now + ROUND_TIMEOUT_S
         return self._ask(later)
 
-    def _is_heard(self, keeper: str) -> bool:
-        return any(keeper in them for them in (self._asked, self._told, self._no, self._later))
+    def _is_heard(self, log_replica: str) -> bool:
+        return any(log_replica in them for them in (self._asked, self._told, self._no, self._later))
 
     def _judge(self, now: float) -> list[Effect]:
-        keepers = self._keepers()
-        told = sum(1 for keeper in keepers if keeper in self._told)
+        log_replicas = self._log_replicas()
+        told = sum(1 for log_replica in log_replicas if log_replica in self._told)
         there = self._history.next_slot > self._at_least
-        if told >= majority(keepers) and there:
+        if told >= majority(log_replicas) and there:
             if self._grace is None:
                 self._grace = now + GRACE_S
             if now < self._grace and self._asked and not self._at_least:
@@ -264,14 +264,16 @@ class LogReader:
             self._pause_s *= 2
             return []
         self._done = True
-        if told >= majority(keepers):
+        if told >= majority(log_replicas):
             return [Failed(f"slot {self._at_least} of the log is not decided")]
         if self._newer:
             return [Failed(f"the log cannot be read: {self._newer}")]
-        reasons = "; ".join(f"{short(keeper)}: {why}" for keeper, why in sorted(self._no.items()))
+        reasons = "; ".join(
+            f"{short(log_replica)}: {why}" for log_replica, why in sorted(self._no.items())
+        )
         return [
             Failed(
-                f"the log cannot be read: {told} of {len(keepers)} keepers answer, "
-                f"and it takes {majority(keepers)} ({reasons})"
+                f"the log cannot be read: {told} of {len(log_replicas)} keepers answer, "
+                f"and it takes {majority(log_replicas)} ({reasons})"
             )
         ]

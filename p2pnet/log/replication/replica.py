@@ -32,7 +32,7 @@ from p2pnet.log.history import (
     Grants,
     History,
     check_entry,
-    keepers_of_next,
+    log_replicas_of_next,
     manifest_grants,
     open_charter,
 )
@@ -147,7 +147,7 @@ _FLOOR = ("floor", 0)  # the key of the stored `Keeper._floor`
 _GONE = 0  # the slot under which a network's `Gone` is stored
 
 
-class Keeper:
+class LogReplica:
     """Keeps the logs of any number of networks, within limits. `key`: signs its votes."""
 
     def __init__(self, key: KeyPair, grants: Grants = manifest_grants) -> None:
@@ -232,28 +232,28 @@ class Keeper:
         Raises:
             LocalError: names the record that is damaged or missing.
         """
-        keeper = cls(key, grants)
+        log_replica = cls(key, grants)
         orphans: dict[str, int] = {}  # the first slot of logs without a beginning so far
         for network_id, slot in sorted(records):
             try:
                 data = records[network_id, slot]
                 if (network_id, slot) == _FLOOR:
-                    keeper._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
+                    log_replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
                     continue
                 if slot == _GONE:
-                    keeper._gone[network_id] = Gone.parse(data)
+                    log_replica._gone[network_id] = Gone.parse(data)
                     continue
                 record = log_pb2.PrepareReply.FromString(data)
-                log = keeper._logs.get(network_id)
+                log = log_replica._logs.get(network_id)
                 if record.decided and parse_entry(record.entry).HasField("checkpoint"):
                     if orphans.pop(network_id, 0) or log is not None:
-                        keeper.leftovers.append(Forget(network_id, before=slot))
+                        log_replica.leftovers.append(Forget(network_id, before=slot))
                 elif log is None and slot > 1:
                     orphans.setdefault(network_id, slot)
                     continue
                 elif log is not None and (slot != log.history.next_slot or log.promised):
                     raise MalformedError("the record before it is missing")
-                log = log or keeper._logs.setdefault(
+                log = log or log_replica._logs.setdefault(
                     network_id, KeptLog(History(network_id, grants))
                 )
                 if record.decided:
@@ -271,7 +271,7 @@ class Keeper:
                 f"the stored slot {slot} of network {network_id} is damaged: "
                 "the record before it is missing"
             )
-        return keeper
+        return log_replica
 
     # --- Paxos ---
 
@@ -318,7 +318,7 @@ class Keeper:
         entry = check(request.entry, log.history)
         if not log.history.entries:
             self._check_granted(request.network_id, entry.claim.manifest, caller)
-        self._check_named(keepers_of_next(log.history, request.entry))
+        self._check_named(log_replicas_of_next(log.history, request.entry))
         signature = vote(self._key, request.ballot, request.entry)
         reply = Reply(log_pb2.AcceptReply(accepted=True, ballot=to_ballot(ballot), vote=signature))
         if log.accepted == ballot and log.entry is not None:
@@ -384,9 +384,9 @@ class Keeper:
         gone = self._gone.get(request.network_id)
         if gone is not None and next_slot < gone.next_slot and not reply.entries:
             # Empty replies would mean that no more exists; from a majority, that the log is empty.
-            if not gone.keepers or gone.closed:
+            if not gone.log_replicas or gone.closed:
                 raise refused_gone(gone)
-            reply.keepers.extend(gone.keepers)
+            reply.keepers.extend(gone.log_replicas)
         return reply
 
     def _list(self, name: str) -> log_pb2.ListLogsReply:
@@ -394,7 +394,7 @@ class Keeper:
             log_pb2.LogSummary(
                 network_id=history.network_id,
                 name=history.charter.name,
-                keepers=history.keepers or history.charter.keepers,
+                keepers=history.log_replicas or history.charter.keepers,
                 next_slot=history.next_slot,
                 closed=history.closing is not None,
             )
@@ -423,8 +423,8 @@ class Keeper:
         if not self._grants(network_id, manifest, caller):
             raise refused("NOT_GRANTED", f"the owner does not let {caller} write this log")
 
-    def _check_named(self, keepers: Sequence[str]) -> None:
-        if self._me not in keepers:
+    def _check_named(self, log_replicas: Sequence[str]) -> None:
+        if self._me not in log_replicas:
             raise refused("NOT_HOSTED", "the network's manifest names other keepers")
 
     def _ballot(self, caller: str, ballot: log_pb2.Ballot, log: KeptLog, wall_ms: int) -> BallotKey:
@@ -433,7 +433,7 @@ class Keeper:
         step_max = (log.promised[0] if log.promised else 0) + ROUND_STEP
         if ballot.round > max(wall_ms + ROUND_AHEAD, step_max):
             raise MalformedError("a ballot's round is too far in the future")
-        if log.history.keepers and self._me not in log.history.keepers:
+        if log.history.log_replicas and self._me not in log.history.log_replicas:
             raise refused("NOT_HOSTED", "this peer is not a keeper of that slot")
         gone = self._gone.get(log.history.network_id)
         if gone is not None and log.history.next_slot < gone.next_slot:

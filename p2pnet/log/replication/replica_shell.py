@@ -17,9 +17,9 @@ from p2pnet.log.replication.replica import (
     Accept,
     Event,
     Forget,
-    Keeper,
     Learn,
     List,
+    LogReplica,
     Persist,
     Prepare,
     Read,
@@ -31,7 +31,7 @@ from p2pnet.v1 import ReplyT, log_pb2
 _FILE_BYTES_MAX = 8 << 20
 
 
-class KeeperService:
+class LogReplicaService:
     """The service `Keeper`. Lives on the gRPC thread and handles one request at a time.
 
     Files: `<dir>/<network id>/<slot>`, each written whole and synced.
@@ -47,7 +47,7 @@ class KeeperService:
         """
         self._directory = directory
         self._emit = emit
-        self._core = Keeper.load(key, _read_all(directory))
+        self._core = LogReplica.load(key, _read_all(directory))
         self._write(self._core.leftovers)
         self._one_at_a_time = asyncio.Lock()
         self._unwritten: list[Persist | Forget] = []  # the disk was full, for example

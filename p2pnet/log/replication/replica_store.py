@@ -62,7 +62,7 @@ class KeptLog:
             return 0 if self.entry is None else 3
         if history.closing is not None:
             return 1
-        if me in history.keepers or me in history.deciders:
+        if me in history.log_replicas or me in history.deciders:
             return NEEDED
         return 2
 
@@ -77,7 +77,7 @@ class Gone:
     """
 
     next_slot: int
-    keepers: tuple[str, ...] = ()
+    log_replicas: tuple[str, ...] = ()
     closed: bool = False
 
     @classmethod
@@ -89,7 +89,7 @@ class Gone:
         next_slot = max(2, history.next_slot)
         if before is not None and before.next_slot > next_slot:
             return before
-        return cls(next_slot, history.keepers, history.closing is not None)
+        return cls(next_slot, history.log_replicas, history.closing is not None)
 
     @classmethod
     def parse(cls, data: bytes) -> Gone:
@@ -99,7 +99,9 @@ class Gone:
 
     def record(self) -> bytes:
         """The durable form."""
-        kept = kept_pb2.KeptGone(next_slot=self.next_slot, keepers=self.keepers, closed=self.closed)
+        kept = kept_pb2.KeptGone(
+            next_slot=self.next_slot, keepers=self.log_replicas, closed=self.closed
+        )
         return kept.SerializeToString(deterministic=True)
 
 

@@ -171,17 +171,17 @@ def refusal_of(error: Exception) -> tuple[grpc.StatusCode, str]:
 def refusal_for(error: Exception) -> common_pb2.Refusal:
     """The refusal that reports a handler's exception to the caller, in a reply."""
     code: common_pb2.RefusalCode | int = common_pb2.REFUSAL_CODE_FAILED
-    epoch, host = 0, ""
+    term, host = 0, ""
     if isinstance(error, TimeoutError):
         code = common_pb2.REFUSAL_CODE_BUSY
     elif isinstance(error, MalformedError):
         code = common_pb2.REFUSAL_CODE_BAD_REQUEST
     elif isinstance(error, RefusedError):
-        code, epoch, host = error.code or code, error.epoch, error.host
+        code, term, host = error.code or code, error.epoch, error.host
     return common_pb2.Refusal(
         code=common_pb2.RefusalCode.Name(code),
         detail=refusal_of(error)[1],
-        epoch=epoch,
+        epoch=term,
         host=host,
     )
 
@@ -299,8 +299,8 @@ class RpcServer:
                 "this machine; choose another, or port 0 for a free port"
             ) from None
         await server.start()
-        self._door.keeper = Doorkeeper(port)
-        self._watching = asyncio.create_task(self._door.keeper.run())
+        self._door.log_replica = Doorkeeper(port)
+        self._watching = asyncio.create_task(self._door.log_replica.run())
         return f"{address.rpartition(':')[0]}:{port}"
 
     async def start_unix(self, path: Path) -> None:
@@ -352,7 +352,7 @@ class _Door(grpc.GenericRpcHandler):
         self._calls_per_peer_max = calls_per_peer_max
         self._calls: dict[str, int] = {}  # in progress, by peer
         self._turns = Turns()
-        self.keeper: Doorkeeper | None = None
+        self.log_replica: Doorkeeper | None = None
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
@@ -419,8 +419,8 @@ class _Door(grpc.GenericRpcHandler):
         left_s = context.time_remaining()
         timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
         wait_s = 0.0
-        if peer_id and self.keeper is not None:  # else this user, or who opens a session
-            self.keeper.proven(context.peer())
+        if peer_id and self.log_replica is not None:  # else this user, or who opens a session
+            self.log_replica.proven(context.peer())
             wait_s = self._turns.wait_s(peer_id, clock.now())
         try:
             with self._counted(peer_id):

@@ -15,8 +15,8 @@ from p2pnet.graph.attestations import STEPS_CHARS
 from p2pnet.graph.catalogue.components import GIVEN_GRADIENT, neighbour_of
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.graph.draft import ALL, AUTO, CHAIN, OFF, REPLICAS_MAX
-from p2pnet.graph.shards import Copies, others
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import (

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Copies
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.shards import Copies
 from p2pnet.orchestrator.placement.cost_model import (
     EDGE_NS,
     Distances,
@@ -232,7 +232,7 @@ def shared(
 ) -> Shared:
     """Predicts a step of a placement with its copies, each of which computes some lanes."""
     count = complete(copies)
-    lanes = -(-graph.lanes // count)  # of the copy that has the most
+    shards = -(-graph.lanes // count)  # of the copy that has the most
     all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
     ours = users(current or {})  # which the hosts' counts include
     free = [replace(it, vnodes=max(0, it.vnodes - ours[it.peer_id])) for it in hosts]
@@ -241,8 +241,8 @@ def shared(
             graph,
             free,
             row,
-            batch_size=max(1, batch_size * lanes // graph.lanes),
-            micro_batches=max(1, graph.micro_batches * lanes // graph.lanes),
+            batch_size=max(1, batch_size * shards // graph.lanes),
+            micro_batches=max(1, graph.micro_batches * shards // graph.lanes),
         ).step_s
         for row in all_rows
     ]

@@ -17,7 +17,13 @@ from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ConductorState
-from p2pnet.orchestrator.training.snapshots import Cuts, States, StatesDiffer, StoredCut, copies_of
+from p2pnet.orchestrator.training.snapshots import (
+    Snapshots,
+    States,
+    StatesDiffer,
+    StoredSnapshot,
+    copies_of,
+)
 from p2pnet.orchestrator.training.step_ledger import Decide, Saved, Unsaved
 from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
@@ -44,14 +50,14 @@ class Commits:
         self._network = network
         self._journal = journal
         self._checked = checked
-        self._cuts = Cuts()
+        self._snapshots = Snapshots()
         self._norms: tuple[float, ...] = ()  # of the last steps before the cut
         self._signed = b""  # the journal that the commit which is being written names
 
     @property
     def busy(self) -> bool:
         """Whether a cut is on its way into the log."""
-        return self._cuts.busy
+        return self._snapshots.busy
 
     def begin_epoch(self) -> None:
         """The network starts from its last commit."""
@@ -62,7 +68,7 @@ class Commits:
 
     def interrupt(self) -> None:
         """The epoch ends. A stored cut may still be committed, before the next claim."""
-        self._cuts.forget_storing()
+        self._snapshots.forget_storing()
         self.retry_at = None
 
     # Storing
@@ -72,9 +78,9 @@ class Commits:
         network = self._network
         self._norms = norms
         self._ask(
-            self._cuts.begin(
+            self._snapshots.begin(
                 network.placement,
-                network.epoch,
+                network.term,
                 step,
                 result,
                 self._witnesses(),
@@ -86,16 +92,16 @@ class Commits:
         """Peers have the states after a step already, made of these units: only commit them."""
         network = self._network
         self._journal.trained_apart(result.step, units)
-        self._cuts.stored = StoredCut(
-            network.epoch, result.step, dict(sorted(states.items())), result, network.trainer
+        self._snapshots.stored = StoredSnapshot(
+            network.term, result.step, dict(sorted(states.items())), result, network.trainer
         )
         network.log_is_free()
 
     def store_again(self) -> bool:
         """Asks others after a host has failed; returns whether a cut is being stored."""
-        if self._cuts.step is None:
+        if self._snapshots.step is None:
             return False
-        self._ask(self._cuts.ask_again(self._network.placement, self._witnesses()))
+        self._ask(self._snapshots.ask_again(self._network.placement, self._witnesses()))
         return True
 
     def _witnesses(self) -> dict[str, str]:
@@ -110,8 +116,8 @@ class Commits:
         for host, vnodes in vnodes_of.items():
             request = vnode_pb2.SaveRequest(
                 network_id=network.network_id,
-                epoch=network.epoch,
-                step=self._cuts.step,
+                epoch=network.term,
+                step=self._snapshots.step,
                 vnodes=vnodes,
                 copy_to=self._copy_to(host, vnodes),
                 norms=self._norms,
@@ -149,9 +155,11 @@ class Commits:
         if not self._network.ready:
             return None
         try:
-            cut = self._cuts.host_stored(host, asked.epoch, step, dict(event.reply.states))
+            snapshot = self._snapshots.host_stored(
+                host, asked.epoch, step, dict(event.reply.states)
+            )
         except StatesDiffer as error:
-            self._cuts.forget_storing()
+            self._snapshots.forget_storing()
             if self._checked is None:
                 self._network.one_has_lied(step, tuple(error.digests))
             else:
@@ -160,25 +168,25 @@ class Commits:
         except ValueError as error:
             self._network.hosts.shun(host, self._network.now)
             return self._failed(host, asked, str(error), 0)
-        if cut is None:
+        if snapshot is None:
             return None
         if self._checked is not None:
-            self._checked.states_agree(cut)
-        return Saved(cut.step)
+            self._checked.states_agree(snapshot)
+        return Saved(snapshot.step)
 
     def _failed(
         self, host: str, asked: vnode_pb2.SaveRequest, reason: str, code: int
     ) -> Unsaved | None:
         network, step = self._network, int(asked.step)
-        if not self._cuts.is_for(asked.epoch, step):
+        if not self._snapshots.is_for(asked.epoch, step):
             return None
         if code == NO_MEMORY:
             # A new epoch would not free space, and would lose the steps since the last cut.
-            self._cuts.forget_storing()
+            self._snapshots.forget_storing()
             self._hindered(reason)
             return Unsaved(step)
         if code == STATE_LOST:
-            network.lost.reported(network.committed_step, network.epoch, reason, network.now)
+            network.lost.reported(network.committed_step, network.term, reason, network.now)
             host = ""
         network.trouble(f"the cut at step {step} failed: {reason}", host)
         return None
@@ -187,49 +195,51 @@ class Commits:
 
     def entry(self) -> common_pb2.Signed | None:
         """The commit that is to be appended to the log, if any."""
-        network, cut = self._network, self._cuts.stored
-        if cut is None or self.retry_at is not None:
+        network, snapshot = self._network, self._snapshots.stored
+        if snapshot is None or self.retry_at is not None:
             return None
         mine = network.history.orchestrator == network.key.peer_id
-        if not mine or not cut.epoch == network.epoch == network.history.epoch:
-            self._cuts.forget_stored()
+        if not mine or not snapshot.term == network.term == network.history.term:
+            self._snapshots.forget_stored()
             return None
-        result, journal, losses = cut.result, None, None
+        result, journal, losses = snapshot.result, None, None
         if not network.hosts.earlier:
-            losses = self._journal.losses(network.committed_step, cut.step, network.fingerprint)
-            self._signed = self._journal.statements(cut.step)
-            journal = reference(self._signed, _holders(cut.states))
+            losses = self._journal.losses(
+                network.committed_step, snapshot.step, network.fingerprint
+            )
+            self._signed = self._journal.statements(snapshot.step)
+            journal = reference(self._signed, _holders(snapshot.states))
         entry = new_commit(
             network.history,
             network.key,
-            cut.step,
-            cut.states,
+            snapshot.step,
+            snapshot.states,
             result=None if result is None else (result.loss, result.correct, result.samples),
-            keepers=network.next_keepers,
-            feeder=cut.feeder,
+            log_replicas=network.next_log_replicas,
+            feeder=snapshot.feeder,
             losses=losses,
             journal=journal,
         )
         try:
             check_new_entry(entry, network.history)
         except RemoteError as error:  # it is in the log already, or can never be
-            network.note("cut_dropped", step=cut.step, reason=str(error))
-            self._cuts.forget_stored()
+            network.note("cut_dropped", step=snapshot.step, reason=str(error))
+            self._snapshots.forget_stored()
             return None
         return entry
 
     def committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
         """The log has a new commit of ours; `before` are the states of the one before."""
         network, step = self._network, self._network.committed_step
-        if self._cuts.stored is not None and self._cuts.stored.step <= step:
-            self._cuts.forget_stored()
+        if self._snapshots.stored is not None and self._snapshots.stored.step <= step:
+            self._snapshots.forget_stored()
         network.uncommitted = ""
         self._keep_journal()
         self._retain(before)
         committed = orchestrator_pb2.Committed(step=step)
         network.tell_feeder(orchestrator_pb2.TrainEvent(committed=committed))
         slot = network.history.next_slot - 1
-        network.note("committed", step=step, epoch=network.epoch, slot=slot)
+        network.note("committed", step=step, epoch=network.term, slot=slot)
 
     def not_committed(self, reason: str) -> None:
         """The log has no majority. Steps continue, and are committed when it has one again."""
@@ -275,7 +285,7 @@ class Commits:
         kept = () if job is None else job.kept
         spare = [ref for commit in earlier for ref in commit.states.values()]
         spare += history.journals
-        told, digests, unneeded = self._cuts.to_retain(before, network.states, kept, spare)
+        told, digests, unneeded = self._snapshots.to_retain(before, network.states, kept, spare)
         # With the claim, a holder that does not know the network can check its log.
         request = vnode_pb2.RetainRequest(
             network_id=network.network_id, digests=digests, spare=unneeded, claim=claim

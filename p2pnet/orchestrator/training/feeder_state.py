@@ -66,11 +66,11 @@ def refused(code: common_pb2.RefusalCode, detail: str) -> orchestrator_pb2.Train
     return orchestrator_pb2.TrainEvent(refused=common_pb2.Refusal(code=code, detail=detail))
 
 
-def decided(epoch: int, step: Decide) -> orchestrator_pb2.TrainEvent:
+def decided(term: int, step: Decide) -> orchestrator_pb2.TrainEvent:
     """A step's gradients are all there: the feeder learns its result."""
     return orchestrator_pb2.TrainEvent(
         decided=orchestrator_pb2.StepDecided(
-            epoch=epoch,
+            epoch=term,
             step=step.step,
             loss=step.loss,
             correct=step.correct,

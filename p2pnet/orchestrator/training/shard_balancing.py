@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from itertools import pairwise
 from statistics import median
 
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 
 STEPS = 16  # decided steps between two looks; doubled after as many moves as there are lanes
 DOUBLED_MAX = 10
@@ -47,7 +47,7 @@ class Pace:
         return sum(pauses[:-1]) / (len(pauses) - 1), self._samples
 
 
-class LaneBalance:
+class ShardBalance:
     """The lateness of a network's copies under its present lineup."""
 
     def __init__(self, lineup: Lineup) -> None:
@@ -55,7 +55,7 @@ class LaneBalance:
         self._row_of = {
             host: row for hosts in lineup.copies.values() for row, host in enumerate(hosts)
         }
-        self._steps = STEPS << min(lineup.number // lineup.lanes, DOUBLED_MAX)
+        self._steps = STEPS << min(lineup.number // lineup.shards, DOUBLED_MAX)
         self._late: dict[tuple[int, int], list[float]] = {}  # by who waited and for whom
         self._decided = 0
         self._since: float | None = None
@@ -94,8 +94,8 @@ class LaneBalance:
         if not able:
             return None
         (early, late), wait_s = max(able.items(), key=lambda item: (item[1], item[0]))
-        lane_s = max(0.0, step_s - wait_s) / max(1, rows.count(early))
-        if wait_s <= GAIN * lane_s:
+        shard_s = max(0.0, step_s - wait_s) / max(1, rows.count(early))
+        if wait_s <= GAIN * shard_s:
             return None
         rows[len(rows) - 1 - rows[::-1].index(late)] = early
         return tuple(rows)

@@ -23,10 +23,10 @@ States = Mapping[str, common_pb2.BlobRef]
 
 
 @dataclass(frozen=True, slots=True)
-class StoredCut:
+class StoredSnapshot:
     """A cut that is ready to be committed. `result`: the step's decision, None if it has none."""
 
-    epoch: int
+    term: int
     step: int
     states: States
     result: Decide | None
@@ -48,7 +48,7 @@ class StatesDiffer(Exception):
 
 @dataclass(slots=True)
 class _Storing:
-    epoch: int
+    term: int
     step: int
     result: Decide | None
     asked: dict[str, dict[tuple[str, ...], None]]  # host -> VNodes, by request
@@ -59,11 +59,11 @@ class _Storing:
     feeder: str = ""
 
 
-class Cuts:
+class Snapshots:
     """At most one cut being stored, and at most one waiting for the log."""
 
     def __init__(self) -> None:
-        self.stored: StoredCut | None = None
+        self.stored: StoredSnapshot | None = None
         self._storing: _Storing | None = None
         self._holders: tuple[str, ...] = ()
 
@@ -80,7 +80,7 @@ class Cuts:
     def begin(
         self,
         placement: Mapping[str, str],
-        epoch: int,
+        term: int,
         step: int,
         result: Decide | None,
         witnesses: Mapping[str, str] | None = None,
@@ -91,7 +91,7 @@ class Cuts:
         `witnesses`: VNode -> the host of another copy, which must have the same state.
         """
         waiting = dict.fromkeys(placement)
-        self._storing = _Storing(epoch, step, result, {}, waiting, {}, feeder=feeder)
+        self._storing = _Storing(term, step, result, {}, waiting, {}, feeder=feeder)
         return self.ask_again(placement, witnesses)
 
     def ask_again(
@@ -101,57 +101,67 @@ class Cuts:
 
         Earlier requests still count, but may wait for hosts that are gone.
         """
-        cut = self._storing
-        if cut is None:
+        snapshot = self._storing
+        if snapshot is None:
             return {}
-        cut.witnesses = {
+        snapshot.witnesses = {
             vnode: host
             for vnode, host in (witnesses or {}).items()
-            if cut.stored_by.get(vnode) != host
+            if snapshot.stored_by.get(vnode) != host
         }
-        wanted: dict[str, tuple[str, ...]] = {vnode: (placement[vnode],) for vnode in cut.waiting}
-        for vnode, host in cut.witnesses.items():
+        wanted: dict[str, tuple[str, ...]] = {
+            vnode: (placement[vnode],) for vnode in snapshot.waiting
+        }
+        for vnode, host in snapshot.witnesses.items():
             wanted[vnode] = (*wanted.get(vnode, ()), host)
         requests = by_host(wanted)
         for host, vnodes in requests.items():
-            cut.asked.setdefault(host, {})[vnodes] = None
+            snapshot.asked.setdefault(host, {})[vnodes] = None
         return requests
 
-    def host_stored(self, host: str, epoch: int, step: int, states: States) -> StoredCut | None:
+    def host_stored(self, host: str, term: int, step: int, states: States) -> StoredSnapshot | None:
         """A host has stored its part; returns the cut if that was the last.
 
         Raises ValueError: the host reports other VNodes than requested, or references that
         no commit can contain.
         Raises StatesDiffer: two copies have stored different states.
         """
-        cut = self._storing
-        if cut is None or (epoch, step) != (cut.epoch, cut.step) or host not in cut.asked:
+        snapshot = self._storing
+        if (
+            snapshot is None
+            or (term, step) != (snapshot.term, snapshot.step)
+            or host not in snapshot.asked
+        ):
             return None
-        if tuple(sorted(states)) not in cut.asked[host]:
+        if tuple(sorted(states)) not in snapshot.asked[host]:
             raise ValueError("it stored other VNodes than it was asked to")
         for ref in states.values():
             if len(ref.digest) != DIGEST_BYTES or len(ref.holders) > HOLDERS_MAX:
                 raise ValueError("it sent an invalid reference to a state")
         for vnode, ref in states.items():
-            first = cut.stored_by.setdefault(vnode, host)
-            known = cut.states.setdefault(vnode, ref)
+            first = snapshot.stored_by.setdefault(vnode, host)
+            known = snapshot.states.setdefault(vnode, ref)
             if known.digest != ref.digest:
                 raise StatesDiffer(vnode, {first: known.digest, host: ref.digest})
-            cut.waiting.pop(vnode, None)
-            if cut.witnesses.get(vnode) == host:
-                del cut.witnesses[vnode]
-        if cut.waiting or cut.witnesses:
+            snapshot.waiting.pop(vnode, None)
+            if snapshot.witnesses.get(vnode) == host:
+                del snapshot.witnesses[vnode]
+        if snapshot.waiting or snapshot.witnesses:
             return None
         self._storing = None
-        self.stored = StoredCut(
-            cut.epoch, cut.step, dict(sorted(cut.states.items())), cut.result, cut.feeder
+        self.stored = StoredSnapshot(
+            snapshot.term,
+            snapshot.step,
+            dict(sorted(snapshot.states.items())),
+            snapshot.result,
+            snapshot.feeder,
         )
         return self.stored
 
-    def is_for(self, epoch: int, step: int) -> bool:
+    def is_for(self, term: int, step: int) -> bool:
         """Whether this is the cut that is being stored."""
-        cut = self._storing
-        return cut is not None and (cut.epoch, cut.step) == (epoch, step)
+        snapshot = self._storing
+        return snapshot is not None and (snapshot.term, snapshot.step) == (term, step)
 
     def forget_storing(self) -> None:
         """Gives up the cut that is being stored."""

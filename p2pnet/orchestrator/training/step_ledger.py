@@ -38,7 +38,7 @@ class Reported:
     """
 
     vnodes: tuple[str, ...]
-    epoch: int
+    term: int
     step: int
     loss: float = 0.0
     correct: int = 0
@@ -71,7 +71,7 @@ class EndOfData:
 
 
 @dataclass(frozen=True, slots=True)
-class CutWanted:
+class SnapshotWanted:
     """Cut as soon as possible, if a decided step is not stored yet.
 
     `last`: decide nothing after that cut, because the network moves.
@@ -87,7 +87,7 @@ class Approved:
     step: int
 
 
-Event = Reported | Saved | Unsaved | EndOfData | CutWanted | Approved | Tick
+Event = Reported | Saved | Unsaved | EndOfData | SnapshotWanted | Approved | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,7 @@ class Decide:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Snapshot:
     """Store every VNode's state as of a decided step."""
 
     decided: Decide
@@ -142,7 +142,7 @@ class NotFinite:
     step: int
 
 
-Effect = Decide | Cut | Complete | Finished | Stalled | NotFinite
+Effect = Decide | Snapshot | Complete | Finished | Stalled | NotFinite
 
 
 @dataclass(slots=True)
@@ -165,7 +165,7 @@ class StepLedger:
     """
 
     vnodes: tuple[str, ...]
-    epoch: int
+    term: int
     step: int
     cut_every: int
     window: int = 2
@@ -214,7 +214,7 @@ class StepLedger:
         if isinstance(event, EndOfData):
             self._last = event.last_step
             return self._advance(now)
-        if isinstance(event, CutWanted):
+        if isinstance(event, SnapshotWanted):
             self._wanted = True
             self._halting = self._halting or event.last
             return self._advance(now)
@@ -251,7 +251,7 @@ class StepLedger:
         assert len(self.norms) <= self.norms_kept
         assert all(map(math.isfinite, self.norms))
 
-    def cuts_after(self, step: int) -> bool:
+    def snapshots_after(self, step: int) -> bool:
         """Whether the next step that is decided, this one, is to be followed by a cut."""
         return self._wanted or step == self._last or step % self.cut_every == 0
 
@@ -261,7 +261,7 @@ class StepLedger:
 
     def _reported(self, report: Reported, now: float) -> Sequence[Effect]:
         in_window = self.decided < report.step <= self.decided + self.window
-        known = report.epoch == self.epoch and report.attempt == self.attempt
+        known = report.term == self.term and report.attempt == self.attempt
         if not known or not in_window or not report.vnodes:
             return []  # late, or of another claim
         held = self._held.get(report.step, {})
@@ -274,10 +274,10 @@ class StepLedger:
     def _advance(self, now: float) -> Sequence[Effect]:
         effects: list[Effect] = []
         while True:
-            if self._cutting is None and self._cut_is_due() and self.last is not None:
+            if self._cutting is None and self._snapshot_is_due() and self.last is not None:
                 self._cutting = self.decided
                 self._wanted = False
-                effects.append(Cut(self.last))
+                effects.append(Snapshot(self.last))
             if not self._may_decide() or not self._is_held(self.decided + 1):
                 break
             if self.checked and self._approved <= self.decided:
@@ -306,7 +306,7 @@ class StepLedger:
         """Whether the VNodes have the states of the last decided step, to be stored."""
         return not self.local or self._at_end or self.decided % self.cut_every == 0
 
-    def _cut_is_due(self) -> bool:
+    def _snapshot_is_due(self) -> bool:
         if self.decided == self.saved or not self._has_states:
             return False
         if self._failed:
@@ -319,10 +319,13 @@ class StepLedger:
             return False
         if self._cutting is None:
             return True
-        following, next_cut = self.decided + 1, self._cutting + self.cut_every
+        following, next_snapshot = self.decided + 1, self._cutting + self.cut_every
         if self.local:
-            return following <= next_cut and following + self.window < next_cut + self.cut_every
-        return self._keeps and self._cutting % self.cut_every == 0 and following < next_cut
+            return (
+                following <= next_snapshot
+                and following + self.window < next_snapshot + self.cut_every
+            )
+        return self._keeps and self._cutting % self.cut_every == 0 and following < next_snapshot
 
     def _decide(self, now: float) -> Decide | NotFinite:
         step = self.decided + 1
@@ -351,14 +354,14 @@ class StepLedger:
 
 def _loss_of(reports: Sequence[Reported]) -> Reported:
     """The report with the step's loss, or that of its lanes, in their order."""
-    lanes = sorted({result[0]: result for report in reports for result in report.results}.items())
-    if not lanes:
+    shards = sorted({result[0]: result for report in reports for result in report.results}.items())
+    if not shards:
         return max(reports, key=lambda report: report.samples)
-    samples = sum(result[3] for _, result in lanes)
+    samples = sum(result[3] for _, result in shards)
     loss = 0.0
-    for _, (_, mean, _, count) in lanes:
+    for _, (_, mean, _, count) in shards:
         loss += mean * count
-    correct = sum(result[2] for _, result in lanes)
+    correct = sum(result[2] for _, result in shards)
     return Reported((), 0, 0, loss / samples if samples else math.nan, correct, samples)
 
 

@@ -16,8 +16,8 @@ from p2pnet.features.diloco.verified_rounds import CheckedRounds
 from p2pnet.features.verification.journal import Journal
 from p2pnet.features.verification.verified_steps import CheckedSteps
 from p2pnet.features.verification.verifier import Checks
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import LOCAL
-from p2pnet.graph.shards import Lineup
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED
 from p2pnet.log.entries import REASON_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
@@ -27,12 +27,12 @@ from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import decided, refused, why_busy
 from p2pnet.orchestrator.training.job_metrics import JobFigures
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
-from p2pnet.orchestrator.training.shard_balancing import LaneBalance, Pace
+from p2pnet.orchestrator.training.shard_balancing import Pace, ShardBalance
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 
 TrainEvent = orchestrator_pb2.TrainEvent
 
-CUT_RETRY_S = 5.0  # after a host could not store its states
+SNAPSHOT_RETRY_S = 5.0  # after a host could not store its states
 
 
 Event = m.ReportArrived | m.FeederCame | m.FeederLeft | m.FeederSays | m.JobWaits
@@ -60,11 +60,11 @@ class Training:
             self._checked = CheckedSteps(network, checks, self._journal)
         self.commits = Commits(network, self._journal, self._checked)
         self.pace = Pace()
-        self._balance = LaneBalance(network.lineup)
+        self._balance = ShardBalance(network.lineup)
         self._ledger = self._new_ledger()
         self._finishing: int | None = None  # the step after which the feeder is done
         self._goes_back = False  # return to the last cut once no cut is on its way
-        self._cut_again_at: float | None = None
+        self._snapshot_again_at: float | None = None
         self._figures = JobFigures()
         self._failures = RepeatedFailures()
         self._job_waits = ""
@@ -98,7 +98,7 @@ class Training:
                 if isinstance(found, step_ledger.Saved):
                     self._network.log_is_free()
                 elif isinstance(found, step_ledger.Unsaved):
-                    self._cut_again_at = self._network.now + CUT_RETRY_S
+                    self._snapshot_again_at = self._network.now + SNAPSHOT_RETRY_S
                     if self._goes_back:
                         self._go_back()
             case vnode_pb2.CompareRequest() as asked if self._checked is not None:
@@ -116,15 +116,15 @@ class Training:
         if self.commits.retry_at is not None and now >= self.commits.retry_at:
             self.commits.retry_at = None
             self._network.log_is_free()
-        if self._cut_again_at is not None and now >= self._cut_again_at:
-            self._cut_again_at = None
-            self._feed(step_ledger.CutWanted())
+        if self._snapshot_again_at is not None and now >= self._snapshot_again_at:
+            self._snapshot_again_at = None
+            self._feed(step_ledger.SnapshotWanted())
         if self.rounds is not None:
             self.rounds.tick()
 
     def deadline(self) -> float | None:
         """When `tick` must be called next, while the network is ready."""
-        times = [self._ledger.deadline(), self.commits.retry_at, self._cut_again_at]
+        times = [self._ledger.deadline(), self.commits.retry_at, self._snapshot_again_at]
         if self.rounds is not None:
             times.append(self.rounds.deadline())
         return min((at for at in times if at is not None), default=None)
@@ -133,7 +133,7 @@ class Training:
         """Raises AssertionError if an invariant does not hold."""
         self._ledger.check()
         if self._network.ready:
-            assert self._ledger.epoch == self._network.epoch
+            assert self._ledger.term == self._network.term
             assert self._network.committed_step <= self._ledger.decided
 
     @property
@@ -181,10 +181,10 @@ class Training:
     def begin_epoch(self) -> None:
         """All hosts agreed: start from the last commit."""
         self.feeder.dirty = self._goes_back = False
-        self._finishing = self._cut_again_at = None
+        self._finishing = self._snapshot_again_at = None
         self._ledger = self._new_ledger()
         self._figures.undone()
-        self._balance, self.pace = LaneBalance(self._network.lineup), Pace()
+        self._balance, self.pace = ShardBalance(self._network.lineup), Pace()
         if self._checked is not None:
             self._checked.begin_epoch()
         self.commits.begin_epoch()
@@ -218,36 +218,36 @@ class Training:
             return False
         network.hosts.shun(host, network.now)
         network.hosts.lost((host,), ())
-        self._move_lanes(after)
+        self._move_shards(after)
         if not self.commits.store_again() and any(len(after.living(it)) == 1 for it in mine):
-            self.cut_soon()  # the next death would undo what is not stored
+            self.snapshot_soon()  # the next death would undo what is not stored
         network.note(
-            "copy_lost", peer=host, epoch=network.epoch, step=after.from_step, reason=reason
+            "copy_lost", peer=host, epoch=network.term, step=after.from_step, reason=reason
         )
         return True
 
-    def _move_lanes(self, after: Lineup) -> None:
+    def _move_shards(self, after: Lineup) -> None:
         """Tells the feeder who computes what; the conductor tells hosts."""
         self._network.lineup = after
-        self._balance, self.pace = LaneBalance(after), Pace()
+        self._balance, self.pace = ShardBalance(after), Pace()
         self._ledger.lineup_changed(self._reporters(), after.number, self._network.now)
         self._network.tell_feeder(TrainEvent(moved=after.to_proto()))
 
-    def last_cut(self, going_to: tuple[str, ...] = ()) -> None:
+    def last_snapshot(self, going_to: tuple[str, ...] = ()) -> None:
         """Cuts at once, and decides nothing afterwards; hosts in `going_to` get copies."""
         self.commits.going_to = going_to
-        self._feed(step_ledger.CutWanted(last=True))
+        self._feed(step_ledger.SnapshotWanted(last=True))
 
-    def cut_soon(self) -> None:
+    def snapshot_soon(self) -> None:
         """Cuts as soon as there is something to store; steps continue."""
-        self._feed(step_ledger.CutWanted())
+        self._feed(step_ledger.SnapshotWanted())
 
-    def cut_now(self) -> None:
+    def snapshot_now(self) -> None:
         """Cuts the present state, unless a cut is under way."""
         if self.commits.busy:
             return
         if self._ledger.decided > self._network.committed_step:
-            self._feed(step_ledger.CutWanted())
+            self._feed(step_ledger.SnapshotWanted())
         else:
             self.commits.store(self._ledger.decided, None, self._ledger.norms)
 
@@ -271,7 +271,7 @@ class Training:
         network, graph = self._network, self._network.graph
         return step_ledger.StepLedger(
             vnodes=self._reporters(),
-            epoch=network.epoch,
+            term=network.term,
             step=network.committed_step if step is None else step,
             cut_every=graph.cut_every,
             window=graph.window,
@@ -310,7 +310,7 @@ class Training:
             match effect:
                 case step_ledger.Decide():
                     self._decided(effect)
-                case step_ledger.Cut():
+                case step_ledger.Snapshot():
                     self.commits.store(effect.step, effect.decided, self._ledger.norms)
                 case step_ledger.Complete():
                     self._complete(effect.step)
@@ -327,20 +327,20 @@ class Training:
     def _complete(self, step: int) -> None:
         """Has a step decided, or first computed again by others."""
         assert self._checked is not None
-        is_last = self._ledger.cuts_after(step)
+        is_last = self._ledger.snapshots_after(step)
         found = self._checked.complete(step, self._ledger.saved, is_last=is_last)
         if isinstance(found, step_ledger.Approved):
             self._feed(found)
         elif found is not None:
-            self._move_lanes(found)
+            self._move_shards(found)
 
     def _decided(self, step: step_ledger.Decide) -> None:
         network = self._network
         self.steps_decided += 1
         self._figure(step)
         network.lost.forget()  # so every VNode has its state
-        network.tell_feeder(decided(network.epoch, step))
-        told: dict[str, object] = {"step": step.step, "epoch": network.epoch}
+        network.tell_feeder(decided(network.term, step))
+        told: dict[str, object] = {"step": step.step, "epoch": network.term}
         if math.isfinite(step.loss):
             told["loss"] = step.loss
         if step.correct:  # classes are predicted
@@ -350,8 +350,8 @@ class Training:
         rows = self._balance.decided(network.now) if network.graph.lanes > 1 else None
         if rows is not None:
             after = network.lineup.with_rows(rows, self._ledger.decided + 1)
-            network.note("lanes_moved", rows=list(rows), epoch=network.epoch, step=after.from_step)
-            self._move_lanes(after)
+            network.note("lanes_moved", rows=list(rows), epoch=network.term, step=after.from_step)
+            self._move_shards(after)
 
     def _figure(self, step: step_ledger.Decide) -> None:
         """Notes a step's result."""
@@ -363,7 +363,7 @@ class Training:
     def _reported(self, event: m.ReportArrived) -> None:
         network, host, report = self._network, event.caller, event.report
         self.step_bytes += event.size_bytes
-        if report.id.epoch != network.epoch or not network.ready:
+        if report.id.epoch != network.term or not network.ready:
             return
         vnodes = tuple(report.vnodes) or (report.vnode,)
         if not network.computes(host, vnodes):
@@ -387,7 +387,7 @@ class Training:
         self._feed(
             step_ledger.Reported(
                 vnodes,
-                network.epoch,
+                network.term,
                 report.id.step,
                 held.loss,
                 held.correct,
@@ -414,7 +414,7 @@ class Training:
         if trouble.state_lost:
             culprit = ""
             why = f"{report.vnode}: {reason}"
-            network.lost.reported(network.committed_step, network.epoch, why, network.now)
+            network.lost.reported(network.committed_step, network.term, why, network.now)
         elif not trouble.host:  # its own failure
             network.hosts.shun(host, network.now)
         elif trouble.host in network.needed:
@@ -476,7 +476,7 @@ class Training:
                 self._data_ends(command.end.last_step)
         elif command.HasField("fed") and self._checked is not None:
             self._checked.fed(command.fed)
-        elif command.HasField("failed") and failed.epoch == network.epoch:
+        elif command.HasField("failed") and failed.epoch == network.term:
             if failed.host in network.needed:
                 network.hosts.blame(failed.host, "", network.now)
             network.trouble(failed.reason, failed.host)
@@ -484,7 +484,7 @@ class Training:
     def _feeder_may_begin(self) -> None:
         network, feeder = self._network, self.feeder
         if self.rounds is not None and network.history.commit is None:
-            self.cut_now()  # a round begins with a commit
+            self.snapshot_now()  # a round begins with a commit
             return
         if feeder.dirty:  # the previous feeder may have left an unfinished step
             network.trouble("a new training run begins", "")
@@ -496,7 +496,7 @@ class Training:
             feeder.held_after = network.committed_step
         self._ledger = self._new_ledger()
         ready = orchestrator_pb2.TrainReady(
-            epoch=network.epoch,
+            epoch=network.term,
             step=network.committed_step,
             locations=network.claimed_locations(),
             graph=network.graph.to_json(),
@@ -511,7 +511,7 @@ class Training:
             last = step_ledger.Decide(
                 int(commit.step), commit.loss, int(commit.correct), int(commit.samples)
             )
-            network.tell_feeder(decided(network.epoch, last))
+            network.tell_feeder(decided(network.term, last))
         self._data_ends(feeder.last_step)
 
     def _feeder_left(self, stream: int | None) -> None:
@@ -520,7 +520,7 @@ class Training:
         self.feeder.leaves()
         if self._network.ready:
             if not self._ledger.local:
-                self._feed(step_ledger.CutWanted(last=True))  # what was decided is kept
+                self._feed(step_ledger.SnapshotWanted(last=True))  # what was decided is kept
             elif self.feeder.dirty and not self.commits.busy:
                 self._go_back()
             else:

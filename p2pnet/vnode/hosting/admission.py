@@ -14,7 +14,7 @@ from p2pnet.base.units import format_size
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.shards import Copies, Lineup, copies_of
+from p2pnet.graph.data_parallel import Copies, Lineup, copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
@@ -56,7 +56,7 @@ class Offer:
     sizes: Mapping[str, int]  # VNode -> bytes of memory, with the largest batch
     following: Mapping[str, int]  # likewise, for VNodes whose standby it would be
     slot: int  # of its claim; 0: no claim yet
-    epoch: int
+    term: int
     claimant: str  # peer id
     claim: bytes  # SHA-256 of the claim's payload
     copies: Copies  # of the whole network
@@ -74,7 +74,7 @@ class Offer:
             network_id=self.network_id,
             graph=self.graph,
             manifest=self.manifest,
-            epoch=self.epoch,
+            term=self.term,
             claimant=self.claimant,
             base_step=base_step,
             state_url=self.opened.state_url,
@@ -112,7 +112,7 @@ def examine(request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wal
     return replace(
         offer,
         slot=entry.slot,
-        epoch=request.epoch,
+        term=request.epoch,
         claim=sha256(request.claim.payload),
         copies=copies_of(placed, followed),
         terms=terms,
@@ -166,7 +166,7 @@ def examine_manifest(
         sizes={vnode: graph.memory_bytes(vnode) for vnode in request.vnodes},
         following={vnode: graph.memory_bytes(vnode) for vnode in following},
         slot=0,
-        epoch=0,
+        term=0,
         claimant=caller,
         claim=b"",
         copies={},
@@ -187,7 +187,7 @@ def examine_log(history: History, limits: Limits, wall_ms: int) -> Offer:
         vnodes=history.placement,
     )
     offer = examine_manifest(asked, history.orchestrator, limits, wall_ms)
-    return replace(offer, epoch=history.epoch, terms=history.terms)
+    return replace(offer, term=history.term, terms=history.terms)
 
 
 def reserve_or_refuse(

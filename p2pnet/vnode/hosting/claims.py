@@ -25,6 +25,7 @@ from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Offer
 
 _KIND, _VERSION = b"host", 1
+_STORED_AS = {"log_replicas": "keepers", "term": "epoch"}  # released field names
 NEWEST_BYTES_MAX = 256 << 10
 RECORD_BYTES_MAX = NEWEST_BYTES_MAX + (16 << 10)
 
@@ -41,8 +42,8 @@ class LogPosition:
     network_id: str
     slot: int = 0
     previous: bytes = b""
-    keepers: tuple[str, ...] = ()
-    epoch: int = 0
+    log_replicas: tuple[str, ...] = ()
+    term: int = 0
     claimant: str = ""
     claim: bytes = b""
     committed_step: int = 0
@@ -53,7 +54,8 @@ class LogPosition:
         """Encodes it for the disk, with the newest claim's entry if known and not too large."""
         if newest is not None and newest.ByteSize() > NEWEST_BYTES_MAX:
             newest = None
-        kept = kept_pb2.KeptStanding(**asdict(self), newest=newest)
+        values = {_STORED_AS.get(name, name): value for name, value in asdict(self).items()}
+        kept = kept_pb2.KeptStanding(**values, newest=newest)
         return versioned_files.seal(_KIND, _VERSION, kept.SerializeToString(deterministic=True))
 
 
@@ -74,8 +76,8 @@ def unseal_position(
         raise LocalError(str(error)) from None
     if kept.network_id != network_id:
         raise LocalError("its content belongs to another network than its file name says")
-    found = {it.name: getattr(kept, it.name) for it in fields(LogPosition)}
-    position = LogPosition(**{**found, "keepers": tuple(kept.keepers)})
+    found = {f.name: getattr(kept, _STORED_AS.get(f.name, f.name)) for f in fields(LogPosition)}
+    position = LogPosition(**{**found, "log_replicas": tuple(kept.keepers)})
     if not kept.HasField("newest"):
         return position, None
     try:
@@ -94,10 +96,10 @@ class _Tail(History):
         super().__init__(position.network_id)
         self._last = position.slot
         self.previous = position.previous
-        self.keepers = position.keepers
+        self.log_replicas = position.log_replicas
         self.is_whole = not position.slot
-        if position.epoch:
-            self.epoch = position.epoch
+        if position.term:
+            self.term = position.term
             self.orchestrator = position.claimant
             self.manifest = manifest
         for step in (position.before_step, position.committed_step):
@@ -129,8 +131,8 @@ def follow(
         network_id=position.network_id,
         slot=tail.next_slot - 1,
         previous=tail.previous,
-        keepers=tail.keepers,
-        epoch=tail.epoch,
+        log_replicas=tail.log_replicas,
+        term=tail.term,
         claimant=tail.orchestrator,
         claim=claim,
         committed_step=tail.commit.step if tail.commit else 0,
@@ -208,7 +210,7 @@ class LogFollower:
             position.network_id,
             self.manifest,
             position.slot + 1,
-            position.keepers if position.slot else first,
+            position.log_replicas if position.slot else first,
             None if call is None else call.claim,
         )
 
@@ -250,25 +252,25 @@ class LogFollower:
     def closed(self) -> RefusedError:
         """The refusal for a cancelled network."""
         return RefusedError(
-            "the network's owner has closed it", code=refusals.CLOSED, epoch=self.position.epoch
+            "the network's owner has closed it", code=refusals.CLOSED, epoch=self.position.term
         )
 
     def stale(self, host: str = "") -> RefusedError:
         """The refusal of an older claim; `host` is the VNode's present host, if known."""
         return RefusedError(
-            f"the network is at claim {self.position.epoch}, by {short(self.position.claimant)}",
-            code=refusals.STALE_EPOCH,
-            epoch=self.position.epoch,
+            f"the network is at claim {self.position.term}, by {short(self.position.claimant)}",
+            code=refusals.STALE_TERM,
+            epoch=self.position.term,
             host=host,
         )
 
-    def unknown(self, epoch: int) -> RefusedError:
+    def unknown(self, term: int) -> RefusedError:
         """The refusal of a claim that is not in the log."""
-        newest = self.position.epoch
+        newest = self.position.term
         has = f"its newest is claim {newest}" if newest else "it has no claims"
         return RefusedError(
-            f"as far as this peer knows, the network's log has no claim {epoch}: {has}",
-            code=refusals.UNKNOWN_EPOCH,
+            f"as far as this peer knows, the network's log has no claim {term}: {has}",
+            code=refusals.UNKNOWN_TERM,
             epoch=newest,
         )
 
@@ -297,25 +299,25 @@ class Known:
         return self.log.position
 
 
-def check_call(net: Known | None, epoch: int, vnode: str, now: float, *, me: str) -> None:
+def check_call(net: Known | None, term: int, vnode: str, now: float, *, me: str) -> None:
     """See `Tenancy.check_call`; `me` is this host's peer id."""
-    if net is None or not net.position.epoch:
+    if net is None or not net.position.term:
         raise RefusedError(f"this peer does not host {vnode[:80]}", code=refusals.NOT_HOSTED)
     host = net.log.placement.get(vnode, "")
     if net.position.closed:
         raise net.log.closed()
-    if epoch < net.position.epoch:
+    if term < net.position.term:
         raise net.log.stale(host)
     tenant = net.tenant
     if tenant is None or not (vnode in tenant.sizes or vnode in tenant.following):
         raise RefusedError(
             f"this peer does not host {vnode[:80]}",
             code=refusals.NOT_HOSTED,
-            epoch=net.position.epoch,
+            epoch=net.position.term,
             host="" if host == me else host,
         )
-    if epoch > net.position.epoch:
-        raise net.log.unknown(epoch)
+    if term > net.position.term:
+        raise net.log.unknown(term)
     if now > net.lease_until:
         raise RefusedError(
             f"this peer's lease for {tenant.opened.name} has expired: its orchestrator did not "
@@ -324,23 +326,23 @@ def check_call(net: Known | None, epoch: int, vnode: str, now: float, *, me: str
         )
 
 
-def check_caller(net: Known | None, caller: str, epoch: int | None) -> None:
+def check_caller(net: Known | None, caller: str, term: int | None) -> None:
     """See `Tenancy.check_caller`."""
-    if net is None or not net.position.epoch:
+    if net is None or not net.position.term:
         raise RefusedError(
             "this peer hosts no VNodes of that network", code=refusals.UNKNOWN_NETWORK
         )
     if net.position.closed:
         raise net.log.closed()
-    if epoch is not None and epoch > net.position.epoch:
-        raise net.log.unknown(epoch)
-    if caller != net.position.claimant or epoch not in (None, net.position.epoch):
+    if term is not None and term > net.position.term:
+        raise net.log.unknown(term)
+    if caller != net.position.claimant or term not in (None, net.position.term):
         raise net.log.stale()
     if net.tenant is None:
         raise RefusedError(
             "this peer no longer hosts VNodes of that network",
             code=refusals.NOT_HOSTED,
-            epoch=net.position.epoch,
+            epoch=net.position.term,
         )
 
 
@@ -349,23 +351,23 @@ def check_newest(net: Known, offer: Offer) -> None:
     position = net.position
     if position.closed:
         raise net.log.closed()
-    if offer.epoch < position.epoch or (
-        offer.epoch == position.epoch and offer.claim != position.claim
+    if offer.term < position.term or (
+        offer.term == position.term and offer.claim != position.claim
     ):
         raise net.log.stale()
-    gone = offer.epoch == position.epoch and (
-        offer.epoch == net.spent
+    gone = offer.term == position.term and (
+        offer.term == net.spent
         or (net.tenant and net.tenant.sizes != offer.sizes)
         or (net.tenant and net.tenant.following != offer.following)
     )
     if gone:
         raise RefusedError(
-            f"this peer has dropped its VNodes of claim {offer.epoch}: claim the network again",
+            f"this peer has dropped its VNodes of claim {offer.term}: claim the network again",
             code=refusals.FAILED,
-            epoch=position.epoch,
+            epoch=position.term,
         )
-    if offer.epoch > position.epoch and offer.slot <= position.slot:
-        raise net.log.unknown(offer.epoch)  # the log has another entry in that slot
+    if offer.term > position.term and offer.slot <= position.slot:
+        raise net.log.unknown(offer.term)  # the log has another entry in that slot
 
 
 def check_capacity(free_bytes: int, others: Iterable[Known], offer: Offer) -> None:
@@ -389,7 +391,7 @@ def cannot_go_on(live_step: int, offer: Offer) -> RefusedError:
     return RefusedError(
         f"this peer cannot continue from step {live_step} of {offer.opened.name}, only from a cut",
         code=refusals.FAILED,
-        epoch=offer.epoch,
+        epoch=offer.term,
     )
 
 

@@ -21,7 +21,7 @@ from p2pnet.net.rpc.server import Caller
 from p2pnet.records import access
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH, HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.inference.serving import Serving
 
@@ -129,7 +129,7 @@ class HopAnswers:
             if isinstance(request, vnode_pb2.ForwardRequest | vnode_pb2.PartRequest)
             else request.id.network_id
         )
-        if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_EPOCH:
+        if isinstance(request, vnode_pb2.ForwardRequest) and request.epoch == SERVED_TERM:
             net = self._serving.graph_of(request.network_id)
         if net is None:
             return None
@@ -152,7 +152,7 @@ class HopAnswers:
         payload: Buffer | None,
         caller: Caller,
     ) -> ServedAnswer:
-        if request.epoch == SERVED_EPOCH:
+        if request.epoch == SERVED_TERM:
             crew = self._find_for_inference(request)
         else:
             async with self._pointing(request.network_id, request.vnode):
@@ -169,7 +169,7 @@ class HopAnswers:
     def _find_for_inference(
         self, request: vnode_pb2.ForwardRequest | vnode_pb2.CollectRequest
     ) -> LoadedVNodes:
-        if request.epoch == SERVED_EPOCH:
+        if request.epoch == SERVED_TERM:
             return self._serving.find(request.network_id, request.vnode)
         return self._hosted.find(request.network_id, request.epoch, request.vnode)
 

@@ -22,7 +22,7 @@ from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import open_manifest
 from p2pnet.records.service import Serves, anything
-from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobKeeper
+from p2pnet.storage.blob_service import BLOB_BYTES_MAX, BlobService
 from p2pnet.v1 import common_pb2, control_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits
@@ -61,7 +61,7 @@ class Host:
         self,
         swarm: Peers,
         compute: ComputeThread,
-        blobs: BlobKeeper,
+        blobs: BlobService,
         faults: Breakpoints,
         *,
         memory_bytes: int,
@@ -198,13 +198,13 @@ class Host:
     ) -> pnode_pb2.RegisterReply:
         """First contact: passes the caller's advert to the membership, and returns ours."""
         await self._swarm.introduce(caller.peer_id, request.advert)
-        return pnode_pb2.RegisterReply(advert=self._swarm.advert())
+        return pnode_pb2.RegisterReply(advert=self._swarm.member_record())
 
     async def _describe(
         self, request: pnode_pb2.DescribeRequest, caller: Caller
     ) -> pnode_pb2.DescribeReply:
         return pnode_pb2.DescribeReply(
-            advert=self._swarm.advert(),
+            advert=self._swarm.member_record(),
             vnodes=self._hosted.rows(""),
             state_url=self._state_url,
             service=self._service(),
@@ -220,7 +220,7 @@ class Host:
             if request.HasField("access"):
                 crew.net.access_changed(request.access)
             if request.HasField("moved"):
-                crew.lanes_moved(request.moved)
+                crew.shards_moved(request.moved)
         rates = self.traffic.rates(request.network_id, self._swarm.now())
         return pnode_pb2.HeartbeatReply(
             vnodes=self._hosted.rows(request.network_id),
@@ -263,7 +263,7 @@ class Host:
             vnode=vnode,
             host=me.peer_id,
             addrs=addrs,
-            epoch=net.epoch,
+            epoch=net.term,
             claimant=net.claimant,
             role="primary",
             lease_s=lease_s,

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Lineup
 from p2pnet.hops.refusals import FAILED, NO_ACCESS, NOT_GRANTED
 from p2pnet.log.entries import REASON_CHARS_MAX, open_access
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -16,7 +16,7 @@ from p2pnet.records.access import ANYONE, TRAIN, Access
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 LOOKUP_TIMEOUT_S = 3.0  # for asking the DHT where a VNode lives
-SERVED_EPOCH = 0  # of inference requests to peers that serve a whole network; claims count from 1
+SERVED_TERM = 0  # of inference requests to peers that serve a whole network; claims count from 1
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class HostedNetwork:
     network_id: str
     graph: CompiledGraph
     manifest: common_pb2.Signed
-    epoch: int
+    term: int
     claimant: str  # the orchestrator's peer id
     base_step: int  # the cut that the epoch starts from
     state_url: str
@@ -64,7 +64,7 @@ class HostedNetwork:
         self.lineup = lineup
         self.locations.update(lineup.placement)
 
-    def lane(self, micro_batch: int) -> int:
+    def shard(self, micro_batch: int) -> int:
         """The lane of a micro-batch."""
         return micro_batch * self.graph.lanes // self.graph.micro_batches
 
@@ -141,7 +141,7 @@ def clip(reason: str) -> str:
 
 
 def refusal(
-    code: common_pb2.RefusalCode | str, detail: str, *, epoch: int = 0, host: str = ""
+    code: common_pb2.RefusalCode | str, detail: str, *, term: int = 0, host: str = ""
 ) -> common_pb2.Refusal:
     """Makes a refusal for a reply; `code` may also be the name of a code."""
-    return common_pb2.Refusal(code=code, detail=detail, epoch=epoch, host=host)
+    return common_pb2.Refusal(code=code, detail=detail, epoch=term, host=host)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.hops.peers import Peers, find_allocations
-from p2pnet.hops.refusals import BUSY, LEASE_EXPIRED, NOT_HOSTED, STALE_EPOCH
+from p2pnet.hops.refusals import BUSY, LEASE_EXPIRED, NOT_HOSTED, STALE_TERM
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Limits
@@ -78,11 +78,11 @@ class Hosting:
         """Hosts exactly the request's VNodes and standbys of a network, under its claim."""
         await self.ask(request, caller)
         present = self._present.get(request.network_id)
-        if present is None or present.net.epoch != request.epoch:  # or has ended again
+        if present is None or present.net.term != request.epoch:  # or has ended again
             raise RefusedError(
                 "a newer claim has replaced this one",
-                code=STALE_EPOCH,
-                epoch=0 if present is None else present.net.epoch,
+                code=STALE_TERM,
+                epoch=0 if present is None else present.net.term,
             )
         return present.net
 
@@ -131,26 +131,26 @@ class Hosting:
         present = self._present.get(network_id)
         return None if present is None else present.net
 
-    def for_orchestrator(self, network_id: str, caller: str, epoch: int) -> TrainingVNodes:
+    def for_orchestrator(self, network_id: str, caller: str, term: int) -> TrainingVNodes:
         """The VNodes here, for a call by the network's orchestrator."""
-        self._tenancy.core.check_caller(network_id, caller, epoch)
+        self._tenancy.core.check_caller(network_id, caller, term)
         if (crew := self._present.get(network_id)) is None:
             raise _beginning()
         return crew
 
-    def find(self, network_id: str, epoch: int, node: str) -> TrainingVNodes:
+    def find(self, network_id: str, term: int, node: str) -> TrainingVNodes:
         """The VNodes here, for a call to that node."""
         home, now = self._home(network_id, node), self._swarm.now()
-        self._tenancy.core.check_call(network_id, epoch, home, now)
+        self._tenancy.core.check_call(network_id, term, home, now)
         crew = self._present.get(network_id)
-        if crew is None or crew.net.epoch != epoch or crew.net.graph.home(node) not in crew.vnodes:
+        if crew is None or crew.net.term != term or crew.net.graph.home(node) not in crew.vnodes:
             raise _beginning()
         return crew
 
-    def find_present(self, network_id: str, epoch: int) -> TrainingVNodes:
+    def find_present(self, network_id: str, term: int) -> TrainingVNodes:
         """A network's VNodes here, for a call to all of them."""
         present = self._present.get(network_id)
-        return self.find(network_id, epoch, "" if present is None else present.vnodes[0])
+        return self.find(network_id, term, "" if present is None else present.vnodes[0])
 
     async def add_new_host(self, no: RefusedError, network_id: str, node: str) -> None:
         """Has a refusal say where the VNode has gone, too, if the log or the DHT knows."""
@@ -236,7 +236,7 @@ class Hosting:
             "allocated",
             network=net.graph.name,
             network_id=net.network_id,
-            epoch=net.epoch,
+            epoch=net.term,
             vnodes=list(offer.sizes),
             peer=net.claimant,
         )
@@ -255,7 +255,7 @@ class Hosting:
             "dropped",
             network=net.graph.name,
             network_id=net.network_id,
-            epoch=net.epoch,
+            epoch=net.term,
             vnodes=list(crew.vnodes),
             peer=net.claimant,
         )
@@ -272,7 +272,7 @@ def _rows_of(network_id: str, crew: TrainingVNodes, me: str) -> list[pnode_pb2.H
         pnode_pb2.HostedVNode(
             network_id=network_id,
             vnode=vnode,
-            epoch=net.epoch,
+            epoch=net.term,
             step=crew.step,
             instantiated=crew.hosted is not None,
             error=crew.errors.get(vnode, ""),

@@ -24,7 +24,7 @@ from p2pnet.hops.peers import Peers
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH, FetchState, HostedNetwork, clip
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork, clip
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.router import Courier
 from p2pnet.vnode.training.attestations import Statements
@@ -140,7 +140,7 @@ class LoadedVNodes:
         if memory.size_bytes(Use.KERNELS):
             return True
         # For a served network they evict only what it could evict itself.
-        priority = Use.SERVED if self.net.epoch == SERVED_EPOCH else Use.KERNELS
+        priority = Use.SERVED if self.net.term == SERVED_TERM else Use.KERNELS
         room_bytes = memory.room_bytes(priority)
         if room_bytes >= KERNEL_BYTES:
             return memory.reserve(Use.KERNELS, "", KERNEL_BYTES)
@@ -192,9 +192,9 @@ class Reporter:
             )
             held.lanes.extend(
                 orchestrator_pb2.LaneResult(
-                    lane=lane, loss=found.loss, correct=found.correct, samples=found.samples
+                    lane=shard, loss=found.loss, correct=found.correct, samples=found.samples
                 )
-                for lane, found in effect.lanes
+                for shard, found in effect.shards
             )
         elif effect.metrics is not None:
             held.loss = effect.metrics.loss
@@ -218,11 +218,11 @@ class Reporter:
             for vnode in self._vnodes:
                 squares = await self._compute.run(self._hosted.do_squares, step, (vnode,))
                 made[norms_name(vnode)] = pack_norms(squares)
-        results = effect.lanes or ([] if effect.metrics is None else [(0, effect.metrics)])
-        for lane, found in results:
-            made[result_name(lane)] = pack_result(found.loss, found.correct, found.samples)
+        results = effect.shards or ([] if effect.metrics is None else [(0, effect.metrics)])
+        for shard, found in results:
+            made[result_name(shard)] = pack_result(found.loss, found.correct, found.samples)
         said = orchestrator_pb2.StepStatement(
-            network_id=net.network_id, epoch=net.epoch, step=step, repeats=repeats,
+            network_id=net.network_id, epoch=net.term, step=step, repeats=repeats,
             got=got, made=made, fingerprint=self._compute.fingerprint,
         )  # fmt: skip
         payload = said.SerializeToString(deterministic=True)
@@ -258,4 +258,4 @@ class Reporter:
             logger.info("%s could not report to its orchestrator: %s", report.vnode, error)
 
     def _id(self, step: int) -> vnode_pb2.StepId:
-        return vnode_pb2.StepId(network_id=self._net.network_id, epoch=self._net.epoch, step=step)
+        return vnode_pb2.StepId(network_id=self._net.network_id, epoch=self._net.term, step=step)

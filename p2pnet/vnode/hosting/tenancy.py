@@ -129,14 +129,14 @@ class Tenancy:
             assert reserved_bytes == (net.tenant.size_bytes if net.tenant else 0)
             assert net.position.network_id == network_id
             net.log.check()
-            assert net.spent <= net.position.epoch
+            assert net.spent <= net.position.term
             if net.tenant is not None:
                 assert net.kept is not None
-                assert net.kept.epoch >= net.tenant.epoch
+                assert net.kept.term >= net.tenant.term
                 assert net.tenant.sizes or net.tenant.following
                 assert not any(vnode in net.tenant.sizes for vnode in net.tenant.following)
                 assert not net.position.closed
-                assert net.tenant.epoch == net.position.epoch > net.spent
+                assert net.tenant.term == net.position.term > net.spent
                 assert net.tenant.claimant == net.position.claimant
 
     def dump(self) -> dict[str, bytes]:
@@ -156,7 +156,7 @@ class Tenancy:
                 logger.warning("ignoring what is stored of network %s: %s", network_id, error)
                 continue
             log = LogFollower(position)
-            net = Known(log, kept=position, spent=position.epoch)
+            net = Known(log, kept=position, spent=position.term)
             if newest is not None:
                 log.claim, log.placement = newest[0], placement_of(newest[1])
                 net.was_here = limits.me in log.placement.values()
@@ -198,13 +198,13 @@ class Tenancy:
         net = self._networks.get(network_id)
         return None if net is None else net.position
 
-    def check_call(self, network_id: str, epoch: int, vnode: str, now: float) -> None:
+    def check_call(self, network_id: str, term: int, vnode: str, now: float) -> None:
         """Refuses a call for a VNode if its epoch is wrong or no copy of the VNode is here."""
-        check_call(self._networks.get(network_id), epoch, vnode, now, me=self._limits.me)
+        check_call(self._networks.get(network_id), term, vnode, now, me=self._limits.me)
 
-    def check_caller(self, network_id: str, caller: str, epoch: int | None = None) -> None:
+    def check_caller(self, network_id: str, caller: str, term: int | None = None) -> None:
         """Refuses a call that only the network's orchestrator may make, if `caller` is not it."""
-        check_caller(self._networks.get(network_id), caller, epoch)
+        check_caller(self._networks.get(network_id), caller, term)
 
     # Deciding: what a call refuses, raises RefusedError
 
@@ -251,7 +251,7 @@ class Tenancy:
         self._check_capacity(offer)
         if (
             net is None
-            or offer.epoch > net.position.epoch
+            or offer.term > net.position.term
             or net.log.is_behind
             or (net.tenant is None and not final)  # there may be a newer claim
         ):
@@ -307,10 +307,10 @@ class Tenancy:
         if net is None or net.tenant is None:
             return [m.Reply(ask)]
         if caller == net.position.claimant:
-            if request.epoch < net.position.epoch:  # for an older allocation
+            if request.epoch < net.position.term:  # for an older allocation
                 return [m.Reply(ask)]
             return [*self._end(net, tuple(request.vnodes)), m.Reply(ask)]
-        if request.epoch < net.position.epoch:
+        if request.epoch < net.position.term:
             raise net.log.stale()
         return self._ask_log(call, request.network_id, net.tenant.manifest, final)
 
@@ -326,7 +326,7 @@ class Tenancy:
             shown = claim_in(event.claim, event.network_id, caller)
         except RemoteError as error:
             raise RefusedError(str(error), code=NOT_GRANTED) from None
-        if net is not None and not is_newest and shown.epoch <= net.position.epoch:
+        if net is not None and not is_newest and shown.epoch <= net.position.term:
             raise net.log.stale()
         return self._ask_log(call, event.network_id, shown.manifest, final)
 
@@ -438,7 +438,7 @@ class Tenancy:
         some = left or followed
         self._set_tenant(net, replace(tenant, sizes=left, following=followed) if some else None)
         if not some:
-            net.spent = tenant.epoch
+            net.spent = tenant.term
         return [m.End(tenant.network_id, tuple(gone))] if gone else []
 
     def _tick(self, now: float) -> list[m.Effect]:

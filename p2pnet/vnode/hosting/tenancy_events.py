@@ -98,7 +98,7 @@ class ReadLog:
     network_id: str
     manifest: common_pb2.Signed
     from_slot: int
-    keepers: tuple[str, ...]
+    log_replicas: tuple[str, ...]
     claim: common_pb2.Signed | None = None
 
     @property

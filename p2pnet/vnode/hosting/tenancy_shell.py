@@ -56,7 +56,7 @@ class Logs:
             ForgedError, MalformedError, UsageError: see `open_log` and `Log.read`.
         """
         log = self._idle.pop(wanted.network_id, None) or open_log(
-            self._swarm, wanted.network_id, wanted.manifest, keepers=wanted.keepers
+            self._swarm, wanted.network_id, wanted.manifest, log_replicas=wanted.log_replicas
         )
         before = log.size_bytes
         is_of_use = False

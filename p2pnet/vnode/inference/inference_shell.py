@@ -146,8 +146,8 @@ class Inference:
 
     def dropped(self, net: HostedNetwork) -> None:
         """Fails requests of which only some inputs had reached VNodes that are gone."""
-        self._sessions.drop_all_of((net.network_id, net.epoch))
-        self._driver.feed(Dropped((net.network_id, net.epoch)))
+        self._sessions.drop_all_of((net.network_id, net.term))
+        self._driver.feed(Dropped((net.network_id, net.term)))
 
     def output_moved(self, network_id: str) -> None:
         """Fails the calls that wait here for a network's outputs: its last VNode has moved."""
@@ -210,7 +210,7 @@ class Inference:
         for stage, place in head.places:
             self._driver.feed(
                 InputArrived(
-                    stage=(net.network_id, net.epoch, request.replica, stage.nodes[0]),
+                    stage=(net.network_id, net.term, request.replica, stage.nodes[0]),
                     request=request.request_id,
                     place=place,
                     places=len(stage.inputs),
@@ -221,7 +221,7 @@ class Inference:
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
-                    crew=(net.network_id, net.epoch),
+                    crew=(net.network_id, net.term),
                 )
             )
         return None
@@ -230,7 +230,7 @@ class Inference:
         """The stages here, of VNodes whose copy number `replica` this is."""
         if not net.lineup.copied:
             return crew.inference_stages
-        key = (net.network_id, net.epoch, net.lineup.number, replica)
+        key = (net.network_id, net.term, net.lineup.number, replica)
         if key not in self._standing_in:
             here = [v for v in crew.vnodes if net.lineup.copy(v, replica) == self._me]
             found = inference_stages_of(net.graph, here)
@@ -308,7 +308,7 @@ class Inference:
             if session is None:
                 results[part.request] = evicted(here.stage, position)
             else:
-                session.id, session.owner = part.session, (here.net.network_id, here.net.epoch)
+                session.id, session.owner = part.session, (here.net.network_id, here.net.term)
                 session.reserved_bytes = here.crew.session_bytes
                 taken.append(Turn(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
@@ -367,7 +367,7 @@ class Inference:
                 hops[where].also.add(vnode=edge.consumer, slot=edge.slot)
                 continue
             hop = hops[where] = vnode_pb2.ForwardRequest(
-                epoch=net.epoch, vnode=edge.consumer, source=edge.node, slot=edge.slot
+                epoch=net.term, vnode=edge.consumer, source=edge.node, slot=edge.slot
             )
             hop.MergeFrom(done.asked)
         for hop in hops.values():
@@ -378,7 +378,7 @@ class Inference:
         graph = done.net.graph
         hop = vnode_pb2.ForwardRequest(
             network_id=done.net.network_id,
-            epoch=done.net.epoch,
+            epoch=done.net.term,
             request_id=done.asked.request_id,
             vnode=graph.output,
             failed=clip(no.reason),

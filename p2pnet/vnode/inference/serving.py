@@ -23,11 +23,11 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED
 from p2pnet.log.network_log import Log, open_log
 from p2pnet.records.manifest import network_id_of
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
 from p2pnet.vnode.hosting.hosted_network import (
-    SERVED_EPOCH,
+    SERVED_TERM,
     FetchState,
     HostedNetwork,
     clip,
@@ -110,7 +110,7 @@ class Serving:
     def __init__(
         self,
         swarm: Peers,
-        blobs: BlobKeeper,
+        blobs: BlobService,
         limits: Limits,
         memory: Reservations,
         load: Callable[[HostedNetwork, FetchState], LoadedVNodes],
@@ -148,7 +148,9 @@ class Serving:
         served = self._served.get(network_id)
         if served is None:
             served = _Served(
-                open_log(self._swarm, network_id, request.manifest, keepers=request.keepers[:16])
+                open_log(
+                    self._swarm, network_id, request.manifest, log_replicas=request.keepers[:16]
+                )
             )
         until = loop_time() + min(request.lease_s, LEASE_S_MAX)
         if not self._leases.renew(network_id, caller, until):
@@ -246,7 +248,7 @@ class Serving:
         evict = partial(self._end, network_id, "VNodes need its memory")
         reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)
         me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
-        net = replace(offer, epoch=SERVED_EPOCH, copies=me).network(newest[1])
+        net = replace(offer, term=SERVED_TERM, copies=me).network(newest[1])
         if history.access is not None:
             net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest

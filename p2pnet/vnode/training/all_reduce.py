@@ -5,7 +5,7 @@ the copies. For every step::
 
     each copy ── sums of its lanes ──► the owner adds all lanes ── the total ──► every copy
 
-The order of additions is fixed (`p2pnet.graph.shards`), so the total does not depend on who
+The order of additions is fixed (`p2pnet.graph.data_parallel`), so the total does not depend on who
 computed what. A VNode that rests in a step has no numbers at all. With a lossy codec, sums of
 lanes come rounded, and totals are rounded, too, whoever needs them; statistics never are.
 
@@ -27,8 +27,8 @@ import numpy as np
 
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Lineup, Span, covers, fold, is_sum
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.shards import Lineup, Span, covers, fold, is_sum
 from p2pnet.hops.tensors import BLOCK, RAW, Array, codec_of, through
 from p2pnet.v1 import common_pb2
 
@@ -108,7 +108,7 @@ class Exchange:
             and graph.held_values(vnode)
         )
         self._me = me
-        self._lanes = graph.lanes
+        self._shards = graph.lanes
         self._lineup = lineup
         self._graph = graph
         self._all_add = graph.checked != OFF
@@ -150,7 +150,7 @@ class Exchange:
             MalformedError: it is not one that this host can use.
         """
         begin, end = self.range(vnode, part)
-        if len(values) not in (0, end - begin) or not is_sum(span, self._lanes):
+        if len(values) not in (0, end - begin) or not is_sum(span, self._shards):
             raise MalformedError(f"a copy sent {len(values)} numbers of {vnode}, lanes {span}")
         return [] if step <= self._applied else self._add(step, vnode, part, span, values)
 
@@ -264,15 +264,15 @@ class Exchange:
             for old in [old for old in sums if covers([span], old)]:
                 del sums[old]
             sums[span] = values
-            fold(sums, self._lanes, np.add)
-        if (0, self._lanes) not in sums:
+            fold(sums, self._shards, np.add)
+        if (0, self._shards) not in sums:
             return []
         del state.missing[place], state.sums[place]
-        total = sums[0, self._lanes]
+        total = sums[0, self._shards]
         begin, end = self.range(vnode, part)
-        if span != (0, self._lanes) and self.codec(vnode, part) != RAW:
+        if span != (0, self._shards) and self.codec(vnode, part) != RAW:
             try:
-                total = rounded(total, self._graph, vnode, step, (0, self._lanes), begin)
+                total = rounded(total, self._graph, vnode, step, (0, self._shards), begin)
             except UsageError:  # it is too large; whoever applies it says so
                 total = np.full_like(total, np.nan)
         if vnode not in state.totals:
@@ -291,7 +291,7 @@ class Exchange:
             others = [owner]
         begin, end = self.range(vnode, part)
         values = state.totals[vnode][begin:end]
-        whole = (0, self._lanes)
+        whole = (0, self._shards)
         sends = [self._send(peer, step, vnode, part, whole, values) for peer in others]
         state.undelivered |= dict.fromkeys((vnode, part, whole, send.to) for send in sends)
         return sends

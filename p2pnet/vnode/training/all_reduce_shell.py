@@ -133,7 +133,7 @@ class ExchangeShell:
         request = vnode_pb2.FollowRequest(
             id=vnode_pb2.StepId(
                 network_id=self._net.network_id,
-                epoch=self._net.epoch,
+                epoch=self._net.term,
                 step=send.step,
                 attempt=self._repeats,
             ),

@@ -35,7 +35,7 @@ class Line:
     Each goes through these in order: forward begun, done, sent; backward begun, done.
     """
 
-    lane: int
+    shard: int
     index: int  # of the stage
     stage: Stage
     into: Sequence[Inbox]  # one per input edge
@@ -59,9 +59,9 @@ class Lines:
         attempts: for each lane, how often it has started again.
     """
 
-    def __init__(self, micro_batches: int, lanes: int) -> None:
-        self.in_lane = micro_batches // lanes
-        self.attempts = [0] * lanes
+    def __init__(self, micro_batches: int, shards: int) -> None:
+        self.in_shard = micro_batches // shards
+        self.attempts = [0] * shards
         self._lines: dict[tuple[int, int], Line] = {}  # by lane and stage
         # By lane, and kind, receiver, sender and slot of what arrives.
         self._inboxes: dict[tuple[int, type[m.Arrival], str, str, int], tuple[Line, Inbox]] = {}
@@ -73,62 +73,62 @@ class Lines:
         return len(self._lines)
 
     def start(
-        self, lane: int, stages: Sequence[Stage], here: Iterable[int], after_step: int
+        self, shard: int, stages: Sequence[Stage], here: Iterable[int], after_step: int
     ) -> None:
         """Starts a lane after a step, with the stages that this host computes of it."""
-        self._lines = {at: line for at, line in self._lines.items() if at[0] != lane}
-        self._inboxes = {at: to for at, to in self._inboxes.items() if at[0] != lane}
+        self._lines = {at: line for at, line in self._lines.items() if at[0] != shard}
+        self._inboxes = {at: to for at, to in self._inboxes.items() if at[0] != shard}
         for index in here:
-            stage, first = stages[index], after_step * self.in_lane
+            stage, first = stages[index], after_step * self.in_shard
             into, back = [Inbox() for _ in stage.inputs], [Inbox() for _ in stage.gets_back]
-            line = Line(lane, index, stage, into, back, *([first] * 5))
-            self._lines[lane, index] = line
+            line = Line(shard, index, stage, into, back, *([first] * 5))
+            self._lines[shard, index] = line
             for edge, inbox in zip(stage.inputs, into, strict=True):
-                place = lane, m.ActivationArrived, edge.node, edge.source, edge.slot
+                place = shard, m.ActivationArrived, edge.node, edge.source, edge.slot
                 self._inboxes[place] = line, inbox
             for out, inbox in zip(stage.gets_back, back, strict=True):
-                origin = lane, m.GradientArrived, out.node, out.consumer, out.slot
+                origin = shard, m.GradientArrived, out.node, out.consumer, out.slot
                 self._inboxes[origin] = line, inbox
         self._lines = dict(sorted(self._lines.items()))
 
     def skip_step(self) -> None:
         """Counts a step in which no stage computes."""
         for line in self:
-            line.begun += self.in_lane
-            line.forwarded += self.in_lane
-            line.sent += self.in_lane  # some of the previous step may still be in transit
-            line.turned += self.in_lane
-            line.backwarded += self.in_lane
+            line.begun += self.in_shard
+            line.forwarded += self.in_shard
+            line.sent += self.in_shard  # some of the previous step may still be in transit
+            line.turned += self.in_shard
+            line.backwarded += self.in_shard
 
     def forget(self, step: int) -> None:
         """Forgets the digests of an applied step."""
         for line in self:
             for inbox in line.inboxes:
-                for number in range((step - 1) * self.in_lane, step * self.in_lane):
+                for number in range((step - 1) * self.in_shard, step * self.in_shard):
                     inbox.digests.pop(number, None)
 
-    def lane(self, micro_batch: int) -> int:
+    def shard(self, micro_batch: int) -> int:
         """The lane of a micro-batch."""
-        return micro_batch // self.in_lane
+        return micro_batch // self.in_shard
 
     def started_again(self, of: m.Arrival | m.ForwardDone | m.BackwardDone | m.Sent) -> bool:
         """Whether the lane has started again since an event."""
-        return of.attempt < self.attempts[self.lane(of.micro_batch)]
+        return of.attempt < self.attempts[self.shard(of.micro_batch)]
 
     def line(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> Line:
         """The line of a result."""
-        return self._lines[self.lane(event.micro_batch), event.stage]
+        return self._lines[self.shard(event.micro_batch), event.stage]
 
     def inbox(self, event: m.Arrival) -> tuple[Line, Inbox] | None:
         """Where an arrival belongs; None if no stage here waits for such."""
-        lane = self.lane(event.micro_batch)
-        return self._inboxes.get((lane, type(event), event.node, event.sender, event.slot))
+        shard = self.shard(event.micro_batch)
+        return self._inboxes.get((shard, type(event), event.node, event.sender, event.slot))
 
     def number(self, event: m.Arrival | m.ForwardDone | m.BackwardDone) -> int:
         """The number of an event's micro-batch in its lane."""
-        return (event.step - 1) * self.in_lane + event.micro_batch % self.in_lane
+        return (event.step - 1) * self.in_shard + event.micro_batch % self.in_shard
 
     def where(self, line: Line, number: int) -> tuple[int, int]:
         """The step and micro-batch of a number."""
-        step, place = divmod(number, self.in_lane)
-        return step + 1, line.lane * self.in_lane + place
+        step, place = divmod(number, self.in_shard)
+        return step + 1, line.shard * self.in_shard + place

@@ -18,8 +18,8 @@ from p2pnet.errors import LocalError, MalformedError, UsageError
 from p2pnet.features.language.kernels.quantization import plain
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import TRAIN
-from p2pnet.graph.shards import Span
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
@@ -58,7 +58,7 @@ class StageRunner(InferenceRunner):
         # that is computed again.
         self.statements: Statements | None = None
         self.repeats = 0  # see `Lineup`
-        self.lanes_apart = False  # give `on_sums` the sum of each lane by itself
+        self.shards_separately = False  # give `on_sums` the sum of each lane by itself
         self.terms = NO_TERMS  # by which steps are applied
         self._again = 0  # the last step that was computed again
         self._spoilt = False  # a step failed after it was applied to some VNodes
@@ -320,7 +320,7 @@ class StageRunner(InferenceRunner):
 
     def do_restart(
         self,
-        lanes: Sequence[int],
+        shards: Sequence[int],
         from_step: int,
         shared: Mapping[str, Collection[int]],
         repeats: int = 0,
@@ -334,8 +334,8 @@ class StageRunner(InferenceRunner):
         if repeats != self.repeats:
             self.repeats, self._again = repeats, from_step
             self._held = {step: held for step, held in self._held.items() if step < from_step}
-        in_lane = self.graph.micro_batches // self.graph.lanes
-        batches = [lane * in_lane + place for lane in lanes for place in range(in_lane)]
+        in_shard = self.graph.micro_batches // self.graph.lanes
+        batches = [shard * in_shard + place for shard in shards for place in range(in_shard)]
         for stage, step, micro_batch in list(self._weights):
             if step >= from_step and micro_batch in batches:
                 del self._weights[stage, step, micro_batch]
@@ -343,7 +343,7 @@ class StageRunner(InferenceRunner):
             component.discard_if(lambda key: key[0] >= from_step and key[1] in batches)
         for step, by_vnode in self._held.items():
             for vnode, held in by_vnode.items() if step >= from_step else ():
-                held.restart(lanes)
+                held.restart(shards)
                 if vnode in shared:
                     self._share(step, vnode, held)
 
@@ -414,8 +414,8 @@ class StageRunner(InferenceRunner):
             part.name: self._train_part(part, tensors, step, index)
             for index, (part, tensors) in enumerate(parts)
         }
-        for vnode, lanes in self.shared.items():
-            if lanes and self.on_sums is not None:
+        for vnode, shards in self.shared.items():
+            if shards and self.on_sums is not None:
                 total = self._held[step][vnode].total
                 self.on_sums(step, vnode, {(0, 1): flat(total) if total else RESTS})
         return found
@@ -443,7 +443,7 @@ class StageRunner(InferenceRunner):
         held = self._held.setdefault(step, {})
         if vnode not in held:
             graph = self.graph
-            apart = graph.is_rounded or self.lanes_apart
+            apart = graph.is_rounded or self.shards_separately
             held[vnode] = Held(len(graph.entries(vnode)), graph.micro_batches, graph.lanes, apart)
         return held[vnode]
 

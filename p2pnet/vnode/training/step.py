@@ -32,7 +32,7 @@ from collections.abc import Sequence
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.stages import Stage
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_EPOCH, UNKNOWN_EPOCH
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.vnode.training import step_events as m
 from p2pnet.vnode.training.shard_progress import Inbox, Line, Lines
 
@@ -62,12 +62,12 @@ class StepCore:
         stages: Sequence[Stage],
         pace: m.Pace,
         *,
-        epoch: int,
+        term: int,
         base_step: int,
-        lanes: Sequence[Sequence[int]] | None = None,
+        shards: Sequence[Sequence[int]] | None = None,
     ) -> None:
         """`lanes` has for each lane the indexes of the stages that this host computes of it."""
-        self.epoch = epoch
+        self.term = term
         self.stages = tuple(stages)
         self.pace = pace
         self.applied_step = base_step
@@ -86,10 +86,10 @@ class StepCore:
         self._gathered: dict[int, None] = {}  # steps, see `Gathered`
         self._number_of_moves = 0
         self._began_after = base_step  # the last step before those of the present lineup
-        self._lines = Lines(pace.micro_batches, pace.lanes)
-        for lane in range(pace.lanes):
-            here = range(len(self.stages)) if lanes is None else lanes[lane]
-            self._lines.start(lane, self.stages, here, base_step)
+        self._lines = Lines(pace.micro_batches, pace.shards)
+        for shard in range(pace.shards):
+            here = range(len(self.stages)) if shards is None else shards[shard]
+            self._lines.start(shard, self.stages, here, base_step)
 
     def handle(self, event: m.Event, now: float) -> Sequence[m.Effect]:
         """Processes an event. Raises ValueError for a result that was not asked for."""
@@ -122,7 +122,7 @@ class StepCore:
                     self._gathered[event.step] = None
                 return [*self._reports(), *self._advance()]
             case m.LanesMoved():
-                return self._lanes_moved(event)
+                return self._shards_moved(event)
             case m.PartsDone():
                 return self._parts_done(event)
             case m.ApplyDone():
@@ -137,7 +137,7 @@ class StepCore:
         """Whether `handle` needs the payload, which must then be decoded first."""
         try:
             self._check_place(event)
-            self._check_decision(event.epoch, event.decided_step, event.norms)
+            self._check_decision(event.term, event.decided_step, event.norms)
             self._check_time(event)
         except RefusedError:
             return False
@@ -169,17 +169,17 @@ class StepCore:
             assert not self._applying or self.decided_step > self.applied_step
         assert self.applied_step <= self.reported_step
         assert 0 <= self._running <= RUNNING_MAX
-        applied = self.applied_step * self._lines.in_lane
+        applied = self.applied_step * self._lines.in_shard
         for line in self._lines:
             assert applied <= line.backwarded <= line.turned <= line.forwarded <= line.begun
             assert line.sent <= line.forwarded
             assert line.begun - line.backwarded <= IN_FLIGHT_MAX
-            before = (line.begun - 1) // self._lines.in_lane  # the step before the newest begun
+            before = (line.begun - 1) // self._lines.in_shard  # the step before the newest begun
             allowed = max(self.applied_step, self._began_after) + self._applying + pace.staleness
             assert line.begun == applied or before <= allowed
             for inbox in line.inboxes:
                 assert len(inbox.payloads) <= QUEUE_MAX
-                assert len(inbox.digests) <= self._horizon * self._lines.in_lane
+                assert len(inbox.digests) <= self._horizon * self._lines.in_shard
 
     # Messages from peers: what follows raises RefusedError
 
@@ -188,17 +188,17 @@ class StepCore:
         step = event.step if isinstance(event, m.Decided) else event.decided_step
         if not self._lines and not self.pace.shared:  # there is nothing to compute or to hold
             self.reported_step = max(self.reported_step, step)
-        self._check_decision(event.epoch, step, event.norms)
+        self._check_decision(event.term, step, event.norms)
         self.decided_step = max(self.decided_step, step)
         for back, norm in enumerate(reversed(event.norms)):
             if step - back > self.applied_step:
                 self._norms.setdefault(step - back, norm)
         self._trim_norms()
 
-    def _check_decision(self, epoch: int, step: int, norms: Sequence[float]) -> None:
-        if epoch != self.epoch:
-            code = STALE_EPOCH if epoch < self.epoch else UNKNOWN_EPOCH
-            raise self._no(f"is at claim {self.epoch} here, not {epoch}", code)
+    def _check_decision(self, term: int, step: int, norms: Sequence[float]) -> None:
+        if term != self.term:
+            code = STALE_TERM if term < self.term else UNKNOWN_TERM
+            raise self._no(f"is at claim {self.term} here, not {term}", code)
         # A step is decided when *every* VNode has reported it. A message that says so before we
         # have reported is wrong.
         if step > self.reported_step:
@@ -221,9 +221,9 @@ class StepCore:
         """Refuses what belongs nowhere here."""
         if not 0 <= event.micro_batch < self.pace.micro_batches:
             raise self._no(f"has no micro-batch {event.micro_batch}")
-        lane = self._lines.lane(event.micro_batch)
-        if event.attempt > self._lines.attempts[lane]:
-            raise self._no(f"has lane {lane} elsewhere as far as this peer has heard", BUSY)
+        shard = self._lines.shard(event.micro_batch)
+        if event.attempt > self._lines.attempts[shard]:
+            raise self._no(f"has lane {shard} elsewhere as far as this peer has heard", BUSY)
         if self._lines.started_again(event):
             return  # late, and ignored
         if self._lines.inbox(event) is None:
@@ -311,7 +311,7 @@ class StepCore:
         line.forwarded += 1
         if event.metrics is not None:
             of_step = self._metrics.setdefault(event.step, {})
-            of_step.setdefault(line.lane, []).append(event.metrics)
+            of_step.setdefault(line.shard, []).append(event.metrics)
         effects: list[m.Effect] = []
         if line.stage.outputs:
             effects.append(self._sending(m.SendActivations, event, event.outputs))
@@ -360,38 +360,38 @@ class StepCore:
         effects: list[m.Effect] = []
         while self._is_held(self.reported_step + 1):
             self.reported_step += 1
-            by_lane = sorted(self._metrics.get(self.reported_step, {}).items())
-            lanes = tuple((lane, m.combined(parts)) for lane, parts in by_lane)
-            metrics = lanes[0][1] if lanes else None
-            if len(lanes) > 1:
-                metrics = m.combined([found for _, found in lanes])
-            lanes = lanes if self.pace.lanes > 1 else ()
-            effects.append(m.Report(self.reported_step, metrics, lanes, self._number_of_moves))
+            by_shard = sorted(self._metrics.get(self.reported_step, {}).items())
+            shards = tuple((shard, m.combined(parts)) for shard, parts in by_shard)
+            metrics = shards[0][1] if shards else None
+            if len(shards) > 1:
+                metrics = m.combined([found for _, found in shards])
+            shards = shards if self.pace.shards > 1 else ()
+            effects.append(m.Report(self.reported_step, metrics, shards, self._number_of_moves))
         return effects
 
     def _is_held(self, step: int) -> bool:
         if step not in self._gathered if self.pace.shared else not self._lines:
             return False
-        return all(line.backwarded >= step * self._lines.in_lane for line in self._lines)
+        return all(line.backwarded >= step * self._lines.in_shard for line in self._lines)
 
-    def _lanes_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
+    def _shards_moved(self, event: m.LanesMoved) -> Sequence[m.Effect]:
         """Starts lanes again that other copies were computing, or that others need again."""
         before = event.from_step - 1
         if before < self.applied_step or self.failed:
             return []
         self._number_of_moves, self.stages = event.number, tuple(event.stages)
-        for lane, (attempt, here) in event.lanes.items():
-            self._lines.attempts[lane] = attempt
-            self._lines.start(lane, self.stages, here, before)
+        for shard, (attempt, here) in event.shards.items():
+            self._lines.attempts[shard] = attempt
+            self._lines.start(shard, self.stages, here, before)
             for step, metrics in self._metrics.items():
                 if step > before:
-                    metrics.pop(lane, None)
+                    metrics.pop(shard, None)
         self._parts = {step: parts for step, parts in self._parts.items() if step <= before}
         # All before it is decided. What was reported after that is reported again, as another host
         # may need what this one holds.
         self.reported_step = self._began_after = before
         self._gathered = {step: None for step in self._gathered if step <= before}
-        return [m.RunRestart(tuple(event.lanes), event.from_step), *self._advance()]
+        return [m.RunRestart(tuple(event.shards), event.from_step), *self._advance()]
 
     def _apply_done(self, event: m.ApplyDone) -> Sequence[m.Effect]:
         if not self._applying or event.step != self.applied_step + 1:
@@ -450,7 +450,7 @@ class StepCore:
             if number < line.forwarded and all(number in inbox.payloads for inbox in line.back):
                 line.turned += 1
                 gradients = tuple(inbox.payloads.pop(number) for inbox in line.back)
-                where, attempt = self._lines.where(line, number), self._lines.attempts[line.lane]
+                where, attempt = self._lines.where(line, number), self._lines.attempts[line.shard]
                 return m.RunBackward(line.index, *where, gradients, attempt)
         return None
 
@@ -467,14 +467,14 @@ class StepCore:
             if all(number in inbox.payloads for inbox in line.into):
                 line.begun += 1
                 inputs = tuple(inbox.payloads.pop(number) for inbox in line.into)
-                samples, attempt = self._samples[step], self._lines.attempts[line.lane]
+                samples, attempt = self._samples[step], self._lines.attempts[line.shard]
                 return m.RunForward(line.index, step, micro_batch, inputs, samples, attempt)
         return None
 
     @property
     def _in_flight_max(self) -> int:
         """How many micro-batches may be in flight for each lane, so that none blocks another."""
-        return max(1, IN_FLIGHT_MAX // self.pace.lanes)
+        return max(1, IN_FLIGHT_MAX // self.pace.shards)
 
     def _may_begin(self, step: int) -> bool:
         """Whether the state for a forward pass of that step is available."""
@@ -506,4 +506,4 @@ class StepCore:
         self._running -= 1
 
     def _no(self, what: str, code: int = BAD_REQUEST) -> RefusedError:
-        return RefusedError(f"{self._name} {what}", code=code, epoch=self.epoch)
+        return RefusedError(f"{self._name} {what}", code=code, epoch=self.term)

@@ -37,7 +37,7 @@ class Pace:
     """
 
     micro_batches: int = 1
-    lanes: int = 1
+    shards: int = 1
     staleness: int = 0
     ahead: int = 0
     snapshot_every: int = 0
@@ -73,7 +73,7 @@ class Arrival:
     `norms` are of the last decided steps, if gradients are clipped.
     """
 
-    epoch: int
+    term: int
     step: int
     micro_batch: int
     node: str  # the receiver
@@ -104,7 +104,7 @@ class PartsArrived:
     `payload` has the parts on this host; all other VNodes rest.
     """
 
-    epoch: int
+    term: int
     step: int
     payload: object
     decided_step: int
@@ -115,7 +115,7 @@ class PartsArrived:
 class Decided:
     """Every step up to `step` is decided."""
 
-    epoch: int
+    term: int
     step: int
     norms: tuple[float, ...] = ()
 
@@ -137,7 +137,7 @@ class LanesMoved:
     number: int
     from_step: int
     stages: Sequence[Stage]
-    lanes: Mapping[int, tuple[int, Sequence[int]]]
+    shards: Mapping[int, tuple[int, Sequence[int]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +228,7 @@ class RunBackward(OfStage):
 class RunRestart:
     """Forget what was computed of some lanes from a step on."""
 
-    lanes: tuple[int, ...]
+    shards: tuple[int, ...]
     from_step: int
 
 
@@ -268,7 +268,7 @@ class Report:
 
     step: int
     metrics: Metrics | None
-    lanes: tuple[tuple[int, Metrics], ...] = ()
+    shards: tuple[tuple[int, Metrics], ...] = ()
     attempt: int = 0
 
 
@@ -318,7 +318,7 @@ def pace_of(graph: CompiledGraph, *, shared: bool = False) -> Pace:
     """The `Pace` of a network; see there for `shared`."""
     return Pace(
         micro_batches=graph.micro_batches,
-        lanes=graph.lanes,
+        shards=graph.lanes,
         staleness=graph.staleness,
         ahead=graph.window if graph.learning == LOCAL else 0,
         snapshot_every=graph.cut_every if keeps_states(graph) else 0,
@@ -380,7 +380,7 @@ def bytes_max(graph: CompiledGraph, ref: str) -> int:
     return graph.batch_max * graph.tensor(ref).size_bytes
 
 
-def arrival_of(epoch: int, edge: OutputEdge | InputEdge, effect: Send, tensor: object) -> Arrival:
+def arrival_of(term: int, edge: OutputEdge | InputEdge, effect: Send, tensor: object) -> Arrival:
     """What the node at the other end of an edge gets of an effect."""
     kind: type[Arrival] = GradientArrived
     if isinstance(edge, OutputEdge):
@@ -388,7 +388,7 @@ def arrival_of(epoch: int, edge: OutputEdge | InputEdge, effect: Send, tensor: o
     else:
         to = edge.source
     return kind(
-        epoch, effect.step, effect.micro_batch, to, edge.node, edge.slot, tensor, b"",
+        term, effect.step, effect.micro_batch, to, edge.node, edge.slot, tensor, b"",
         effect.decided_step, effect.batch_samples, effect.norms, effect.attempt,
     )  # fmt: skip
 
@@ -403,7 +403,7 @@ def request_of(network_id: str, events: Sequence[Arrival]) -> vnode_pb2.TrainReq
     return vnode_pb2.TrainRequest(
         id=vnode_pb2.StepId(
             network_id=network_id,
-            epoch=first.epoch,
+            epoch=first.term,
             step=first.step,
             micro_batch=first.micro_batch,
             attempt=first.attempt,

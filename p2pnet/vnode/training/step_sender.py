@@ -34,7 +34,7 @@ class StepSender:
         here: Collection[str],
         around: HostContext,
         *,
-        in_lanes: bool,
+        in_shards: bool,
         deliver: Callable[[Sequence[m.Arrival]], Awaitable[None]],
         on_failed: Callable[[int, str, str, str, bool], Coroutine[Any, Any, None]],
     ) -> None:
@@ -42,7 +42,7 @@ class StepSender:
         self._me = around.swarm.keypair.peer_id
         self._here = here
         self._courier = around.courier
-        self._in_lanes = in_lanes
+        self._in_shards = in_shards
         self._deliver = deliver
         self._on_failed = on_failed
 
@@ -52,7 +52,7 @@ class StepSender:
         together: dict[tuple[str, str], list[m.Arrival]] = {}  # by tensor and host, or receiver
         for edge, output in zip(edges, effect.tensors, strict=True):
             host = self._host_of(edge.consumer, effect.micro_batch) or edge.consumer
-            event = m.arrival_of(self._net.epoch, edge, effect, output)
+            event = m.arrival_of(self._net.term, edge, effect, output)
             together.setdefault((edge.node, host), []).append(event)
         return await self._all(
             [self._hop(events, node, place) for (node, _), events in together.items()]
@@ -62,7 +62,7 @@ class StepSender:
         """Sends the gradients of a stage's inputs; None: a later consumer's has it already."""
         place = self._place(effect)
         events = [
-            m.arrival_of(self._net.epoch, edge, effect, gradient)
+            m.arrival_of(self._net.term, edge, effect, gradient)
             for edge, gradient in zip(edges, effect.tensors, strict=True)
         ]
         summed: dict[str, list[m.Arrival]] = {}  # by the node that gets them
@@ -85,8 +85,8 @@ class StepSender:
     def _host_of(self, node: str, micro_batch: int) -> str:
         """The host that computes a node for a micro-batch; "" if it must be looked up."""
         net, home = self._net, self._net.graph.home(node)
-        if self._in_lanes:
-            return net.lineup.host(home, net.lane(micro_batch))
+        if self._in_shards:
+            return net.lineup.host(home, net.shard(micro_batch))
         return self._me if home in self._here else net.locations.get(home, "")
 
     async def _hop(self, events: Sequence[m.Arrival], ref: str, place: Place | None) -> bool:
@@ -109,7 +109,7 @@ class StepSender:
         try:
             head, payload = await courier.encode(net, to, m.array_of(event.payload), codec, host)
             request.tensor.CopyFrom(head)
-            if self._in_lanes and host:
+            if self._in_shards and host:
                 await courier.send_to(host, net, request, payload)
             else:
                 await courier.send(net, request, payload, lambda: self._deliver(events))
@@ -142,7 +142,7 @@ class StepSender:
             name = "forward" if isinstance(effect, m.RunForward) else "backward"
             vnodes = stages[effect.stage].nodes
         net = self._net
-        fields: Fields = {"network": net.graph.name, "step": effect.step, "epoch": net.epoch}
+        fields: Fields = {"network": net.graph.name, "step": effect.step, "epoch": net.term}
         place.ended(named(name, tuple(vnodes)), began_ns, fields, peer=self._me, failed=problem)
 
     def _place(self, effect: m.RunForward | m.RunBackward | m.RunApply | m.Send) -> Place | None:
@@ -151,7 +151,7 @@ class StepSender:
             return None
         if (step := Tracing.spans.step(self._net.network_id, effect.step)) is None:
             return None
-        here = (self._me, self._net.epoch)
+        here = (self._me, self._net.term)
         if isinstance(effect, m.RunApply):
             return step.below("update", *here)
         back = isinstance(effect, m.RunBackward | m.SendGradients)

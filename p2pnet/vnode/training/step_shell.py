@@ -18,9 +18,9 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
 from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
+from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import OFF
-from p2pnet.graph.shards import Span
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_EPOCH, STATE_LOST
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.v1 import pnode_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, clip
@@ -71,22 +71,22 @@ class TrainingVNodes(LoadedVNodes):
                 self._statements,
             )
             self._hosted.on_sums = self._computed
-            self._hosted.shared = self._lanes_here()
-        lanes = [self._stages_in(lane) for lane in range(net.graph.lanes)]
+            self._hosted.shared = self._shards_here()
+        shards = [self._stages_in(shard) for shard in range(net.graph.lanes)]
         self._core = StepCore(
             net.graph.name,
             self._hosted.stages,
             m.pace_of(net.graph, shared=bool(self._hosted.shared)),
-            epoch=net.epoch,
+            term=net.term,
             base_step=net.base_step,
-            lanes=lanes,
+            shards=shards,
         )
         self._reporter = Reporter(net, vnodes, self._hosted, around, self._statements)
         self._sender = StepSender(
             net,
             self.vnodes,
             around,
-            in_lanes=self._exchange is not None,
+            in_shards=self._exchange is not None,
             deliver=self._locally,
             on_failed=self._trouble,
         )
@@ -102,7 +102,7 @@ class TrainingVNodes(LoadedVNodes):
         pace = self._core.pace  # who runs ahead may be two cuts further when the first is stored
         self._saved = SavedStates(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
         self._given_back = InputGradients(tuple(net.graph.inputs))
-        self._given_back.come_from([self._hosted.stages[index] for index in lanes[0]])
+        self._given_back.come_from([self._hosted.stages[index] for index in shards[0]])
         self._lost_state = False  # the state that a VNode starts with is lost
         self._closed = False
         self._loop = asyncio.get_running_loop()
@@ -195,7 +195,7 @@ class TrainingVNodes(LoadedVNodes):
 
     def decided(self, step: int, norms: Sequence[float]) -> None:
         """Notes that every step up to `step` is decided; raises RefusedError."""
-        self.feed(m.Decided(self.net.epoch, step, tuple(norms)))
+        self.feed(m.Decided(self.net.term, step, tuple(norms)))
 
     def feed(self, event: m.Event) -> None:
         """Gives the core an event; raises RefusedError if it refuses that.
@@ -206,7 +206,7 @@ class TrainingVNodes(LoadedVNodes):
         for effect in self._core.handle(event, self._around.swarm.now()):
             match effect:
                 case m.Refuse():
-                    no = RefusedError(effect.detail, code=effect.code, epoch=self.net.epoch)
+                    no = RefusedError(effect.detail, code=effect.code, epoch=self.net.term)
                 case m.Send() | m.Report():
                     self._tell(self._send(effect))
                 case m.RunForward() | m.RunBackward():
@@ -238,17 +238,17 @@ class TrainingVNodes(LoadedVNodes):
         await self.ready()
         if self._closed:
             raise self._over()
-        request = m.SaveRequested(self.net.epoch, step, tuple(norms))
+        request = m.SaveRequested(self.net.term, step, tuple(norms))
         async with asyncio.timeout(SAVE_TIMEOUT_S + self.net.graph.slow_step_s):
             return await self._saved.after(step, vnodes, lambda: self.feed(request))
 
     def _over(self) -> RefusedError:
         return RefusedError(
-            f"claim {self.net.epoch} of {self.net.graph.name} has ended on this host",
-            code=STALE_EPOCH,
+            f"claim {self.net.term} of {self.net.graph.name} has ended on this host",
+            code=STALE_TERM,
         )
 
-    # Lanes: see `p2pnet.graph.shards`
+    # Lanes: see `p2pnet.graph.data_parallel`
 
     def sum_received(
         self, request: vnode_pb2.FollowRequest, payload: Buffer | None, caller: str
@@ -266,11 +266,11 @@ class TrainingVNodes(LoadedVNodes):
         repeats = self.net.lineup.repeats
         if request.id.attempt > repeats:
             detail = "that step is computed again, which this peer has not heard yet"
-            raise RefusedError(detail, code=BUSY, epoch=self.net.epoch)
+            raise RefusedError(detail, code=BUSY, epoch=self.net.term)
         if request.id.attempt == repeats:
             self._exchange.arrived(request, payload, caller)
 
-    def lanes_moved(self, moved: pnode_pb2.LanesMoved) -> None:
+    def shards_moved(self, moved: pnode_pb2.LanesMoved) -> None:
         """Other copies compute some lanes from now on.
 
         Raises:
@@ -283,12 +283,12 @@ class TrainingVNodes(LoadedVNodes):
         self.net.lineup_changed(after)
         if self._statements is not None:
             self._statements.keeps = after.keeps
-        lanes = {
-            lane: (attempt, self._stages_in(lane))
-            for lane, attempt in enumerate(after.attempts)
-            if attempt != before.attempts[lane]
+        shards = {
+            shard: (attempt, self._stages_in(shard))
+            for shard, attempt in enumerate(after.attempts)
+            if attempt != before.attempts[shard]
         }
-        self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, lanes))
+        self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
         self._given_back.come_from([self._hosted.stages[index] for index in self._stages_in(0)])
         self._exchange.lineup_changed()
         self._progressed()
@@ -314,17 +314,17 @@ class TrainingVNodes(LoadedVNodes):
         comparison = Comparison(request, runner, exchange.parts, kept, around.compute, around.swarm)
         return await comparison.wrong()
 
-    def _stages_in(self, lane: int) -> Sequence[int]:
+    def _stages_in(self, shard: int) -> Sequence[int]:
         if self._exchange is None:
             return range(len(self._hosted.stages))
-        return self._hosted.open(self.net.lineup.here(self._me, lane))
+        return self._hosted.open(self.net.lineup.here(self._me, shard))
 
-    def _lanes_here(self) -> dict[str, tuple[int, ...]]:
+    def _shards_here(self) -> dict[str, tuple[int, ...]]:
         """The lanes that this host computes, by VNode whose gradients are exchanged."""
         assert self._exchange is not None
-        lineup, lanes = self.net.lineup, range(self.net.graph.lanes)
+        lineup, shards = self.net.lineup, range(self.net.graph.lanes)
         return {
-            vnode: tuple(lane for lane in lanes if lineup.host(vnode, lane) == self._me)
+            vnode: tuple(shard for shard in shards if lineup.host(vnode, shard) == self._me)
             for vnode in self._exchange.vnodes
         }
 
@@ -401,9 +401,9 @@ class TrainingVNodes(LoadedVNodes):
                     found = await run(hosted.do_backward, stage, step, micro_batch, gradients)
                 await self._reach_backward(hosted.stages[stage].nodes, step)
                 self.feed(m.BackwardDone(stage, step, micro_batch, found, attempt))
-            case m.RunRestart(lanes, from_step):
+            case m.RunRestart(shards, from_step):
                 repeats = self.net.lineup.repeats
-                await run(hosted.do_restart, lanes, from_step, self._lanes_here(), repeats)
+                await run(hosted.do_restart, shards, from_step, self._shards_here(), repeats)
             case HoldSums(step, number, totals):
                 await run(hosted.do_hold, step, totals)
                 self.feed(m.Gathered(step, number))
@@ -431,18 +431,18 @@ class TrainingVNodes(LoadedVNodes):
 
     def _sent_by(self, effect: Work) -> str:
         """The other host that sent NaN or infinity, which honest ones never do; "" if none did."""
-        net, refs, lanes = self.net, list[str](), range(self.net.graph.lanes)
+        net, refs, shards = self.net, list[str](), range(self.net.graph.lanes)
         if isinstance(effect, HoldSums):
             refs = [vnode for vnode, row in effect.totals.items() if not m.is_finite(row)]
         elif isinstance(effect, m.RunForward | m.RunBackward):
             refs = m.bad_senders(effect, self._hosted.stages[effect.stage])
-            lanes = range(lane := net.lane(effect.micro_batch), lane + 1)
+            shards = range(shard := net.shard(effect.micro_batch), shard + 1)
         nodes = dict.fromkeys((*(node.id for node in net.graph.nodes), net.graph.loss.id))
         hosts = (
-            net.lineup.host(net.graph.home(ref), lane)
+            net.lineup.host(net.graph.home(ref), shard)
             for ref in refs
             if ref in nodes
-            for lane in lanes
+            for shard in shards
         )
         return next((host for host in hosts if host != self._me), "")
 

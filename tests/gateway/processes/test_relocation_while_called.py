@@ -80,7 +80,7 @@ def test_callers_outlive_hosts_that_are_drained_and_killed(world: World, figure:
     client.until_found(UID, "trained.0")
     trained = Trained(client, training, "trained.0")
     steps = itertools.count()
-    epoch = client.until_got(KEY)[host.peer_id][0]["epoch"]
+    term = client.until_got(KEY)[host.peer_id][0]["epoch"]
 
     with Calling(client, UID, samples(2, NARROW)) as calling:
         for how in ("drained", "killed"):
@@ -93,13 +93,13 @@ def test_callers_outlive_hosts_that_are_drained_and_killed(world: World, figure:
             # By the directory alone: who has it now.
             found = client.until_got(KEY, partial(hosted_by, successor))
             calling.until_answered()
-            assert found[successor.peer_id][0]["epoch"] > epoch
+            assert found[successor.peer_id][0]["epoch"] > term
             for each in (network, training):
                 assert each.locate("fc")[0]["peer_id"] == successor.peer_id
             longest_s = max(call.ended - call.began for call in calling.calls[before:])
             figure(f"host {how}: {len(calling.calls)} calls, the longest {longest_s:.2f} s")
             assert longest_s < LONGEST_S
-            host, epoch = successor, found[successor.peer_id][0]["epoch"]
+            host, term = successor, found[successor.peer_id][0]["epoch"]
 
     assert calling.failed() == []
     for call in calling.calls:

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from hivemind.p2p import P2P
 from hivemind.proto import runtime_pb2
 from hivemind.proto.p2pd_pb2 import RPCError
-from p2pnet.features.hivemind import experts_shell
+from p2pnet.features.hivemind.experts import server_shell
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
 from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
 from p2pnet.graph.draft import TensorSpec
@@ -64,12 +64,12 @@ async def said(*frames, refuse="", hangs_up=True):
         reader.feed_data(one)
     if hangs_up:
         reader.feed_eof()
-    await experts_shell.answer_stream(reader, writer, lambda: Call(refuse, sizes, uids))
+    await server_shell.answer_stream(reader, writer, lambda: Call(refuse, sizes, uids))
     assert sizes.pop() == "closed"
     return len(sizes), uids, writer.said()
 
 async def reading():
-    experts_shell.READ_S = 0.05
+    server_shell.READ_S = 0.05
     call = frame(runtime_pb2.ExpertRequest(uid="a.0").SerializeToString())
     return {
         "good": await said(call, call, END),
@@ -158,7 +158,7 @@ async def holding():
         await ended(one)
     return told
 
-experts_shell.LAST_S = 0.05
+server_shell.LAST_S = 0.05
 told = {"holding": asyncio.run(holding()), "reading": asyncio.run(reading())}
 print(json.dumps(told))
 """

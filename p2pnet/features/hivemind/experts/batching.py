@@ -18,7 +18,7 @@ BATCHES_MAX = 2  # per lane
 
 
 @dataclass(frozen=True, slots=True)
-class Lane:
+class Shard:
     """Calls that may be joined: those of one kind to one expert."""
 
     expert: str
@@ -32,7 +32,7 @@ class Asked:
     """A call has arrived; `call` is its unique number."""
 
     call: int
-    lane: Lane
+    shard: Shard
     samples: int
     size_bytes: int
 
@@ -48,7 +48,7 @@ class Gone:
 class Ended:
     """A batch is answered, or has failed."""
 
-    lane: Lane
+    shard: Shard
 
 
 Event = Asked | Gone | Ended
@@ -58,7 +58,7 @@ Event = Asked | Gone | Ended
 class Send:
     """Send these calls as one batch, in this order; `Ended` must follow."""
 
-    lane: Lane
+    shard: Shard
     calls: tuple[int, ...]
 
 
@@ -83,7 +83,7 @@ class Batching:
     """Decides which calls are sent together, and when."""
 
     def __init__(self) -> None:
-        self._lanes: dict[Lane, _State] = {}  # only lanes with calls
+        self._shards: dict[Shard, _State] = {}  # only lanes with calls
         self._waiting: dict[int, Asked] = {}
         self._waiting_bytes = 0
 
@@ -95,22 +95,22 @@ class Batching:
             case Gone():
                 asked = self._waiting.get(event.call)
                 if asked is not None:
-                    self._lanes[asked.lane].waiting.remove(asked)
+                    self._shards[asked.shard].waiting.remove(asked)
                     self._leave(asked)
                 return []
             case Ended():
-                self._lanes[event.lane].under_way -= 1
-                return self._next(event.lane)
+                self._shards[event.shard].under_way -= 1
+                return self._next(event.shard)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        waiting = [asked for state in self._lanes.values() for asked in state.waiting]
+        waiting = [asked for state in self._shards.values() for asked in state.waiting]
         assert sorted(asked.call for asked in waiting) == sorted(self._waiting)
         assert sum(asked.size_bytes for asked in waiting) == self._waiting_bytes <= BYTES_MAX
         assert len(waiting) <= CALLS_MAX
-        for lane, state in self._lanes.items():
-            assert 0 < state.under_way <= lane.batches_max
-            assert not state.waiting or state.under_way == lane.batches_max
+        for shard, state in self._shards.items():
+            assert 0 < state.under_way <= shard.batches_max
+            assert not state.waiting or state.under_way == shard.batches_max
 
     def _ask(self, asked: Asked) -> list[Effect]:
         size_bytes = self._waiting_bytes + asked.size_bytes
@@ -125,26 +125,26 @@ class Batching:
             ]
         self._waiting[asked.call] = asked
         self._waiting_bytes = size_bytes
-        self._lanes.setdefault(asked.lane, _State()).waiting.append(asked)
-        return self._next(asked.lane)
+        self._shards.setdefault(asked.shard, _State()).waiting.append(asked)
+        return self._next(asked.shard)
 
-    def _next(self, lane: Lane) -> list[Effect]:
-        state = self._lanes[lane]
+    def _next(self, shard: Shard) -> list[Effect]:
+        state = self._shards[shard]
         sent: list[Effect] = []
-        while state.waiting and state.under_way < lane.batches_max:
+        while state.waiting and state.under_way < shard.batches_max:
             samples = 0
             calls: list[int] = []
             while state.waiting:
                 samples += state.waiting[0].samples
-                if calls and samples > lane.samples_max:
+                if calls and samples > shard.samples_max:
                     break
                 asked = state.waiting.popleft()
                 self._leave(asked)
                 calls.append(asked.call)
             state.under_way += 1
-            sent.append(Send(lane, tuple(calls)))
+            sent.append(Send(shard, tuple(calls)))
         if not state.under_way:
-            del self._lanes[lane]
+            del self._shards[shard]
         return sent
 
     def _leave(self, asked: Asked) -> None:

@@ -17,9 +17,9 @@ from p2pnet.features.hivemind.experts.batching import (
     Ended,
     Event,
     Gone,
-    Lane,
     Refuse,
     Send,
+    Shard,
 )
 from p2pnet.features.hivemind.experts.uids import CallError
 from p2pnet.hops.tensors import Array
@@ -43,7 +43,7 @@ class Joiner:
         self._calls: dict[int, _Call] = {}
         self._tasks = TaskSet("calls of experts")
 
-    async def ask(self, lane: Lane, tensors: Sequence[Array], work: Work) -> Sequence[Array]:
+    async def ask(self, shard: Shard, tensors: Sequence[Array], work: Work) -> Sequence[Array]:
         """Runs `work` on the tensors (samples first), perhaps together with other callers'.
 
         Raises:
@@ -54,7 +54,7 @@ class Joiner:
         self._calls[call] = _Call(tensors, work, answer)
         size_bytes = sum(tensor.nbytes for tensor in tensors)
         try:
-            self._feed(Asked(call, lane, len(tensors[0]), size_bytes))
+            self._feed(Asked(call, shard, len(tensors[0]), size_bytes))
             return await answer
         finally:
             self._calls.pop(call, None)
@@ -69,17 +69,17 @@ class Joiner:
             match effect:
                 case Send():
                     calls = [self._calls[call] for call in effect.calls]
-                    self._tasks.spawn(self._send(effect.lane, calls))
+                    self._tasks.spawn(self._send(effect.shard, calls))
                 case Refuse():
                     self._calls[effect.call].answer.set_exception(CallError(effect.reason))
 
-    async def _send(self, lane: Lane, calls: Sequence[_Call]) -> None:
+    async def _send(self, shard: Shard, calls: Sequence[_Call]) -> None:
         try:
             await _answer_all(calls)
         finally:
             for call in calls:
                 call.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
-            self._feed(Ended(lane))
+            self._feed(Ended(shard))
 
 
 async def _answer_all(calls: Sequence[_Call]) -> None:

@@ -59,7 +59,7 @@ class Place:
     vnode: str
     host: str  # peer id
     addrs: tuple[str, ...]
-    epoch: int
+    term: int
     role: str
     cid: str
     expires_unix_s: float
@@ -67,7 +67,7 @@ class Place:
     def value(self) -> dict[str, Any]:
         """The value for hivemind's DHT."""
         return {
-            "addrs": list(self.addrs), "epoch": self.epoch, "cid": self.cid, "role": self.role
+            "addrs": list(self.addrs), "epoch": self.term, "cid": self.cid, "role": self.role
         }  # fmt: skip
 
 
@@ -99,7 +99,7 @@ class _Item:
     """A value under a key and sub-key."""
 
     vnode: str
-    epoch: int
+    term: int
     due: float
     value: Any = None
     until: float = math.inf  # latest expiry
@@ -150,9 +150,9 @@ class Directory:
         items = self._items.setdefault(network, {})
         newest: dict[str, int] = {}
         for item in items.values():
-            newest[item.vnode] = max(newest.get(item.vnode, 0), item.epoch)
+            newest[item.vnode] = max(newest.get(item.vnode, 0), item.term)
         # Older epochs come from peers that are behind.
-        places = [place for place in found if place.epoch >= newest.get(place.vnode, 0)]
+        places = [place for place in found if place.term >= newest.get(place.vnode, 0)]
         homes = {place.vnode: place for place in places if place.role != STANDBY}
         here: dict[_Name, None] = {}
         for place in places:
@@ -163,9 +163,9 @@ class Directory:
             self._put(items, name, place, now)
         for name, item in items.items():
             home = homes.get(item.vnode)
-            if name in here or home is None or item.last or home.epoch < item.epoch:
+            if name in here or home is None or item.last or home.term < item.term:
                 continue
-            item.value = {"moved_to": home.host, "epoch": home.epoch}
+            item.value = {"moved_to": home.host, "epoch": home.term}
             item.due, item.until, item.last, item.changed = now, math.inf, True, True
         if not items:
             del self._items[network]
@@ -175,11 +175,11 @@ class Directory:
         if item is None:
             if self._count() >= ITEMS_MAX:
                 return
-            item = items[name] = _Item(place.vnode, place.epoch, now)
+            item = items[name] = _Item(place.vnode, place.term, now)
         value = place.value()
         if item.value != value:
             item.value, item.due, item.changed = value, now, item.value is not None
-        item.until, item.epoch, item.last = place.expires_unix_s, place.epoch, False
+        item.until, item.term, item.last = place.expires_unix_s, place.term, False
 
     def _due(self, now: float) -> list[Stored]:
         slower = max(1.0, self._count() / (STORES_A_SECOND * REFRESH_S))

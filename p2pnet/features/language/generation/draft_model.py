@@ -25,7 +25,7 @@ from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.hosting.hosted_network import SERVED_EPOCH
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.batching import Choice
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
 
@@ -74,7 +74,7 @@ def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
         rows = [it for it in await session.where_is(info) if it.role != STANDBY]
         places = {it.vnode: (me, it.epoch) for it in rows if it.peer_id == me}
         if len(places) < len(graph.vnodes()):  # otherwise it would be there twice
-            places = dict.fromkeys(graph.vnodes(), (me, SERVED_EPOCH))
+            places = dict.fromkeys(graph.vnodes(), (me, SERVED_TERM))
             reply = await ask_to_serve(session, info, me, LEASE_S_MAX)
             raise_refusal(reply)
             if not reply.ready:

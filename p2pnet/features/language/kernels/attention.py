@@ -224,11 +224,11 @@ def _add_products(
     end: Value | int,
 ) -> None:
     """Adds to each of `sums` these rows of a matrix, times its factors for them."""
-    lanes = math.gcd(columns, 64 if code.cpu.lanes == 16 or len(sums) == 1 else 16)
-    for first in code.range(0, columns, lanes):
-        each = [Variable((it + first).load(lanes)) for it in sums]
+    shards = math.gcd(columns, 64 if code.cpu.shards == 16 or len(sums) == 1 else 16)
+    for first in code.range(0, columns, shards):
+        each = [Variable((it + first).load(shards)) for it in sums]
         for row in code.range(begin, end):
-            values = (matrix + (row * columns + first)).load(lanes)
+            values = (matrix + (row * columns + first)).load(shards)
             for total, own in zip(each, factors, strict=True):
                 total.set(values.fma((own + row).load(), total.get()))
         for place, total in zip(sums, each, strict=True):

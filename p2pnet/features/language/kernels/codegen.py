@@ -39,7 +39,7 @@ class Cpu:
         return not self.has("neon") and not self.has("fma", "f16c")
 
     @property
-    def lanes(self) -> int:
+    def shards(self) -> int:
         """How many floats to take as one vector: 32 such fit into the registers, or 16."""
         return 16 if self.has("avx512bw") else 8
 
@@ -66,8 +66,8 @@ class Value:
 
     def __init__(self, code: Code, it: Any) -> None:
         self.code, self.it = code, it
-        self.lanes: int = getattr(it.type, "count", 0)  # 0: a number
-        self.kind: Kind = it.type.element if self.lanes else it.type
+        self.shards: int = getattr(it.type, "count", 0)  # 0: a number
+        self.kind: Kind = it.type.element if self.shards else it.type
 
     def _with(self, whole: str, real: str, other: Value | float) -> Value:
         operation = getattr(self.code.builder, real if self.kind == F32 else whole)
@@ -80,7 +80,7 @@ class Value:
 
     def _alike(self, *others: Value | float) -> list[Value]:
         each = [self, *(self.code.value(it, self.kind) for it in others)]
-        return [it.spread(max(it.lanes for it in each)) for it in each]
+        return [it.spread(max(it.shards for it in each)) for it in each]
 
     __add__ = partialmethod(_with, "add", "fadd")
     __sub__ = partialmethod(_with, "sub", "fsub")
@@ -113,7 +113,7 @@ class Value:
 
     def where(self, condition: Value, other: Value | float) -> Value:
         """This where the condition holds, and the other elsewhere."""
-        this, that = self.spread(condition.lanes)._alike(other)
+        this, that = self.spread(condition.shards)._alike(other)
         return Value(self.code, self.code.builder.select(condition.it, this.it, that.it))
 
     def at_least(self, bound: Value | float) -> Value:
@@ -135,26 +135,26 @@ class Value:
             convert = builder.fpext if self.kind == F16 else builder.sitofp
         else:
             convert = builder.sext if kind.width > self.kind.width else builder.trunc
-        return Value(self.code, convert(self.it, _typed(kind, self.lanes)))
+        return Value(self.code, convert(self.it, _typed(kind, self.shards)))
 
     def bits_as(self, kind: Kind) -> Value:
-        lanes = self.lanes * _bytes(self.kind) // _bytes(kind)
-        return Value(self.code, self.code.builder.bitcast(self.it, _typed(kind, lanes)))
+        shards = self.shards * _bytes(self.kind) // _bytes(kind)
+        return Value(self.code, self.code.builder.bitcast(self.it, _typed(kind, shards)))
 
-    def spread(self, lanes: int) -> Value:
+    def spread(self, shards: int) -> Value:
         """A number in so many lanes; a vector as it is."""
-        if self.lanes or not lanes:
+        if self.shards or not shards:
             return self
         one = self.code.builder.insert_element(_typed(self.kind, 1)(None), self.it, I32(0))
-        return Value(self.code, one).picked([0] * lanes)
+        return Value(self.code, one).picked([0] * shards)
 
     def picked(self, places: Sequence[int]) -> Value:
         """These lanes; those behind the last one are 0."""
-        return self._shuffled(self.it.type(None), [min(it, self.lanes) for it in places])
+        return self._shuffled(self.it.type(None), [min(it, self.shards) for it in places])
 
     def beside(self, other: Value) -> Value:
         """The lanes of both, of which they have equally many."""
-        return self._shuffled(other.it, range(2 * self.lanes))
+        return self._shuffled(other.it, range(2 * self.shards))
 
     def _shuffled(self, other: Any, places: Sequence[int]) -> Value:
         order = _typed(I32, len(places))(list(places))
@@ -162,13 +162,13 @@ class Value:
 
     def folded(self, join: Callable[[Value, Value], Value]) -> Value:
         """One number of all lanes, by joining `halves` again and again."""
-        if self.lanes == 1:
+        if self.shards == 1:
             return Value(self.code, self.code.builder.extract_element(self.it, I32(0)))
         return join(*self.halves()).folded(join)
 
     def halves(self) -> tuple[Value, Value]:
         """Of the lanes, filled with zeros to a power of 2."""
-        half = 1 << (self.lanes - 1).bit_length() - 1
+        half = 1 << (self.shards - 1).bit_length() - 1
         return self.picked(range(half)), self.picked(range(half, 2 * half))
 
     def total(self) -> Value:
@@ -177,7 +177,7 @@ class Value:
     @property
     def named(self) -> str:
         """Its type, as in the names of LLVM's functions."""
-        return f"v{self.lanes}" * bool(self.lanes) + _NAMES[self.kind]
+        return f"v{self.shards}" * bool(self.shards) + _NAMES[self.kind]
 
 
 class Memory:
@@ -194,12 +194,12 @@ class Memory:
     def of(self, kind: Kind) -> Memory:
         return Memory(self.code, self.it, kind)
 
-    def load(self, lanes: int = 0, only: Value | None = None) -> Value:
+    def load(self, shards: int = 0, only: Value | None = None) -> Value:
         """A number or a vector. Lanes for which `only` does not hold are 0, and not read."""
         if only is None:
-            found = self.code.builder.load(self.it, align=1, typ=_typed(self.kind, lanes))
+            found = self.code.builder.load(self.it, align=1, typ=_typed(self.kind, shards))
             return Value(self.code, found)
-        zeros = self.code.value(0, self.kind).spread(lanes)
+        zeros = self.code.value(0, self.kind).spread(shards)
         return self.code.call(f"llvm.masked.load.{zeros.named}.p0", zeros, self, only, zeros)
 
     def store(self, value: Value, only: Value | None = None) -> None:
@@ -234,12 +234,12 @@ class Variable:
     """A value that changes in a loop."""
 
     def __init__(self, first: Value) -> None:
-        self._lanes = first.lanes
-        self._place = first.code.room(first.kind, first.lanes or 1)
+        self._shards = first.shards
+        self._place = first.code.room(first.kind, first.shards or 1)
         self.set(first)
 
     def get(self) -> Value:
-        return self._place.load(self._lanes)
+        return self._place.load(self._shards)
 
     def set(self, value: Value) -> None:
         self._place.store(value)
@@ -288,10 +288,10 @@ class Code:
             return number
         return Value(self, kind(float(number) if kind == F32 else number))
 
-    def below(self, count: Value, lanes: int) -> Value:
+    def below(self, count: Value, shards: int) -> Value:
         """Holds for the first `count` of so many lanes."""
-        numbers = Value(self, _typed(I32, lanes)(list(range(lanes))))
-        return numbers < count.at_most(lanes).at_least(0).to(I32)
+        numbers = Value(self, _typed(I32, shards)(list(range(shards))))
+        return numbers < count.at_most(shards).at_least(0).to(I32)
 
     def range(self, begin: Value | int, end: Value | int, step: Value | int = 1) -> Iterator[Value]:
         """A loop; its body must not leave it."""
@@ -329,13 +329,13 @@ class Code:
                 yield first, size
             begin = rest
 
-    def across(self, count: Value, lanes: int) -> Iterator[tuple[Value, Value | None]]:
+    def across(self, count: Value, shards: int) -> Iterator[tuple[Value, Value | None]]:
         """Loops over where vectors begin in so many numbers, with `only` for the rest."""
-        whole = count - count % lanes
-        for at in self.range(0, whole, lanes):
+        whole = count - count % shards
+        for at in self.range(0, whole, shards):
             yield at, None
         with self.when(whole < count):
-            yield whole, self.below(count - whole, lanes)
+            yield whole, self.below(count - whole, shards)
 
     def call(self, function: str | Value, like: Value | None, *given: Value | Memory) -> Value:
         """Calls a function by its name or its address; it returns one `like` that."""
@@ -380,8 +380,8 @@ def _compiled(cpu: Cpu, write: Callable[..., None], *settings: Hashable) -> Kern
     return Kernel(code)
 
 
-def _typed(kind: Kind, lanes: int) -> Any:
-    return ir.VectorType(kind, lanes) if lanes else kind
+def _typed(kind: Kind, shards: int) -> Any:
+    return ir.VectorType(kind, shards) if shards else kind
 
 
 def _bytes(kind: Kind) -> int:

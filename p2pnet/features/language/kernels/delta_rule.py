@@ -43,7 +43,7 @@ class DeltaRule:
 def _read(code: Code, heads: int, key_heads: int, key_size: int, value_size: int) -> None:
     found, mixed, shares, matrices = code.arrays(F32, F32, F32, F32)
     samples, tokens = code.arguments(2)
-    keys, lanes = key_heads * key_size, math.gcd(value_size, 4 * code.cpu.lanes)
+    keys, shards = key_heads * key_size, math.gcd(value_size, 4 * code.cpu.shards)
     query, key = code.room(F32, key_size), code.room(F32, key_size)
     for item in code.share(samples * heads):
         head, matrix = item % heads, matrices + item * (key_size * value_size)
@@ -53,16 +53,16 @@ def _read(code: Code, heads: int, key_heads: int, key_size: int, value_size: int
                 x = (given + (head // (heads // key_heads) * key_size + before)).load(key_size)
                 place.store(x / ((x * x).total() + DELTA_LEAST).sqrt() * length)
             stays, comes = ((shares + ((row * heads + head) * 2 + it)).load() for it in (0, 1))
-            for first in code.range(0, value_size, lanes):
-                known, read = (Variable(code.value(0, F32).spread(lanes)) for _ in range(2))
+            for first in code.range(0, value_size, shards):
+                known, read = (Variable(code.value(0, F32).spread(shards)) for _ in range(2))
                 for at in code.range(0, key_size):
-                    line = (matrix + (at * value_size + first)).load(lanes)
+                    line = (matrix + (at * value_size + first)).load(shards)
                     known.set(line.fma((key + at).load(), known.get()))
-                value = (given + (head * value_size + first + 2 * keys)).load(lanes)
+                value = (given + (head * value_size + first + 2 * keys)).load(shards)
                 added = (value - known.get() * stays) * comes
                 for at in code.range(0, key_size):
                     place = matrix + (at * value_size + first)
-                    line = added.fma((key + at).load(), place.load(lanes) * stays)
+                    line = added.fma((key + at).load(), place.load(shards) * stays)
                     place.store(line)
                     read.set(line.fma((query + at).load(), read.get()))
                 (found + ((row * heads + head) * value_size + first)).store(read.get())

@@ -35,7 +35,7 @@ def of_nibbles(sums: Values, words: Words, rows: Sequence[Memory]) -> Values:
     if code.cpu.has("dotprod"):
         return _added(_sdot, I8, sums, words, rows)
     halves = _added(lambda total, *two: total + _pairs(*two), I8, _zeros(sums, I16, 2), words, rows)
-    ones = code.value(1, I16).spread(halves[0].lanes)
+    ones = code.value(1, I16).spread(halves[0].shards)
     return [total + _pairs(it, ones) for total, it in zip(sums, halves, strict=True)]
 
 
@@ -43,7 +43,7 @@ def _added(
     step: Callable[..., Value], kind: Kind, sums: Values, words: Words, rows: Sequence[Memory]
 ) -> Values:
     for place, word in enumerate(words):
-        given = ((row.of(I32) + place).load().spread(word.lanes) for row in rows)
+        given = ((row.of(I32) + place).load().spread(word.shards) for row in rows)
         sums = [
             step(total, word.bits_as(kind), x.bits_as(kind))
             for total, x in zip(sums, given, strict=True)
@@ -52,16 +52,16 @@ def _added(
 
 
 def _zeros(sums: Values, kind: Kind, times: int = 1) -> Values:
-    return [it.code.value(0, kind).spread(times * it.lanes) for it in sums]
+    return [it.code.value(0, kind).spread(times * it.shards) for it in sums]
 
 
 def _has_vnni(cpu: Cpu) -> bool:
-    return cpu.has("avx512vnni" if cpu.lanes == 16 else "avxvnni")
+    return cpu.has("avx512vnni" if cpu.shards == 16 else "avxvnni")
 
 
 def _vnni(instruction: str, total: Value, weights: Value, x: Value) -> Value:
-    lanes = total.code.cpu.lanes
-    return _in_parts(f"llvm.x86.avx512.{instruction}.{32 * lanes}", lanes, I32, total, weights, x)
+    shards = total.code.cpu.shards
+    return _in_parts(f"llvm.x86.avx512.{instruction}.{32 * shards}", shards, I32, total, weights, x)
 
 
 def _sdot(total: Value, weights: Value, x: Value) -> Value:
@@ -73,21 +73,21 @@ def _pairs(weights: Value, x: Value) -> Value:
     cpu, wider = x.code.cpu, I16 if x.kind == I8 else I32
     if not cpu.has("avx2"):
         return _neighbours(weights.to(wider) * x.to(wider))
-    if cpu.lanes == 16:
+    if cpu.shards == 16:
         name = "avx512.pmaddubs.w.512" if x.kind == I8 else "avx512.pmaddw.d.512"
     else:
         name = "avx2.pmadd.ub.sw" if x.kind == I8 else "avx2.pmadd.wd"
-    return _in_parts(f"llvm.x86.{name}", cpu.lanes, wider, weights, x)
+    return _in_parts(f"llvm.x86.{name}", cpu.shards, wider, weights, x)
 
 
-def _in_parts(instruction: str, lanes: int, gives: Kind, *given: Value) -> Value:
+def _in_parts(instruction: str, shards: int, gives: Kind, *given: Value) -> Value:
     """An instruction for vectors of so many I32, applied to such or wider ones."""
     first = given[0]
-    if first.bits_as(I32).lanes == lanes:
+    if first.bits_as(I32).shards == shards:
         return first.code.call(instruction, first.bits_as(gives), *given)
     halves = zip(*map(Value.halves, given), strict=True)
-    return Value.beside(*(_in_parts(instruction, lanes, gives, *it) for it in halves))
+    return Value.beside(*(_in_parts(instruction, shards, gives, *it) for it in halves))
 
 
 def _neighbours(vector: Value) -> Value:
-    return vector.picked(range(0, vector.lanes, 2)) + vector.picked(range(1, vector.lanes, 2))
+    return vector.picked(range(0, vector.shards, 2)) + vector.picked(range(1, vector.shards, 2))

@@ -22,7 +22,7 @@ from p2pnet.features.language.kernels.launch import Operation, Plan, with_column
 from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
 from p2pnet.hops.tensors import Array
 
-LANES = 16  # of a sum, on every CPU
+SHARDS = 16  # of a sum, on every CPU
 ROUNDING = 1.5 * 2**23  # added to a float, leaves the nearest integer in its last bits
 _COST = 16  # of a value, as `Plan.work`
 _EXPONENT_MAX = 80.0
@@ -73,8 +73,8 @@ def _each(code: Code, formula: Callable[..., Value], count: int) -> None:
     found, *inputs = code.arrays(*[F32] * (1 + count))
     rows, columns, step = code.arguments(3)
     for row in code.share(rows):
-        for at, only in code.across(columns, LANES):
-            values = [(it + (row * step + at)).load(LANES, only) for it in inputs]
+        for at, only in code.across(columns, SHARDS):
+            values = [(it + (row * step + at)).load(SHARDS, only) for it in inputs]
             (found + (row * columns + at)).store(formula(*values), only)
 
 
@@ -149,19 +149,19 @@ def _norm(code: Code, eps: float, centred: bool) -> None:
         if centred:
             middle = _moment(code, given, columns, middle, 1)
         factor = code.value(1, F32) / (_moment(code, given, columns, middle, 2) + eps).sqrt()
-        for at, only in code.across(columns, LANES):
-            values = ((given + at).load(LANES, only) - middle) * factor
-            values *= (weight + at).load(LANES, only)
+        for at, only in code.across(columns, SHARDS):
+            values = ((given + at).load(SHARDS, only) - middle) * factor
+            values *= (weight + at).load(SHARDS, only)
             if centred:
-                values += (weight + (columns + at)).load(LANES, only)
+                values += (weight + (columns + at)).load(SHARDS, only)
             (found + (row * columns + at)).store(values, only)
 
 
 def _moment(code: Code, x: Memory, count: Value, middle: Value, power: int) -> Value:
     """The mean of the distances from `middle`, or of their squares."""
-    sums = Variable(code.value(0, F32).spread(LANES))
-    for at, only in code.across(count, LANES):
-        away = (x + at).load(LANES, only) - middle
+    sums = Variable(code.value(0, F32).spread(SHARDS))
+    for at, only in code.across(count, SHARDS):
+        away = (x + at).load(SHARDS, only) - middle
         away = away if only is None else away.where(only, 0)
         sums.set(away.fma(away if power == 2 else 1, sums.get()))
     return sums.get().total() / count.to(F32)

@@ -31,7 +31,7 @@ from p2pnet.features.language.kernels.codegen import (
     compiled,
     this_cpu,
 )
-from p2pnet.features.language.kernels.elementwise import LANES, ROUNDING
+from p2pnet.features.language.kernels.elementwise import ROUNDING, SHARDS
 from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats, with_columns
 from p2pnet.features.language.kernels.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 from p2pnet.hops.tensors import Array
@@ -63,18 +63,18 @@ class _Form:
 
     bits: int
     row_bits: int
-    lanes: int
+    shards: int
     lows: bool
 
     @property
     def blocks(self) -> tuple[int, ...]:
         """How many rows are multiplied at once: as many as the registers have sums for."""
-        return tuple(range(self.lanes // 2, 0, -1))
+        return tuple(range(self.shards // 2, 0, -1))
 
     @property
     def group_bytes(self) -> int:
         """In a tile."""
-        return self.lanes * (4 * self.bits + 2 * (self.bits == 4) + 2 * self.lows)
+        return self.shards * (4 * self.bits + 2 * (self.bits == 4) + 2 * self.lows)
 
     @property
     def row_bytes(self) -> int:
@@ -103,7 +103,7 @@ class Product(Operation):
         self._groups = -(-self._columns // GROUP)
         lows = kind == INT4 and bool((scales[..., 1] != np.float32(-8) * scales[..., 0]).any())
         row_bits = 8 if kind == INT4 and not scores else 16
-        self._form = _Form(_BITS[kind], row_bits, this_cpu().lanes, lows)
+        self._form = _Form(_BITS[kind], row_bits, this_cpu().shards, lows)
         self._tiles = _tiled(self._form, values, scales, bias, self._groups)
         self._kernels = compiled(_round_rows, self._form), compiled(_multiply, self._form)
 
@@ -155,8 +155,8 @@ def _length(values: Value) -> Value:
 
 def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
     """See `_Form`."""
-    count, lanes = -(-len(values) // form.lanes), form.lanes
-    tiles = aligned(count * (8 * lanes + groups * form.group_bytes)).reshape(count, -1)
+    count, shards = -(-len(values) // form.shards), form.shards
+    tiles = aligned(count * (8 * shards + groups * form.group_bytes)).reshape(count, -1)
     bias = np.zeros(len(values), np.float32) if bias is None else bias
     for first in range(0, len(values), _LAID_OUT):
         some = slice(first, first + _LAID_OUT)
@@ -164,7 +164,7 @@ def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups
             _as_integers(values[some]) if form.bits == 16 else (values[some], scales[some])
         )
         _lay_out(
-            form, tiles[first // lanes : some.stop // lanes], weights, factors, bias[some], groups
+            form, tiles[first // shards : some.stop // shards], weights, factors, bias[some], groups
         )
     return tiles
 
@@ -173,28 +173,28 @@ def _lay_out(
     form: _Form, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
 ) -> None:
     """Outputs and columns are filled up with zeros."""
-    count, lanes = len(tiles), form.lanes
+    count, shards = len(tiles), form.shards
 
     def filled(array: Array, columns: int) -> Array:
         flat = np.ascontiguousarray(array).reshape(len(array), -1)
-        lacking = [(0, count * lanes - len(flat)), (0, columns - flat.shape[1])]
+        lacking = [(0, count * shards - len(flat)), (0, columns - flat.shape[1])]
         return np.pad(flat, lacking) if np.any(lacking) else flat
 
-    def by_lane(array: Array) -> Array:
-        return array.reshape(count, lanes, groups, -1).transpose(0, 2, 3, 1)
+    def by_shard(array: Array) -> Array:
+        return array.reshape(count, shards, groups, -1).transpose(0, 2, 3, 1)
 
-    factors, biases = np.split(tiles[:, : 8 * lanes].view(np.float32), 2, axis=1)
+    factors, biases = np.split(tiles[:, : 8 * shards].view(np.float32), 2, axis=1)
     factors[...] = 1 if form.bits == 4 else filled(scales, 1).reshape(count, -1)
     biases[...] = filled(bias, 1).reshape(count, -1)
-    each = tiles[:, 8 * lanes :].reshape(count, groups, -1)
-    words, rest = np.split(each, [4 * lanes * form.bits], axis=2)
+    each = tiles[:, 8 * shards :].reshape(count, groups, -1)
+    words, rest = np.split(each, [4 * shards * form.bits], axis=2)
     values = filled(values, 4 * groups * form.bits // values.itemsize).view(np.uint32)
-    words.view(np.uint32).reshape(count, groups, -1, lanes)[...] = by_lane(values)
+    words.view(np.uint32).reshape(count, groups, -1, shards)[...] = by_shard(values)
     if form.bits == 8:
         words ^= 0x80
     if form.bits == 4:
-        both = by_lane(filled(scales, 2 * groups))
-        rest.view(np.float16).reshape(count, groups, -1, lanes)[...] = both[:, :, : 1 + form.lows]
+        both = by_shard(filled(scales, 2 * groups))
+        rest.view(np.float16).reshape(count, groups, -1, shards)[...] = both[:, :, : 1 + form.lows]
 
 
 def _round_rows(code: Code, form: _Form) -> None:
@@ -226,19 +226,19 @@ def _round_group(form: _Form, values: Value, place: Memory) -> None:
 
 def _multiply(code: Code, form: _Form) -> None:
     (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
-    lanes = form.lanes
-    for tile, row, size in _blocks(code, (outputs + (lanes - 1)) // lanes, rows, form.blocks):
-        own = tiles + tile * (groups * form.group_bytes + 8 * lanes)
-        sums = [Variable(code.value(0, F32).spread(lanes)) for _ in range(size)]
+    shards = form.shards
+    for tile, row, size in _blocks(code, (outputs + (shards - 1)) // shards, rows, form.blocks):
+        own = tiles + tile * (groups * form.group_bytes + 8 * shards)
+        sums = [Variable(code.value(0, F32).spread(shards)) for _ in range(size)]
         first = form.rounded(code, row, 0, groups)
         for group in code.range(0, groups):
             given = first + group * (form.blocks[0] * form.row_bytes)
             each = [given + it * form.row_bytes for it in range(size)]
-            _add_group(code, form, sums, own + (group * form.group_bytes + 8 * lanes), each)
-        factors, biases = own.of(F32).load(lanes), (own.of(F32) + lanes).load(lanes)
-        only = code.below(outputs - tile * lanes, lanes)
+            _add_group(code, form, sums, own + (group * form.group_bytes + 8 * shards), each)
+        factors, biases = own.of(F32).load(shards), (own.of(F32) + shards).load(shards)
+        only = code.below(outputs - tile * shards, shards)
         for number, total in enumerate(sums):
-            place = found + ((row + number) * outputs + tile * lanes)
+            place = found + ((row + number) * outputs + tile * shards)
             place.store(total.get().fma(factors, biases), only)
 
 
@@ -256,22 +256,22 @@ def _add_group(
     code: Code, form: _Form, sums: Sequence[Variable], weights: Memory, rows: Sequence[Memory]
 ) -> None:
     """Adds the products of a group of weights with that of each row to its sum."""
-    lanes, dot = (
-        form.lanes,
+    shards, dot = (
+        form.shards,
         dot_products.of_shorts if form.row_bits == 16 else dot_products.of_nibbles,
     )
     is_centred = form.bits < 16 and not form.lows
     first = [(it + _FIRST).of(I32).load() if is_centred else code.value(0, I32) for it in rows]
     given = [it + _VALUES for it in rows]
-    wholes = dot([it.spread(lanes) for it in first], _words(form, weights, len(rows)), given)
-    scales = (weights + 4 * lanes * form.bits).of(F16)
+    wholes = dot([it.spread(shards) for it in first], _words(form, weights, len(rows)), given)
+    scales = (weights + 4 * shards * form.bits).of(F16)
     for total, row, whole in zip(sums, rows, wholes, strict=True):
         scale = (row + _SCALE).of(F32).load()
         if form.bits == 4:
-            scale *= scales.load(lanes).to(F32)
+            scale *= scales.load(shards).to(F32)
         total.set(whole.to(F32).fma(scale, total.get()))
         if form.lows:
-            lows = (scales + lanes).load(lanes).to(F32)
+            lows = (scales + shards).load(shards).to(F32)
             total.set(lows.fma((row + _TOTAL).of(F32).load(), total.get()))
 
 
@@ -279,11 +279,11 @@ def _words(form: _Form, weights: Memory, rows: int) -> Iterator[Value]:
     """A group's weights, as wide as a row's values: a word becomes several, of every nth column."""
     far = form.bits == 16 and rows > 4  # else memory and products would take turns
     mask = sum(((1 << form.bits) - 1) << it for it in range(0, 32, form.row_bits))
-    for at in range(0, form.group_bytes, 4 * form.lanes):
+    for at in range(0, form.group_bytes, 4 * form.shards):
         if not at % 64:
             (weights + (at + _AHEAD * (1 + far))).prefetch(far=far)
-        if at < 4 * form.lanes * form.bits:
-            word = (weights + at).of(I32).load(form.lanes)
+        if at < 4 * form.shards * form.bits:
+            word = (weights + at).of(I32).load(form.shards)
             yield from (word >> it & mask for it in range(0, form.row_bits, form.bits))
 
 
@@ -310,17 +310,17 @@ def _multiply_plain(code: Code) -> None:
     """Here lanes are columns; a tile that is not full has its last output several times."""
     found, x, matrix, bias = code.arrays(F32, F32, F32, F32)
     rows, columns, outputs = code.arguments(3)
-    width, sizes = (4, range(6, 0, -1)) if code.cpu.lanes == 16 else (2, range(2, 0, -1))
+    width, sizes = (4, range(6, 0, -1)) if code.cpu.shards == 16 else (2, range(2, 0, -1))
     for tile, row, size in _blocks(code, (outputs + (width - 1)) // width, rows, sizes):
         own = [(tile * width + it).at_most(outputs - 1) for it in range(width)]
-        sums = [[Variable(code.value(0, F32).spread(LANES)) for _ in own] for _ in range(size)]
-        for at, only in code.across(columns, LANES):
-            weights = [(matrix + (it * columns + at)).load(LANES, only) for it in own]
+        sums = [[Variable(code.value(0, F32).spread(SHARDS)) for _ in own] for _ in range(size)]
+        for at, only in code.across(columns, SHARDS):
+            weights = [(matrix + (it * columns + at)).load(SHARDS, only) for it in own]
             following = matrix + ((tile + 1) * columns + at) * width
             for line in range(width):
-                (following + line * LANES).prefetch(far=True)
+                (following + line * SHARDS).prefetch(far=True)
             for number, totals in enumerate(sums):
-                values = (x + ((row + number) * columns + at)).load(LANES, only)
+                values = (x + ((row + number) * columns + at)).load(SHARDS, only)
                 for total, weight in zip(totals, weights, strict=True):
                     total.set(values.fma(weight, total.get()))
         for number, totals in enumerate(sums):

@@ -71,7 +71,7 @@ class Links:
         return bool(side) and side.get(sender, 0) != side.get(receiver, 0)
 
     @property
-    def any_cut(self) -> bool:
+    def any_snapshot(self) -> bool:
         """Whether any link is cut."""
         return bool(self._cut or self._side)
 

@@ -13,8 +13,8 @@ import numpy as np
 from p2pnet.base.keys import sha256
 from p2pnet.errors import LocalError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.data_parallel import Span, fold
 from p2pnet.graph.draft import TARGET
-from p2pnet.graph.shards import Span, fold
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.step_events import Metrics
@@ -114,17 +114,17 @@ class Hosted:
             return total.tobytes()
         return _hash(*(held[key] for key in sorted(held)))
 
-    def sums(self, vnode: str, step: int, lanes: Iterable[int]) -> dict[Span, Array]:
+    def sums(self, vnode: str, step: int, shards: Iterable[int]) -> dict[Span, Array]:
         """The sums over complete lanes, as numbers; empty if one of `lanes` is not complete."""
         graph, found = self.graph, dict[Span, Array]()
-        in_lane = graph.micro_batches // graph.lanes
+        in_shard = graph.micro_batches // graph.lanes
         held = self._held.get(step, {}).get(vnode, {})
-        for lane in lanes:
-            mine = [held[key] for key in sorted(held) if key[0] // in_lane == lane]
-            if len(mine) < in_lane * len(graph.entries(vnode)):
+        for shard in shards:
+            mine = [held[key] for key in sorted(held) if key[0] // in_shard == shard]
+            if len(mine) < in_shard * len(graph.entries(vnode)):
                 return {}
             rng = np.random.default_rng(int.from_bytes(_hash(*mine), "big"))
-            found[lane, lane + 1] = rng.random(graph.held_values(vnode), np.float32)
+            found[shard, shard + 1] = rng.random(graph.held_values(vnode), np.float32)
         fold(found, graph.lanes, np.add)
         return found
 
@@ -292,8 +292,8 @@ class HashingRunner(Hosted):
         return tuple(map(tensor_of, found))
 
     def _share(self, step: int) -> None:
-        for vnode, lanes in self.shared.items():
-            if (sums := self.sums(vnode, step, lanes)) and self.on_sums is not None:
+        for vnode, shards in self.shared.items():
+            if (sums := self.sums(vnode, step, shards)) and self.on_sums is not None:
                 self.on_sums(step, vnode, sums)
 
     def do_hold(self, step: int, totals: Mapping[str, Array]) -> None:
@@ -302,7 +302,7 @@ class HashingRunner(Hosted):
 
     def do_restart(
         self,
-        lanes: Sequence[int],
+        shards: Sequence[int],
         from_step: int,
         shared: Mapping[str, Collection[int]],
         repeats: int,

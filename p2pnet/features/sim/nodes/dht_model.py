@@ -105,7 +105,7 @@ class Hints:
     def _arrive(self, machine: Machine, record: OpenRecord, until: float) -> None:
         at = machine.number, record.key
         known, ends = self._copies.get(at, (record, 0.0))
-        newer = (known.epoch, known.sequence) <= (record.epoch, record.sequence)
+        newer = (known.term, known.sequence) <= (record.term, record.sequence)
         if newer or ends <= self._world.now:
             self._copies[at] = record, until
 

@@ -58,7 +58,7 @@ class Oracle:
     def _look(self) -> None:
         links = self.world.links
         here = [machine.phase is Phase.UP for machine in self.machines]
-        parted = links.any_cut
+        parted = links.any_snapshot
         if here != self._here or parted or self._parted:
             self._compare(here)
         self._here, self._parted = here, parted

@@ -19,13 +19,13 @@ from p2pnet.features.sim.nodes.compute import HashingRunner
 from p2pnet.features.sim.nodes.dht_model import Records
 from p2pnet.features.sim.nodes.membership_model import View
 from p2pnet.features.sim.nodes.rpc import Dialer, Server
-from p2pnet.gossip.statements import open_advert
+from p2pnet.gossip.statements import open_member_record
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
 from p2pnet.hops.peers import MemberView, Peers
 from p2pnet.log.network_log import Log, open_log
-from p2pnet.log.replication.replica import Forget, Keeper, Persist
-from p2pnet.log.replication.replica_shell import KeeperService
+from p2pnet.log.replication.replica import Forget, LogReplica, Persist
+from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.node.draining import Draining
@@ -35,9 +35,9 @@ from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import OpenRecord
-from p2pnet.storage.blob_service import BlobKeeper
+from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
-from p2pnet.storage.dataset_service import COPIES, DatasetKeeper, nearest
+from p2pnet.storage.dataset_service import COPIES, DatasetService, nearest
 from p2pnet.storage.transfers import Transfers
 from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
@@ -110,13 +110,13 @@ class Process(Transfers):
         """See `Peers`."""
         return self.machine.now
 
-    def advert(self) -> common_pb2.Signed | None:
+    def member_record(self) -> common_pb2.Signed | None:
         """See `Peers`."""
         return None
 
-    async def introduce(self, peer_id: str, advert: common_pb2.Signed) -> None:
+    async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
         """See `Peers`: everybody is known already."""
-        if open_advert(advert).peer_id != peer_id:
+        if open_member_record(member_record).peer_id != peer_id:
             raise RefusedError("an advert that is somebody else's")
 
     def members(self) -> Sequence[MemberView]:
@@ -187,11 +187,11 @@ class KeepingNode(Process):
         self.boot()
 
     def _boot(self) -> None:
-        self.keeper = self._disk.keeper(self.keypair, self._emit)
-        self._serve(self.keeper)
+        self.log_replica = self._disk.log_replica(self.keypair, self._emit)
+        self._serve(self.log_replica)
 
     def _emit(self, event: str, network_id: str, slot: int) -> None:
-        (log,) = [log for log in self.keeper.histories() if log.network_id == network_id]
+        (log,) = [log for log in self.log_replica.histories() if log.network_id == network_id]
         if (entry := log.entry(slot)) is not None:
             self._learned(self.machine.peer_id, entry)
 
@@ -237,15 +237,15 @@ class ShellNode(Process):
 
     def register(self, dataset: OpenDataset, part: bytes) -> None:
         """Has peers keep a dataset of one part, as `p2pnet data register` does."""
-        keepers = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
+        log_replicas = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
 
         async def keep() -> None:
             await self.put_blob(
-                keepers[0], part, network_id=dataset.dataset_id, timeout_s=_CALL_TIMEOUT_S
+                log_replicas[0], part, network_id=dataset.dataset_id, timeout_s=_CALL_TIMEOUT_S
             )
-            for keeper in keepers:
-                request = data_pb2.KeepRequest(dataset=dataset.signed, holders=keepers[:1])
-                await self.call(keeper, request, timeout_s=_CALL_TIMEOUT_S)
+            for log_replica in log_replicas:
+                request = data_pb2.KeepRequest(dataset=dataset.signed, holders=log_replicas[:1])
+                await self.call(log_replica, request, timeout_s=_CALL_TIMEOUT_S)
 
         self.begin(keep())
 
@@ -253,7 +253,7 @@ class ShellNode(Process):
         """Moves everything away, as `p2pnet drain` does; then the process starts anew."""
 
         async def drain() -> None:
-            keeps_for = [history.orchestrator for history in self.keeper.histories()]
+            keeps_for = [history.orchestrator for history in self.log_replica.histories()]
             await Draining(
                 self, self.host, self.orchestrator, lambda: keeps_for, lambda: None
             ).drain()
@@ -264,7 +264,7 @@ class ShellNode(Process):
     def _boot(self) -> None:
         disk, machine = self._disk, self.machine
         self.store = disk.blobs()
-        self.blobs = BlobKeeper(self.store, self, disk.guards, disk.blob_owners)
+        self.blobs = BlobService(self.store, self, disk.guards, disk.blob_owners)
         self.host = _Host(
             self,
             self._compute(),
@@ -276,16 +276,16 @@ class ShellNode(Process):
             directory=disk.hosting,
             neighbours=self.neighbours,
         )
-        self.keeper = disk.keeper(self.keypair)
+        self.log_replica = disk.log_replica(self.keypair)
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
-            sightings=lambda: sightings_of(self.keeper, self.host),
+            sightings=lambda: sightings_of(self.log_replica, self.host),
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
             records=disk.hosts,
         )
         self.datasets = disk.datasets(self, self.blobs)
-        for part in (self.host, self.blobs, self.keeper, self.orchestrator, self.datasets):
+        for part in (self.host, self.blobs, self.log_replica, self.orchestrator, self.datasets):
             self._serve(part)
         self.server.hop = self.host.hop
         for each in (self.orchestrator, self.datasets):
@@ -379,11 +379,13 @@ class Disk:
         """What it knows of networks that it hosts."""
         return _Tenancy(self._files.setdefault("hosting", {}))
 
-    def keeper(self, key: KeyPair, emit: Callable[..., None] | None = None) -> KeeperService:
+    def log_replica(
+        self, key: KeyPair, emit: Callable[..., None] | None = None
+    ) -> LogReplicaService:
         """Its part of networks' logs."""
-        return _Keeper(key, self._files.setdefault("logs", {}), emit)
+        return _LogReplica(key, self._files.setdefault("logs", {}), emit)
 
-    def datasets(self, swarm: Peers, blobs: BlobKeeper) -> DatasetKeeper:
+    def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """The datasets that it keeps."""
         return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
 
@@ -405,13 +407,15 @@ class Folder(Disk):
         """See `Disk`."""
         return self._path / "hosting"
 
-    def keeper(self, key: KeyPair, emit: Callable[..., None] | None = None) -> KeeperService:
+    def log_replica(
+        self, key: KeyPair, emit: Callable[..., None] | None = None
+    ) -> LogReplicaService:
         """See `Disk`."""
-        return KeeperService(key, self._path / "keeper", emit)
+        return LogReplicaService(key, self._path / "keeper", emit)
 
-    def datasets(self, swarm: Peers, blobs: BlobKeeper) -> DatasetKeeper:
+    def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
         """See `Disk`."""
-        return DatasetKeeper(swarm, blobs, self._path / "datasets")
+        return DatasetService(swarm, blobs, self._path / "datasets")
 
 
 class _Blobs(BlobStore):
@@ -454,8 +458,8 @@ class _Tenancy(TenancyFiles):
             self._files[effect.network_id] = effect.data
 
 
-class _Datasets(DatasetKeeper):
-    def __init__(self, swarm: Peers, blobs: BlobKeeper, files: dict[str, bytes]) -> None:
+class _Datasets(DatasetService):
+    def __init__(self, swarm: Peers, blobs: BlobService, files: dict[str, bytes]) -> None:
         super().__init__(swarm, blobs, Path("/nonexistent"))
         self._files = files
         for name, data in sorted(files.items()):
@@ -468,7 +472,7 @@ class _Datasets(DatasetKeeper):
         self._files.pop(name, None)
 
 
-class _Keeper(KeeperService):
+class _LogReplica(LogReplicaService):
     def __init__(
         self,
         key: KeyPair,
@@ -476,7 +480,7 @@ class _Keeper(KeeperService):
         emit: Callable[..., None] | None,
     ) -> None:
         super().__init__(key, Path("/nonexistent"), emit)
-        self._core = Keeper.load(key, files)
+        self._core = LogReplica.load(key, files)
         self._files = files
 
     def _write(self, kept: Sequence[Persist | Forget]) -> None:

@@ -22,7 +22,7 @@ from p2pnet.features.sim.swarm_builder import Peer, acquainted
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Roster, position
 from p2pnet.gossip.messages import Kinds, write_message
-from p2pnet.gossip.statements import OpenAdvert, Versions, build_advert, raw_of
+from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record, raw_of
 from p2pnet.v1 import common_pb2, gossip_pb2
 
 _SETTLE_S = 1.0
@@ -42,7 +42,7 @@ class _Plot:
         self.victims = self.rng.sample(self.honest, int(options["victims"]))
         others = [peer for peer in self.honest if peer not in self.victims]
         self.dead = self.rng.sample(others, _DEAD)
-        self.old_adverts = [_advert(peer) for peer in self.dead]
+        self.old_member_records = [_member_record(peer) for peer in self.dead]
         self.evicted: dict[tuple[str, str], None] = {}  # (subject, by whom)
         self.ended: dict[str, float] = {}
         self.accusations = self.refused = 0
@@ -57,10 +57,10 @@ class _Plot:
         addr = f"/ip4/9.9.{group}.{1 + number}/tcp/4001"
         machine = self.world.machine(addr=addr)
         _rename(self.world, machine, self._ground(victim))
-        advert = build_advert(
+        member_record = build_member_record(
             machine.key, incarnation=machine.wall_ms, sequence=0, addrs=(machine.addr,)
         )
-        return FalseAccuser(machine, advert)
+        return FalseAccuser(machine, member_record)
 
     def _ground(self, victim: Peer) -> KeyPair:
         """A key whose position on the ring is between the victim and the next honest member."""
@@ -75,9 +75,9 @@ class _Plot:
         raise AssertionError("no such key: the ring is too full")
 
     def _acquaint(self) -> None:
-        adverts = [_advert(peer) for peer in self.honest]
-        adverts += [liar.advert for liar in self.colluders]
-        roster = Roster.shared(adverts, 0.0)
+        member_records = [_member_record(peer) for peer in self.honest]
+        member_records += [liar.member_record for liar in self.colluders]
+        roster = Roster.shared(member_records, 0.0)
         for peer in self.honest:
             peer.gossip.core = fresh_membership(peer.gossip, roster)
             peer.gossip.booted()
@@ -93,7 +93,7 @@ class _Plot:
         """Two honest members die, and the colluders begin."""
         for peer in self.dead:
             peer.machine.kill()
-            self.ended[peer.peer_id] = _advert(peer).incarnation
+            self.ended[peer.peer_id] = _member_record(peer).incarnation
         for liar in self.colluders:
             self.world.after(self.rng.uniform(0.0, 0.5), self._lie, liar, 0)
 
@@ -101,33 +101,37 @@ class _Plot:
         told = [peer.machine for peer in self.rng.sample(self.honest, _TOLD)]
         for victim in self.victims:
             self.accusations += 1
-            liar.accuse(victim.peer_id, _advert(victim).incarnation, told)
+            liar.accuse(victim.peer_id, _member_record(victim).incarnation, told)
         lies = (self._resurrect, self._impersonate)
         lies[turn % len(lies)](liar, told)
         self.world.after(self.options["every_s"], self._lie, liar, turn + 1)
 
     def _resurrect(self, liar: FalseAccuser, told: list[Machine]) -> None:
-        adverts = [advert.raw for advert in self.old_adverts]
-        liar.tell(told, write_message(Kinds.KIND_NEWS, Versions(), adverts=adverts))
+        member_records = [member_record.raw for member_record in self.old_member_records]
+        liar.tell(told, write_message(Kinds.KIND_NEWS, Versions(), member_records=member_records))
 
     def _impersonate(self, liar: FalseAccuser, told: list[Machine]) -> None:
-        victim = _advert(self.rng.choice(self.victims))
+        victim = _member_record(self.rng.choice(self.victims))
         payload = gossip_pb2.Advert.FromString(victim.signed.payload)
         payload.incarnation += _AHEAD
-        ours = liar.machine.key.sign(keys.ADVERT, payload.SerializeToString(deterministic=True))
+        ours = liar.machine.key.sign(
+            keys.MEMBER_RECORD, payload.SerializeToString(deterministic=True)
+        )
         theirs = common_pb2.Signed(
             payload=ours.payload, public_key=victim.signed.public_key, signature=ours.signature
         )
         for signed in (ours, theirs):  # its own signature, and one that does not hold
-            liar.tell(told, write_message(Kinds.KIND_NEWS, Versions(), adverts=[raw_of(signed)]))
+            liar.tell(
+                told, write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(signed)])
+            )
 
     # Results
 
     def unsigned(self) -> int:
         """How many members are known with an incarnation that they never had."""
-        own = {peer.peer_id: _advert(peer).incarnation for peer in self.honest}
+        own = {peer.peer_id: _member_record(peer).incarnation for peer in self.honest}
         return sum(
-            member.advert.incarnation > own[member.peer_id]
+            member.member_record.incarnation > own[member.peer_id]
             for peer in self.honest
             if peer.machine.alive
             for member in peer.gossip.members()
@@ -174,13 +178,13 @@ def run(report: Report, options: Mapping[str, float]) -> None:
 
 
 def _refuted(peer: Peer) -> int:
-    return _advert(peer).incarnation - peer.machine.clock.wall_ms(0.0)
+    return _member_record(peer).incarnation - peer.machine.clock.wall_ms(0.0)
 
 
-def _advert(peer: Peer) -> OpenAdvert:
+def _member_record(peer: Peer) -> MemberRecord:
     own = peer.gossip.core.member(peer.peer_id)
     assert own is not None, "a client is no member"
-    return own.advert
+    return own.member_record
 
 
 def _rename(world: World, machine: Machine, key: KeyPair) -> None:

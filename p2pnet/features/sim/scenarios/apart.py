@@ -15,8 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.features.diloco import round
-from p2pnet.features.diloco.round import (
+from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.rounds import (
     Checked,
     Commit,
     Failed,
@@ -115,7 +115,7 @@ class _Swarm:
         if not speeds:
             self.world.after(_RETRY_S, self._begin)
             return
-        shares = round.divided(int(self.options["batch"]), speeds, most=len(speeds))
+        shares = rounds.divided(int(self.options["batch"]), speeds, most=len(speeds))
         self.number += 1
         self.began = self.world.now
         self.made = {}
@@ -201,11 +201,11 @@ class _Swarm:
         if home.life == point[0]:
             home.sent = point[1]
 
-    def _say(self, home: _Home, point: tuple[int, int], event: round.Event) -> None:
+    def _say(self, home: _Home, point: tuple[int, int], event: rounds.Event) -> None:
         if home.life == point[0]:
             self._tell(point[1], event)
 
-    def _tell(self, number: int, event: round.Event) -> None:
+    def _tell(self, number: int, event: rounds.Event) -> None:
         core, now = self.round, self.world.now
         peer = getattr(event, "peer", None)
         if core is None or number != self.number or (peer and peer not in core.parts):

@@ -85,7 +85,7 @@ class _Eclipse:
     def _put(self) -> None:
         self.sequence += 1
         machine = self.author.machine
-        signed = network_record(machine, _NAME, epoch=1, sequence=self.sequence, ttl_s=_LIFE_S)
+        signed = network_record(machine, _NAME, term=1, sequence=self.sequence, ttl_s=_LIFE_S)
         record = open_record(signed, self.key, machine.wall_ms)
         self.author.dht.ask(lambda op: ev.Put(op, record, _TIMEOUT_S))
 

@@ -16,7 +16,7 @@ import numpy as np
 from p2pnet.features.sim.environment.machine import Machine
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.graph.shards import Lineup
+from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.all_reduce import Exchange, Send
@@ -106,12 +106,12 @@ class _Step:
             for machine in machines
         }
         self.done_s: dict[str, float] = {}
-        for lane, machine in enumerate(machines):
-            self.world.at(options["compute_s"] / nodes, self._computed, lane, machine.peer_id)
+        for shard, machine in enumerate(machines):
+            self.world.at(options["compute_s"] / nodes, self._computed, shard, machine.peer_id)
 
-    def _computed(self, lane: int, host: str) -> None:
-        gradients: Array = np.broadcast_to(np.float32(lane + 1), self._size)
-        self._carry_out(host, self.cores[host].computed(1, _VNODE, {(lane, lane + 1): gradients}))
+    def _computed(self, shard: int, host: str) -> None:
+        gradients: Array = np.broadcast_to(np.float32(shard + 1), self._size)
+        self._carry_out(host, self.cores[host].computed(1, _VNODE, {(shard, shard + 1): gradients}))
 
     def _receiver(self, machine: Machine) -> Callable[[Send], None]:
         def arrived(send: Send) -> None:

@@ -25,7 +25,7 @@ from p2pnet.v1 import common_pb2, log_pb2
 if TYPE_CHECKING:
     from p2pnet.features.sim.nodes.pnode import KeepingNode
 
-_KEEPERS = 3
+_LOG_REPLICAS = 3
 _PAUSE_S = 0.3  # between two things that a writer does, on average
 _GRAPH = b"{}"
 _STORM_PAUSE_S = 0.06
@@ -75,16 +75,21 @@ class _Writer:
 
     def _entry(self, history: History) -> common_pb2.Signed:
         storm, key = self._storm, self._node.keypair
-        keepers = storm.next_keepers(history, self._rng)
+        log_replicas = storm.next_log_replicas(history, self._rng)
         mine = history.orchestrator == key.peer_id
-        if not history.epoch or not mine or self._rng.random() < 0.2:
-            genesis = None if history.epoch else log_pb2.Genesis(graph=_GRAPH)
+        if not history.term or not mine or self._rng.random() < 0.2:
+            genesis = None if history.term else log_pb2.Genesis(graph=_GRAPH)
             return new_claim(
-                history, key, storm.manifest, placement={}, keepers=keepers, genesis=genesis
+                history,
+                key,
+                storm.manifest,
+                placement={},
+                log_replicas=log_replicas,
+                genesis=genesis,
             )
         step = 1 + (int(history.commit.step) if history.commit is not None else 0)
         ref = common_pb2.BlobRef(digest=sha256(b"%d" % step), size_bytes=1)
-        return new_commit(history, key, step, {"only": ref}, keepers=keepers)
+        return new_commit(history, key, step, {"only": ref}, log_replicas=log_replicas)
 
 
 class _Storm:
@@ -98,8 +103,8 @@ class _Storm:
             world.machine(clock=any_clock(self.rng, wrong=self.rng.random() < 0.5))
             for _ in range(nodes)
         ]
-        self.keepers = tuple(sorted(m.peer_id for m in self.machines[:_KEEPERS]))
-        self.manifest = manifest_of("race", sha256(_GRAPH), self.keepers)
+        self.log_replicas = tuple(sorted(m.peer_id for m in self.machines[:_LOG_REPLICAS]))
+        self.manifest = manifest_of("race", sha256(_GRAPH), self.log_replicas)
         self.network_id = network_id_of(self.manifest)
         self.recording = Recording(self.network_id)
         self.writers: list[_Writer] = []
@@ -128,21 +133,24 @@ class _Storm:
             # The worst moment: only the writer knows of the decision, and keepers must remember it.
             writer.kill()
             self.world.after(self.rng.uniform(0.1, 2.0), writer.restart)
-            for keeper in self.rng.sample(self._keeping(), 2):
-                self.world.after(0.0, keeper.restart)
+            for log_replica in self.rng.sample(self._keeping(), 2):
+                self.world.after(0.0, log_replica.restart)
 
-    def next_keepers(self, history: History, rng: random.Random) -> tuple[str, ...]:
+    def next_log_replicas(self, history: History, rng: random.Random) -> tuple[str, ...]:
         """The next keepers; sometimes one of them is replaced."""
-        keepers = list(history.keepers or self.keepers)
-        others = [m.peer_id for m in self.machines if m.alive and m.peer_id not in keepers]
+        log_replicas = list(history.log_replicas or self.log_replicas)
+        others = [m.peer_id for m in self.machines if m.alive and m.peer_id not in log_replicas]
         if others and rng.random() < 0.2:
-            keepers[rng.randrange(len(keepers))] = rng.choice(others)
-        return tuple(sorted(keepers))
+            log_replicas[rng.randrange(len(log_replicas))] = rng.choice(others)
+        return tuple(sorted(log_replicas))
 
     def _keeping(self) -> list[Machine]:
         """The keepers of the newest slot known to anybody."""
         newest = max((w.history for w in self.writers), key=lambda h: h.next_slot)
-        return [self.world.by_id[keeper] for keeper in newest.keepers or self.keepers]
+        return [
+            self.world.by_id[log_replica]
+            for log_replica in newest.log_replicas or self.log_replicas
+        ]
 
     def play(self) -> None:
         """Everything at once; then all is well, and somebody has to get something written."""

@@ -114,12 +114,12 @@ class _Nights:
     def _away(self) -> list[Peer]:
         """Who stays off: fewer than half, also of those who keep the network's log."""
         log = self.swarm.newest(self.job)
-        keepers = () if log is None else log.keepers
+        log_replicas = () if log is None else log.log_replicas
         copies = Counter(name for peer in self.peers for name in _blobs(peer))
         away: list[Peer] = []
         for peer in self.rng.sample(self.peers, self.rng.randint(0, (len(self.peers) - 1) // 2)):
-            gone = sum(other.peer_id in keepers for other in (*away, peer))
-            if (peer.peer_id not in keepers or 2 * gone < len(keepers)) and all(
+            gone = sum(other.peer_id in log_replicas for other in (*away, peer))
+            if (peer.peer_id not in log_replicas or 2 * gone < len(log_replicas)) and all(
                 copies[name] > 1 for name in _blobs(peer)
             ):
                 copies.subtract(_blobs(peer))

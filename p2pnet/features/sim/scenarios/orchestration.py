@@ -61,14 +61,14 @@ class _Storm:
     def _submit(self) -> Job:
         rng = self.rng
         orchestrators = (0, 1) if rng.random() < 0.3 else (0,)
-        replicas, lanes = rng.choice(((1, 1), (1, 1), (2, 1), (3, 4)))
+        replicas, shards = rng.choice(((1, 1), (1, 1), (2, 1), (3, 4)))
         return self.swarm.submit(
             steps=rng.randint(3, round(self.options["steps"])),
             vnodes=rng.randint(2, 4),
             cut_every=rng.randint(1, 3),
             orchestrators=orchestrators,
             replicas=replicas,
-            lanes=lanes,
+            shards=shards,
         )
 
     def _drain(self, node: ShellNode) -> None:

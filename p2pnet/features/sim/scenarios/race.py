@@ -62,7 +62,7 @@ class _Race:
         self.world.run(
             lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
         )
-        busy = [it.epoch for it in self.swarm.conductors(self.job).values() if it.ready]
+        busy = [it.term for it in self.swarm.conductors(self.job).values() if it.ready]
         winners = busy.count(max(busy, default=0))
         report.expect(
             winners <= 1 and (self.job.done or bool(busy)),

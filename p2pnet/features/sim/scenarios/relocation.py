@@ -38,7 +38,7 @@ class _Relocation:
                 vnodes=round(options["vnodes"]),
                 cut_every=5,
                 replicas=round(options["copies"]),
-                lanes=round(options["copies"]),
+                shards=round(options["copies"]),
                 orchestrators=(number % nodes,),
             )
         kills = round(nodes * options["kills"])
@@ -68,8 +68,8 @@ class _Relocation:
             newest = self.swarm.newest(job)
             if newest is None:
                 continue
-            left = [keeper for keeper in newest.keepers if keeper in others]
-            if 2 * len(left) <= len(newest.keepers):
+            left = [log_replica for log_replica in newest.log_replicas if log_replica in others]
+            if 2 * len(left) <= len(newest.log_replicas):
                 return False
             states = newest.commit.states.values() if newest.commit is not None else ()
             if any(others.isdisjoint(state.holders) for state in states):

@@ -27,7 +27,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
     said_at = 0.0
 
     def changed(node: GossipNode, change: MemberChanged) -> None:
-        told = change.advert.capabilities.vnodes == _VNODES
+        told = change.member_record.capabilities.vnodes == _VNODES
         if change.peer_id == author.peer_id and told:
             knows_after_s.setdefault(node.peer_id, world.now - said_at)
 

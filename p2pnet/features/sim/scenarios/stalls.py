@@ -97,7 +97,7 @@ class _Stalls:
         newest = self.swarm.newest(self.job)
         assert newest is not None
         return any(
-            newest.placement.get(row.vnode) != node.machine.peer_id or row.epoch < newest.epoch
+            newest.placement.get(row.vnode) != node.machine.peer_id or row.epoch < newest.term
             for row in node.host.hosted()
         )
 

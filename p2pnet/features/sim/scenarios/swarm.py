@@ -146,8 +146,8 @@ class _Swarm:
     def _sign(self, peer: Peer, name: str, ttl_s: int) -> OpenRecord:
         """An author's next record, newer than all its others."""
         last = self.ledger.latest(name_key(name), peer.peer_id, self.world.now)
-        epoch = last.epoch + 1 if last is not None else 1
-        signed = network_record(peer.machine, name, epoch=epoch, ttl_s=ttl_s)
+        term = last.term + 1 if last is not None else 1
+        signed = network_record(peer.machine, name, term=term, ttl_s=ttl_s)
         record = open_record(signed, name_key(name), peer.machine.wall_ms)
         self.ledger.signed(record, self.world.now)
         return record

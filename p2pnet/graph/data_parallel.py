@@ -30,9 +30,9 @@ def halves(span: Span) -> tuple[Span, Span]:
     return (first, middle), (middle, end)
 
 
-def is_sum(span: Span, lanes: int) -> bool:
+def is_sum(span: Span, shards: int) -> bool:
     """Whether the tree has a sum of just these lanes."""
-    at = (0, lanes)
+    at = (0, shards)
     while at != span:
         if not at[0] <= span[0] < span[1] <= at[1] or at[1] - at[0] == 1:
             return False
@@ -46,12 +46,12 @@ def covers(spans: Iterable[Span], span: Span) -> bool:
     return any(first <= span[0] and span[1] <= end for first, end in spans)
 
 
-def fold(sums: MutableMapping[Span, T], lanes: int, plus: Callable[[T, T], T]) -> None:
+def fold(sums: MutableMapping[Span, T], shards: int, plus: Callable[[T, T], T]) -> None:
     """Replaces sums of neighbouring lanes by the sum of both, as far as the tree has that.
 
     `plus` may change and return its first argument.
     """
-    _fold(sums, (0, lanes), plus)
+    _fold(sums, (0, shards), plus)
 
 
 def _fold(sums: MutableMapping[Span, T], span: Span, plus: Callable[[T, T], T]) -> bool:
@@ -87,7 +87,7 @@ class Lineup:
         keeps: copies round differently, so hosts keep the tensors of each step for comparisons.
     """
 
-    lanes: int
+    shards: int
     copies: Copies
     gone: tuple[str, ...] = ()
     number: int = 0
@@ -99,10 +99,10 @@ class Lineup:
 
     def __post_init__(self) -> None:
         if not self.attempts:
-            object.__setattr__(self, "attempts", (0,) * self.lanes)
+            object.__setattr__(self, "attempts", (0,) * self.shards)
         if not self.rows:  # by the VNodes with the most copies, so that lanes stay together
             most = max(map(len, self.copies.values()), default=1)
-            rows = tuple(lane * most // self.lanes for lane in range(self.lanes))
+            rows = tuple(shard * most // self.shards for shard in range(self.shards))
             object.__setattr__(self, "rows", rows)
 
     @cached_property
@@ -119,7 +119,7 @@ class Lineup:
         for vnode in self.copies:
             if holds(vnode):
                 found |= dict.fromkeys(self.living(vnode))
-            found |= dict.fromkeys(self.host(vnode, lane) for lane in range(self.lanes))
+            found |= dict.fromkeys(self.host(vnode, shard) for shard in range(self.shards))
         return tuple(sorted(found))
 
     @cached_property
@@ -144,9 +144,9 @@ class Lineup:
         host = "".join(self.copies.get(vnode, ())[number : number + 1])
         return "".join(self.living(vnode)[:1]) if host in self.gone else host
 
-    def host(self, vnode: str, lane: int) -> str:
+    def host(self, vnode: str, shard: int) -> str:
         """The host that computes a lane of a VNode; "" if there is none."""
-        return self.in_charge(vnode, self.rows[lane], lane)
+        return self.in_charge(vnode, self.rows[shard], shard)
 
     def in_charge(self, vnode: str, row: int, number: int) -> str:
         """The host of a VNode's copy in that row; if it is gone, the others take turns by `number`.
@@ -162,9 +162,9 @@ class Lineup:
         left = self.living(vnode)
         return left[number % len(left)] if left else ""
 
-    def here(self, host: str, lane: int) -> tuple[str, ...]:
+    def here(self, host: str, shard: int) -> tuple[str, ...]:
         """The VNodes of which a host computes a lane."""
-        return tuple(vnode for vnode in self.copies if self.host(vnode, lane) == host)
+        return tuple(vnode for vnode in self.copies if self.host(vnode, shard) == host)
 
     def without(self, host: str, from_step: int) -> Lineup:
         """The lineup after a host has failed."""
@@ -181,9 +181,9 @@ class Lineup:
             rows = tuple((row + turn) % most for row in self.rows)
             after = replace(self._anew(from_step), rows=rows)
             if all(
-                after.host(vnode, lane) not in ("", self.host(vnode, lane))
+                after.host(vnode, shard) not in ("", self.host(vnode, shard))
                 for vnode in self.copies
-                for lane in range(self.lanes)
+                for shard in range(self.shards)
             ):
                 return after
         return None
@@ -198,7 +198,7 @@ class Lineup:
             self,
             number=number,
             from_step=from_step,
-            attempts=(number,) * self.lanes,
+            attempts=(number,) * self.shards,
             repeats=self.repeats + 1,
         )
 
@@ -206,9 +206,9 @@ class Lineup:
         number = self.number + 1
         attempts = tuple(
             number
-            if any(after.host(vnode, lane) != self.host(vnode, lane) for vnode in self.copies)
+            if any(after.host(vnode, shard) != self.host(vnode, shard) for vnode in self.copies)
             else attempt
-            for lane, attempt in enumerate(self.attempts)
+            for shard, attempt in enumerate(self.attempts)
         )
         return replace(after, number=number, from_step=from_step, attempts=attempts)
 
@@ -226,8 +226,8 @@ class Lineup:
 
     def after(self, moved: pnode_pb2.LanesMoved) -> Lineup:
         """The lineup with those changes since the claim; raises MalformedError."""
-        if not len(moved.attempts) == len(moved.rows) == self.lanes:
-            raise MalformedError(f"{len(moved.attempts)} lanes were moved, of {self.lanes}")
+        if not len(moved.attempts) == len(moved.rows) == self.shards:
+            raise MalformedError(f"{len(moved.attempts)} lanes were moved, of {self.shards}")
         return replace(
             self,
             gone=tuple(moved.gone),
