@@ -252,7 +252,7 @@ class Orchestra:
             if loop is None or not loop.alive:
                 return handle(core, event, now)
             machine = loop.machine
-            checked = self.world.note(machine.number, code, type(event).__name__.encode())
+            checked = self.world.note(machine.number, code, b"")
             try:
                 effects = handle(core, event, now)
                 if checked:

@@ -210,7 +210,7 @@ class _Swarm:
         peer = getattr(event, "peer", None)
         if core is None or number != self.number or (peer and peer not in core.parts):
             return
-        if self.world.note(0, number % 251, type(event).__name__.encode()):
+        if self.world.note(0, number % 251, b""):
             core.check()
         for effect in core.handle(event, now):
             match effect:
