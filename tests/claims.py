@@ -49,7 +49,7 @@ class Log:
         self.manifest = manifest_for(graph, granted, **fields)
         self.network_id = network_id_of(self.manifest)
         self.history = History(self.network_id)
-        self._log_replicas = tuple(fields.get("keepers", ()))
+        self._log_replicas = tuple(fields.get("log_replicas", ()))
 
     @classmethod
     def of(cls, graph: CompiledGraph, history: History, log_replicas: Sequence[str]) -> Log:

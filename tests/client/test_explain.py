@@ -73,7 +73,7 @@ def test_a_vnodes_history_says_who_put_it_where_and_why(fields: dict[str, Any]) 
 
 
 def test_a_networks_history_has_every_entry_and_what_moved() -> None:
-    log = a_takeover(keepers="xyz")
+    log = a_takeover(log_replicas="xyz")
     rows = network_history(check_log(log.network_id, log.entries))
     assert [(row["kind"], row.get("step")) for row in rows] == [
         ("claim", None), ("commit", 20), ("commit", 40), ("claim", None), ("commit", 60),
@@ -85,7 +85,7 @@ def test_a_networks_history_has_every_entry_and_what_moved() -> None:
 
 
 def test_what_is_said_of_a_job_is_shown() -> None:
-    log, key = a_takeover(keepers="xyz"), keypair_of("p")
+    log, key = a_takeover(log_replicas="xyz"), keypair_of("p")
     begin = log_pb2.JobBegin(dataset=log.network_id, epochs=1, batch_size=8, after_step=60, steps=9)
     said = ({"begin": begin}, {"score": log_pb2.JobScore()}, {"end": log_pb2.JobEnd(state=STOPPED)})
     for number, what in enumerate(said):
@@ -96,7 +96,7 @@ def test_what_is_said_of_a_job_is_shown() -> None:
 
 
 def test_the_end_is_shown() -> None:
-    log = a_takeover(keepers="xyz")
+    log = a_takeover(log_replicas="xyz")
     log.close("p")
     last = network_history(check_log(log.network_id, log.entries))[-1]
     assert (last["kind"], last["counts"]) == ("closing", True)
@@ -149,7 +149,7 @@ def of_another_log(signed: common_pb2.Signed) -> common_pb2.Signed:
 
 @pytest.mark.parametrize(("spoil", "signature_ok"), [(forged, False), (of_another_log, True)])
 def test_an_entry_that_does_not_hold_ends_the_history(spoil: Any, signature_ok: bool) -> None:
-    log = a_takeover(keepers="xyz")
+    log = a_takeover(log_replicas="xyz")
     entries = list(log.entries)
     entries[3] = spoil(entries[3])
     rows = network_history(check_log(log.network_id, entries))
@@ -159,7 +159,7 @@ def test_an_entry_that_does_not_hold_ends_the_history(spoil: Any, signature_ok: 
 
 
 def test_what_is_no_entry_is_malformed() -> None:
-    log = a_takeover(keepers="xyz")
+    log = a_takeover(log_replicas="xyz")
     junk = keypair_of("o").sign(keys.LOG_ENTRY, b"\xff")
     with pytest.raises(MalformedError):
         check_log(log.network_id, [junk])
@@ -189,7 +189,7 @@ class Told:
 
 async def test_now_is_what_the_dht_and_the_last_commit_say() -> None:
     row = control_pb2.WhereIsRow(vnode=VNODE, peer_id=peer("c"), epoch=2, expires_in_s=30.0)
-    shown = await explain(Told(a_takeover(keepers="xyz"), [row]), f"small/{VNODE}")
+    shown = await explain(Told(a_takeover(log_replicas="xyz"), [row]), f"small/{VNODE}")
     assert list(shown) == ["network_id", "name", "vnode", "history", "now"]
     assert shown["now"] == {
         "host": peer("c"),
@@ -211,11 +211,11 @@ async def test_before_the_first_commit_and_without_a_record() -> None:
 @pytest.mark.parametrize("text", ["nobody", "nobody/fc1", "small/nothing", "small/fc1/fc2"])
 async def test_what_is_not_there_is_said(text: str) -> None:
     with pytest.raises(NotFoundError):
-        await explain(Told(a_takeover(keepers="xyz")), text)
+        await explain(Told(a_takeover(log_replicas="xyz")), text)
 
 
 async def test_a_log_that_cannot_be_read_is_said() -> None:
-    session = Told(a_takeover(keepers="xyz"))
+    session = Told(a_takeover(log_replicas="xyz"))
     session.readable = False
     with pytest.raises(UnreachableError, match="keepers"):
         await explain(session, "small")
@@ -254,7 +254,7 @@ def test_people_read_a_table(of: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_log_that_has_forgotten_begins_with_what_still_matters() -> None:
-    log = a_takeover(keepers="xyz")
+    log = a_takeover(log_replicas="xyz")
     checkpoint = new_checkpoint(log.history, keypair_of("p"))
     assert checkpoint is not None
     log.add(checkpoint)

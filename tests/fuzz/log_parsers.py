@@ -57,7 +57,7 @@ GRAPH = load_spec(
     }
 )
 MANIFEST = given.manifest(
-    anybody=True, keepers=given.keys_of(LOG_REPLICAS), spec_digest=GRAPH.digest
+    anybody=True, log_replicas=given.keys_of(LOG_REPLICAS), spec_digest=GRAPH.digest
 )
 NETWORK = given.network_of(MANIFEST)
 STATES = {

@@ -207,7 +207,7 @@ def test_the_first_claim_holds_the_graph_that_the_manifest_names(graph: bytes) -
 def test_the_first_keepers_are_the_manifests() -> None:
     signed = on_peers()
     history = History(given.network_of(signed))
-    claim = given.claim(history, A, signed, keepers=[B.peer_id])
+    claim = given.claim(history, A, signed, log_replicas=[B.peer_id])
     assert log_replicas_of_next(history, claim) == (A.peer_id,)
     history.add(claim)
     assert log_replicas_of_next(history, claim) == history.log_replicas == (B.peer_id,)

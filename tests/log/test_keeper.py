@@ -195,7 +195,11 @@ def test_a_keeper_refuses_what_cannot_count() -> None:
     for event, kind, words in [
         (accept(A, 1, new_commit(later, A, 40, given.states())), ForgedError, "the last is 1"),
         (accept(B, 1, new_commit(history, B, 40, given.states())), ForgedError, "holds the claim"),
-        (accept(A, 1, given.claim(later, A, OPEN, keepers=[K1])), ForgedError, "the next is 2"),
+        (
+            accept(A, 1, given.claim(later, A, OPEN, log_replicas=[K1])),
+            ForgedError,
+            "the next is 2",
+        ),
         (prepare(A, 0, slot=3), MalformedError, "invalid round"),
         (prepare(A, 2**62 + 1, slot=3), MalformedError, "invalid round"),
         (prepare(A, 2**32, slot=3), MalformedError, "too far in the future"),
@@ -224,7 +228,7 @@ def test_only_whom_the_owner_grants_may_write() -> None:
 
 def test_whom_the_log_does_not_name_does_not_keep_it() -> None:
     other = open_to_all(K2, K3)
-    claim = given.claim(History(given.network_of(other)), A, other, keepers=[K1])
+    claim = given.claim(History(given.network_of(other)), A, other, log_replicas=[K1])
     request = accept(A, 1, claim).request
     request.network_id = given.network_of(other)
     with pytest.raises(RefusedError, match="manifest names other keepers"):

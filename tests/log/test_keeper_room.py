@@ -124,7 +124,7 @@ def closed(manifest: common_pb2.Signed) -> History:
 def moved(manifest: common_pb2.Signed, *, shown: bool) -> History:
     """A log that goes from the first three keepers to the fourth."""
     history = History(given.network_of(manifest))
-    history.add(given.claim(history, A, manifest, keepers=[FOUR.peer_id]))
+    history.add(given.claim(history, A, manifest, log_replicas=[FOUR.peer_id]))
     if shown:  # the fourth has decided something, so it has all that came before
         history.add(new_commit(history, A, 20, given.states()))
     return history

@@ -460,7 +460,7 @@ async def test_keepers_are_replaced_through_the_log_one_by_one(on: Scene) -> Non
         swarm, a = place.swarm, Writer(place, "a")
         await a.claim()
         for step, log_replicas in ((20, "abd"), (40, "ade"), (60, "ade")):
-            assert await a.commit(step, keepers=swarm.ids(log_replicas))
+            assert await a.commit(step, log_replicas=swarm.ids(log_replicas))
             await asyncio.sleep(1)
             for gone in "bc":
                 if gone not in log_replicas:

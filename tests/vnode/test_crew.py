@@ -80,8 +80,8 @@ async def test_a_component_that_fails_by_itself_says_so_and_waits_for_a_state(
         }
         # a new epoch begins it anew
         monkeypatch.undo()
-        await place(swarm, GRAPH, HERE, by="b", epoch=2)
-        await feed(swarm, GRAPH, HERE, batch(1), epoch=2)
+        await place(swarm, GRAPH, HERE, by="b", term=2)
+        await feed(swarm, GRAPH, HERE, batch(1), term=2)
         await swarm.until(lambda: len(reports(swarm)) == 2)
 
 
@@ -177,7 +177,7 @@ async def test_a_message_of_a_closed_epoch_reaches_nobody(tmp_path: Path) -> Non
         await place(swarm, GRAPH, HERE, by="b")
         late = asyncio.ensure_future(feed(swarm, GRAPH, HERE, batch(1)))
         await swarm.until(lambda: reports(swarm))
-        await place(swarm, GRAPH, HERE, by="b", epoch=2)
+        await place(swarm, GRAPH, HERE, by="b", term=2)
         count = len(reports(swarm))
         await asyncio.gather(late, return_exceptions=True)
         await asyncio.sleep(20)
@@ -321,7 +321,7 @@ async def test_a_save_ends_with_its_epoch(
             drop = pnode_pb2.DropRequest(network_id=NETWORK, epoch=1)
             await swarm.ask("a", drop, by="b")
         else:
-            await place(swarm, GRAPH, HERE, by="b", epoch=2)
+            await place(swarm, GRAPH, HERE, by="b", term=2)
         for reply in await asyncio.gather(*saving):
             assert reply.refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH
             assert "claim 1 of small has ended" in reply.refusal.detail

@@ -351,7 +351,7 @@ async def test_a_host_without_a_gateway_does_not_take_it(tmp_path: Path) -> None
         assert reply.refusal.code == common_pb2.REFUSAL_CODE_NOT_GRANTED
         assert "far needs a peer with a gateway to hivemind" in reply.refusal.detail
         async with Gateway(swarm["a"].neighbours).attached():
-            await place(swarm, graph, dict.fromkeys(ORDER, "a"), by="b", epoch=2)
+            await place(swarm, graph, dict.fromkeys(ORDER, "a"), by="b", term=2)
 
 
 async def test_a_host_that_stops_waits_for_no_answer(tmp_path: Path) -> None:

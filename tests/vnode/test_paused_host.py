@@ -57,6 +57,6 @@ async def test_it_lets_go_and_takes_vnodes_again(tmp_path: Path) -> None:
         refused = await allocate(swarm, "a", GRAPH, term=2)
         assert refused.refusal.code == common_pb2.REFUSAL_CODE_DRAINING
         host.accept_again()
-        await place(swarm, GRAPH, HERE, epoch=3)
-        await feed(swarm, GRAPH, HERE, batch(1), epoch=3)
+        await place(swarm, GRAPH, HERE, term=3)
+        await feed(swarm, GRAPH, HERE, batch(1), term=3)
         await swarm.until(lambda: reported(swarm) == [1])
