@@ -11,7 +11,7 @@ K = TypeVar("K", bound=Hashable)
 _STALE_MIN = 64
 
 
-class Timetable(Generic[K]):
+class Deadlines(Generic[K]):
     """One time for each key. Those at the same time are due in the order in which they were set."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ import random
 from collections import deque
 from dataclasses import dataclass
 
-from p2pnet.base.deadlines import Timetable
+from p2pnet.base.deadlines import Deadlines
 from p2pnet.base.keys import sha256
 from p2pnet.dht.request_handler import REPLICAS, Holder
 from p2pnet.dht.routing_table import Contact, K
@@ -57,10 +57,10 @@ class Upkeep:
         self._refresh_s = REFRESH_FIRST_S
         self._expire_at: float | None = None
         self._kept: dict[bytes, _Kept] = {}
-        self._renewals: Timetable[bytes] = Timetable()  # of those records
-        self._read_backs: Timetable[bytes] = Timetable()
-        self._announcements: Timetable[bytes] = Timetable()  # of keys that we provide
-        self._republications: Timetable[bytes] = Timetable()  # of records stored for others
+        self._renewals: Deadlines[bytes] = Deadlines()  # of those records
+        self._read_backs: Deadlines[bytes] = Deadlines()
+        self._announcements: Deadlines[bytes] = Deadlines()  # of keys that we provide
+        self._republications: Deadlines[bytes] = Deadlines()  # of records stored for others
 
     def deadline(self) -> float | None:
         """When the next work is due."""

@@ -1,15 +1,15 @@
-"""`Timetable`: against looking at every key."""
+"""`Deadlines`: against looking at every key."""
 
 from __future__ import annotations
 
 import random
 
-from p2pnet.base.deadlines import Timetable
+from p2pnet.base.deadlines import Deadlines
 
 
 def test_it_finds_what_looking_at_every_key_finds() -> None:
     rng = random.Random(1)
-    table: Timetable[int] = Timetable()
+    table: Deadlines[int] = Deadlines()
     plain: dict[int, float] = {}
     now = 0.0
     for _ in range(5000):
@@ -33,7 +33,7 @@ def test_it_finds_what_looking_at_every_key_finds() -> None:
 
 
 def test_keys_at_one_time_keep_their_order() -> None:
-    table: Timetable[str] = Timetable()
+    table: Deadlines[str] = Deadlines()
     for key in "caab":
         table.set(key, 1.0)
     assert table.due(1.0) == ["c", "a", "b"]
