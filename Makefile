@@ -59,7 +59,7 @@ s3: $(READY)
 	test -x $(S3)/bin/weed || micromamba create --yes --quiet --prefix $(CURDIR)/$(S3) \
 	  --channel conda-forge seaweedfs=4.18 docker-compose
 	$(S3)/bin/docker-compose config --quiet
-	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/compose_s3.py $(BIN)/pytest \
+	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
 	  tests/data/test_objects.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
 	  tests/cluster/test_object_store.py
 

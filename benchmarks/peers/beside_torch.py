@@ -21,7 +21,7 @@ import p2pnet
 from benchmarks.peers import talk
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 from p2pnet.features.language.text.tokenizer import Published
-from tests.talkative import config, tokenizer_files
+from tests.support.talkative import config, tokenizer_files
 
 RATE, WARM, STEPS = 1e-2, 2, 6  # of SGD; steps before the time is taken, and after
 MODEL = {"hidden_size": 512, "intermediate_size": 1408, "num_hidden_layers": 8}

@@ -34,7 +34,9 @@ def measure(directory: Path, run: Run) -> Found:
     """At each delay both rules, in one swarm. Raises `processes.Failed`."""
     took_ms: dict[str, list[float]] = {rule: [] for rule in RULES}
     with Processes(directory) as processes:
-        proxies = processes.start([sys.executable, "tests/fault_proxy.py", str(_NODES)], ROOT)
+        proxies = processes.start(
+            [sys.executable, "tests/support/fault_proxy.py", str(_NODES)], ROOT
+        )
         swarm = _Delayed(processes, directory, _NODES, proxies)
         for rule in RULES:
             spec = chain_of(

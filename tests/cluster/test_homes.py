@@ -167,7 +167,7 @@ def test_a_router_that_maps_ports_does_without_relays(tmp_path: Path) -> None:
         try:
             public, home = internet.public(), internet.home()
             inside, address, outside = internet.router(home)
-            script = str(Path(__file__).parents[1] / "upnp_router.py")
+            script = str(Path(__file__).parents[1] / "support" / "upnp_router.py")
             router = Process(
                 [*inside, sys.executable, script, address, outside],
                 homes.env, tmp_path / "router.log",

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(Path(__file__).parents[1]))
+    sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from manual import VERBS, VERBS_BEGIN, VERBS_END, table_of_verbs, verb_of, verbs
 from swarm import COMMAND, Process, Swarm, loaded

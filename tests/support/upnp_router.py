@@ -1,6 +1,6 @@
 """A router that maps ports by UPnP, as far as a node asks for that (an "Internet Gateway Device").
 
-    python tests/upnp_router.py ADDRESS OUTSIDE
+    python tests/support/upnp_router.py ADDRESS OUTSIDE
 
 It runs in the network namespace of a router of `homes.py`, answers at the router's ADDRESS at home,
 and lets nftables do the mapping.

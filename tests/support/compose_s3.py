@@ -1,6 +1,6 @@
 """Runs a command against the S3 server of compose.yaml, without Docker.
 
-    python tests/compose_s3.py pytest tests/data/test_objects.py
+    python tests/support/compose_s3.py pytest tests/data/test_objects.py
 
 `weed` must be on the PATH, in the version of the image. It gets the arguments and the health check
 of compose.yaml, but a temporary directory, free ports on loopback, and the keys of `s3_server`.
@@ -26,7 +26,7 @@ import yaml
 from obstore.store import S3Store
 from s3_server import KEY, REGION
 
-COMPOSE = Path(__file__).parents[1] / "compose.yaml"
+COMPOSE = Path(__file__).parents[2] / "compose.yaml"
 START_S = 120.0
 PORTS = {"master": 9333, "volume": 8080, "filer": 8888, "s3": 8333}  # weed's defaults
 GRPC_OFFSET = 10_000  # each part also listens so much higher

@@ -4,7 +4,7 @@ TCP hides loss from what runs over it: a lost segment is a stall, for a retransm
 time-out and twice as long each time it is lost again (RFC 6298), and all that follows
 waits behind it. So that is what loss is here, drawn per segment from a seed.
 
-`python tests/fault_proxy.py COUNT` opens so many in a process of its own, which is driven
+`python tests/support/fault_proxy.py COUNT` opens so many in a process of its own, which is driven
 over its pipes (`serve`).
 """
 
