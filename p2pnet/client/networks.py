@@ -30,7 +30,8 @@ from p2pnet.errors import (
 )
 from p2pnet.features.governance.lists import released
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.log.entries import REASON_CHARS_MAX, access_in
+from p2pnet.hops.refusals import REASON_CHARS_MAX
+from p2pnet.log.entries import access_in
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_access, new_cancellation

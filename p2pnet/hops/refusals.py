@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from p2pnet.errors import RefusedError
 from p2pnet.v1 import common_pb2
+
+REASON_CHARS_MAX = 200
 
 STALE_TERM = common_pb2.REFUSAL_CODE_STALE_EPOCH
 UNKNOWN_TERM = common_pb2.REFUSAL_CODE_UNKNOWN_EPOCH
@@ -57,3 +60,29 @@ _MEANINGS: dict[int, Meaning] = {
 def meaning(code: int) -> Meaning:
     """What a `RefusalCode` means; one that only newer peers know is a failure."""
     return _MEANINGS.get(code, Meaning.FAILED)
+
+
+def refusal(
+    code: common_pb2.RefusalCode | str, detail: str, *, term: int = 0, host: str = ""
+) -> common_pb2.Refusal:
+    """Builds a refusal for a reply; `code` may also be the name of a code."""
+    return common_pb2.Refusal(code=code, detail=detail, epoch=term, host=host)
+
+
+def raise_refusal(no: common_pb2.Refusal | None) -> None:
+    """Raises a refusal, if there is one, as a `RefusedError`, which the server sends back."""
+    if no is not None:
+        raise RefusedError(no.detail, code=no.code, epoch=no.epoch, host=no.host)
+
+
+def refused(error: Exception) -> RefusedError:
+    """Converts a local failure to a FAILED refusal, unless it already has a refusal code."""
+    if isinstance(error, RefusedError) and error.code:
+        return error
+    detail = str(error) or "it was not done in time"
+    return RefusedError(clip(detail), code=FAILED)
+
+
+def clip(reason: str) -> str:
+    """Truncates a reason before it is forwarded, because it may quote a peer or a spec."""
+    return reason[:REASON_CHARS_MAX]

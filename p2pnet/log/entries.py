@@ -17,6 +17,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
+from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import check_passed_on, governed
 from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.manifest import check_log_replicas, check_network_id
@@ -31,7 +32,6 @@ FINGERPRINT_CHARS_MAX = 64
 STANDBYS_MAX = 15  # of one VNode
 VNODE_CHARS_MAX = 64
 NUMBER_MAX = 2**53  # of epochs, steps and slots
-REASON_CHARS_MAX = 200
 _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 16  # of a verdict

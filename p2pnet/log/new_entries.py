@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
-from p2pnet.log.entries import ENTRY_BYTES_MAX, REASON_CHARS_MAX
+from p2pnet.hops.refusals import REASON_CHARS_MAX
+from p2pnet.log.entries import ENTRY_BYTES_MAX
 from p2pnet.log.history import History
 from p2pnet.log.jobs import job_entry
 from p2pnet.records.access import ANYONE, Access

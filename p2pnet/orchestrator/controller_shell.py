@@ -15,7 +15,7 @@ from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import DRAINING, FAILED
+from p2pnet.hops.refusals import DRAINING, FAILED, raise_refusal
 from p2pnet.log.network_log import Log
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Conductor
@@ -28,7 +28,6 @@ from p2pnet.records.record import OwnRecords
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
 from p2pnet.storage.blob_store import open_state
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, records_pb2
-from p2pnet.vnode.hosting.hosted_network import raise_refusal
 
 logger = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from p2pnet.errors import RemoteError
 from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.refusals import FAILED
-from p2pnet.log.entries import REASON_CHARS_MAX, placement_of
+from p2pnet.hops.refusals import FAILED, REASON_CHARS_MAX
+from p2pnet.log.entries import placement_of
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.new_entries import new_claim
 from p2pnet.orchestrator import controller_events as m

@@ -22,7 +22,7 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import NotFoundError, P2PNetError, RefusedError, RemoteError, ResourceError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST
+from p2pnet.hops.refusals import CLOSED, NO_MEMORY, NOT_GRANTED, STATE_LOST, refusal
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
@@ -31,7 +31,6 @@ from p2pnet.records.service import Serves, anything
 from p2pnet.storage.background_fetch import PromisedStates
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, data_pb2
-from p2pnet.vnode.hosting.hosted_network import refusal
 
 logger = logging.getLogger(__name__)
 

@@ -13,10 +13,9 @@ from google.protobuf.message import Message
 from p2pnet.base.keys import sha256, short
 from p2pnet.base.waits import waiting
 from p2pnet.errors import ForgedError, RefusedError, UnreachableError
-from p2pnet.hops.refusals import NO_MEMORY
+from p2pnet.hops.refusals import NO_MEMORY, clip
 from p2pnet.net.rpc.channel import MESSAGE_BYTES_MAX, Stream
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import clip
 
 M = TypeVar("M", bound=Message)
 

@@ -18,11 +18,12 @@ from small_network import batch, plain, small_graph, submit, train
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceError, UnreachableError
 from p2pnet.graph.data_parallel import Lineup
 from p2pnet.hops.frames import Buffer, Request
+from p2pnet.hops.refusals import refusal
 from p2pnet.hops.tensors import AUTO, RAW, ZSTD, decode
 from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.server import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork, refusal
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.router import UNDER_WAY_MAX, Courier, EpochOver, HopFailed
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

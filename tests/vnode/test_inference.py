@@ -21,8 +21,8 @@ from p2pnet.client.inference.routing import Passes
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops import tensors
+from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.hops.tensors import Array, Buffer, decode, encode
-from p2pnet.log.entries import REASON_CHARS_MAX
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.inference import batching, outputs
 from p2pnet.vnode.training.stage_runner import StageRunner

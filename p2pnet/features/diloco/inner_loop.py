@@ -22,11 +22,10 @@ from p2pnet.features.diloco import outer_step
 from p2pnet.features.diloco.shard_data import Data as Data
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.hops.refusals import BAD_REQUEST
+from p2pnet.hops.refusals import BAD_REQUEST, clip
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.v1 import pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.hosted_network import clip
 from p2pnet.vnode.state import OPTIMIZER, decode_state, encode_state
 from p2pnet.vnode.training.step_events import Metrics
 

@@ -32,7 +32,17 @@ from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of
 from p2pnet.features.diloco.worker_state import FETCHED_AT_ONCE, Begun, Part, Trained
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, CLOSED, DRAINING, FAILED, NO_MEMORY, NOT_GRANTED
+from p2pnet.hops.refusals import (
+    BAD_REQUEST,
+    BUSY,
+    CLOSED,
+    DRAINING,
+    FAILED,
+    NO_MEMORY,
+    NOT_GRANTED,
+    clip,
+    refused,
+)
 from p2pnet.log.history import History
 from p2pnet.log.network_log import open_log
 from p2pnet.records.datasets import open_dataset
@@ -43,7 +53,7 @@ from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork, clip, refused
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 logger = logging.getLogger(__name__)

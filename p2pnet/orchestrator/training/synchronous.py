@@ -18,8 +18,7 @@ from p2pnet.features.verification.verified_steps import CheckedSteps
 from p2pnet.features.verification.verifier import Checks
 from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import LOCAL
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED
-from p2pnet.log.entries import REASON_CHARS_MAX
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, REASON_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ConductorState, Phase
 from p2pnet.orchestrator.training import step_ledger

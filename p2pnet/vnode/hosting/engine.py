@@ -14,13 +14,13 @@ from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
 from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED
+from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED, raise_refusal
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
 from p2pnet.hops.traffic import Traffic
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork, raise_refusal
+from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.inference_shell import Inference

@@ -15,7 +15,7 @@ from p2pnet.errors import P2PNetError, RefusedError, ResourceError
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.hops.hops_shell import HopsServer
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NO_MEMORY, STATE_LOST
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NO_MEMORY, STATE_LOST, refused
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.net.rpc.server import Caller, Method, served
@@ -29,7 +29,7 @@ from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.claims import leaving
 from p2pnet.vnode.hosting.hop_handlers import HopAnswers
-from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork, refused
+from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
 from p2pnet.vnode.hosting.reservations import Use
 from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles

@@ -1,4 +1,4 @@
-"""What a host knows of a network while it hosts VNodes of it; helpers for refusals."""
+"""What a host knows of a network while it hosts VNodes of it."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Lineup
 from p2pnet.graph.draft import TARGET
-from p2pnet.hops.refusals import FAILED, NO_ACCESS, NOT_GRANTED
-from p2pnet.log.entries import REASON_CHARS_MAX, open_access
+from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
+from p2pnet.log.entries import open_access
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.records.access import ANYONE, TRAIN, Access
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -119,29 +119,3 @@ FetchState = Callable[[HostedNetwork, str], Awaitable[bytes | None]]
 def answer(no: common_pb2.Refusal | None = None) -> vnode_pb2.HopReply:
     """The reply to a request that brings a tensor, unless there is another one to return."""
     return vnode_pb2.HopReply(refusal=no, reads_also=True)
-
-
-def raise_refusal(no: common_pb2.Refusal | None) -> None:
-    """Refuses a call if there is a reason: the server answers with that."""
-    if no is not None:
-        raise RefusedError(no.detail, code=no.code, epoch=no.epoch, host=no.host)
-
-
-def refused(error: Exception) -> RefusedError:
-    """Tells a caller why something has failed here; what says more than that stays as it is."""
-    if isinstance(error, RefusedError) and error.code:
-        return error
-    detail = str(error) or "it was not done in time"
-    return RefusedError(clip(detail), code=FAILED)
-
-
-def clip(reason: str) -> str:
-    """Shortens a reason before it is passed on: it may quote a peer or a spec."""
-    return reason[:REASON_CHARS_MAX]
-
-
-def refusal(
-    code: common_pb2.RefusalCode | str, detail: str, *, term: int = 0, host: str = ""
-) -> common_pb2.Refusal:
-    """Makes a refusal for a reply; `code` may also be the name of a code."""
-    return common_pb2.Refusal(code=code, detail=detail, epoch=term, host=host)

@@ -21,10 +21,11 @@ from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
 from p2pnet.graph.stages import inference_stages_of
 from p2pnet.hops.peers import Peers
+from p2pnet.hops.refusals import clip
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork, clip
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.router import Courier
 from p2pnet.vnode.training.attestations import Statements

@@ -23,11 +23,12 @@ from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
+from p2pnet.hops.refusals import clip, refusal
 from p2pnet.hops.spans import Fields, Place, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer, clip, refusal
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.batch_runner import (
     Answer,

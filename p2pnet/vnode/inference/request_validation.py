@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage
+from p2pnet.hops.refusals import refusal
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import refusal
 from p2pnet.vnode.training.step_events import misfit
 
 ID_BYTES_MAX = 64

@@ -20,19 +20,13 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED
+from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED, clip, refused
 from p2pnet.log.network_log import Log, open_log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
-from p2pnet.vnode.hosting.hosted_network import (
-    SERVED_TERM,
-    FetchState,
-    HostedNetwork,
-    clip,
-    refused,
-)
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 if TYPE_CHECKING:

@@ -15,10 +15,9 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.compiled import CompiledGraph, GraphPart
 from p2pnet.graph.draft import LOCAL, OFF
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
-from p2pnet.hops.refusals import BAD_REQUEST, TOO_LARGE
+from p2pnet.hops.refusals import BAD_REQUEST, TOO_LARGE, raise_refusal, refusal
 from p2pnet.hops.tensors import Array, Buffer, decode, digest_of, dtype_name
 from p2pnet.v1 import common_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import raise_refusal, refusal
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,10 +20,10 @@ from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import OFF
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.v1 import pnode_pb2, vnode_pb2
-from p2pnet.vnode.hosting.hosted_network import HostedNetwork, clip
+from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
 from p2pnet.vnode.state import InputGradients
 from p2pnet.vnode.training import step_events as m

@@ -28,9 +28,9 @@ from p2pnet.features.hivemind.gateway_calls import CALL_BYTES_MAX
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
 from p2pnet.features.hivemind.swarm.dht_entries import grid_holder, grid_record, holder
 from p2pnet.graph.catalogue.components import HIVEMIND
+from p2pnet.hops.refusals import clip
 from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
 from p2pnet.v1 import common_pb2, control_pb2
-from p2pnet.vnode.hosting.hosted_network import clip
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
