@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import csv
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import wraps
@@ -57,6 +57,62 @@ class Parsed(click.ParamType[Any]):
             self.fail(str(error), param, context)
 
 
+_SHOW_ALL = "p2pnet.help_all"
+
+
+def shows_all(context: click.Context) -> bool:
+    """Whether the help text is being formatted for --help-all."""
+    return _SHOW_ALL in context.meta
+
+
+def help_all_option(subject: str) -> click.Option:
+    """Returns --help-all, which also lists the `subject` ("options", "commands") --help omits."""
+
+    def show(context: click.Context, _: click.Parameter, given: bool) -> None:
+        if given and not context.resilient_parsing:
+            context.meta[_SHOW_ALL] = True
+            click.echo(context.get_help(), color=context.color)
+            context.exit()
+
+    return click.Option(
+        ["--help-all"], is_flag=True, is_eager=True, expose_value=False, callback=show,
+        help=f"Show all {subject} and exit.",
+    )  # fmt: skip
+
+
+class _AdvancedOption(click.Option):
+    """An option that --help-all lists and --help omits."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        return super().get_help_record(ctx) if shows_all(ctx) else None
+
+
+def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -> Callable[[F], F]:
+    """Like `click.option`, with two additions.
+
+    Args:
+        names: as for click.
+        advanced: list the option only in --help-all, which is added to the command.
+        alias: an older spelling that still works, but is not listed or completed.
+        attrs: as for click.
+    """
+
+    def decorate(command: F) -> F:
+        click.option(*names, cls=_AdvancedOption if advanced else None, **attrs)(command)
+        params = vars(command)["__click_params__"]  # in reverse order
+        if alias:
+            # The parser stores both spellings under one name, where the listed option reads it.
+            old = copy.copy(params[-1])
+            old.opts, old.secondary_opts, old.hidden = [alias], [], True
+            old.expose_value, old.required, old.callback = False, False, None
+            params.insert(-1, old)
+        if advanced and not any(param.name == "help_all" for param in params):
+            params.insert(0, help_all_option("options"))
+        return command
+
+    return decorate
+
+
 class Verbs(click.Group):
     """A group of verbs. It refuses repeated options, and lists whole first sentences."""
 
@@ -69,15 +125,22 @@ class Verbs(click.Group):
             refuse_repeats(click.Context(command, ctx, name, **command.context_settings), rest)
         return name, command, rest
 
+    def sections(self, context: click.Context) -> Mapping[str, Sequence[str]]:
+        """The names of the commands to list in the help text, by heading."""
+        return {"Commands": self.list_commands(context)}
+
     def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         """See click."""
-        rows = [
-            (name, command.get_short_help_str(limit=1000))
-            for name in self.list_commands(context)
-            if (command := self.get_command(context, name)) is not None
-        ]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        sections = self.sections(context)
+        width = max(len(name) for names in sections.values() for name in names)
+        for heading, names in sections.items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [
+                        (name.ljust(width), self.commands[name].get_short_help_str(limit=1000))
+                        for name in names
+                    ]
+                )
 
 
 def refuse_repeats(context: click.Context, args: list[str]) -> None:
@@ -92,16 +155,16 @@ def refuse_repeats(context: click.Context, args: list[str]) -> None:
         for param in command.params
         if isinstance(param, click.Option) and not (param.multiple or param.is_flag or param.count)
     ]
-    for option in single:
-        option.multiple = True
+    for param in single:
+        param.multiple = True
     try:
-        given, _, _ = command.make_parser(context).parse_args(list(args))
+        given, _, order = command.make_parser(context).parse_args(list(args))
     except click.UsageError:
         return  # the command says it
-    for option in single:
-        values = given.get(str(option.name), ())
+    for used in order:
+        values = given[str(used.name)] if used in single else ()
         if any(value != values[0] for value in values):
-            flag = max(option.opts, key=len)
+            flag = max(used.opts, key=len)
             raise click.UsageError(
                 f"{flag} takes one value, but is given {len(values)} times: give it once", context
             )
