@@ -13,7 +13,7 @@ import click
 
 from p2pnet import __version__
 from p2pnet.cli.log import TextLines, dated, plain, print_error
-from p2pnet.cli.options import Debug, Verbs
+from p2pnet.cli.options import CommandGroup, Debug
 from p2pnet.cli.terminal import accept_any_locale
 from p2pnet.errors import P2PNetError
 from p2pnet.wiring import Slot
@@ -24,7 +24,7 @@ COMMANDS: Slot[click.Command] = Slot("command")
 
 
 @click.group(
-    cls=Verbs,
+    cls=CommandGroup,
     commands=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import Asked, Verbs, client_options
+from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def dht() -> None:
     """Look up peers, records and providers in the DHT.
 
@@ -22,22 +22,22 @@ def dht() -> None:
 @dht.command("find-peer")
 @click.argument("peer_id")
 @client_options
-def find_peer(peer_id: str, asked: Asked) -> None:
+def find_peer(peer_id: str, common: CommonOptions) -> None:
     """Show the addresses of a peer.
 
     Exits with 1 if it is unknown. JSON: {"peer_id", "addrs"}.
     """
     from p2pnet.client.inspection import dht as ask
 
-    with asked.connect() as client:
+    with common.connect() as client:
         found = client.run(ask.find_peer(client.session, peer_id))
-    asked.print(found, _peer_text(found))
+    common.print(found, _peer_text(found))
 
 
 @dht.command()
 @click.argument("key", metavar="NAME|NAME/VNODE|CID")
 @client_options
-def get(key: str, asked: Asked) -> None:
+def get(key: str, common: CommonOptions) -> None:
     """Show the records of a network, a VNode or a CID.
 
     Only verified ones, and of each author the newest first. Exits with 1 if there are none. JSON: a
@@ -51,9 +51,9 @@ def get(key: str, asked: Asked) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with asked.connect() as client:
+    with common.connect() as client:
         records = client.run(ask.get(client.session, key))
-    asked.print(records, _records_text(records))
+    common.print(records, _records_text(records))
 
 
 def _records_text(records: list[dict[str, Any]]) -> Iterator[str]:
@@ -71,22 +71,22 @@ def _records_text(records: list[dict[str, Any]]) -> Iterator[str]:
 @dht.command()
 @click.argument("key", metavar="CID|NAME/VNODE")
 @client_options
-def providers(key: str, asked: Asked) -> None:
+def providers(key: str, common: CommonOptions) -> None:
     """Show the peers that claim to provide a CID or VNode. These claims are unsigned.
 
     Exits with 1 if the network is unknown. JSON: a list of {"peer_id", "addrs"}, perhaps empty.
     """
     from p2pnet.client.inspection import dht as ask
 
-    with asked.connect() as client:
+    with common.connect() as client:
         peers = client.run(ask.providers(client.session, key))
     lines = chain.from_iterable(map(_peer_text, peers))
-    asked.print(peers, lines, f"No peer provides {key}.")
+    common.print(peers, lines, f"No peer provides {key}.")
 
 
 @dht.command()
 @client_options
-def stats(asked: Asked) -> None:
+def stats(common: CommonOptions) -> None:
     """Show the local node's DHT counters.
 
     JSON: peers, holders, records, record_bytes, records_refused, round_trip_s, requests_sent and
@@ -94,10 +94,10 @@ def stats(asked: Asked) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with asked.connect() as client:
+    with common.connect() as client:
         counts = client.run(ask.stats(client.session))
     lines = (f"{_words(name):24}  {_amount(name, count)}" for name, count in counts.items())
-    asked.print(counts, lines)
+    common.print(counts, lines)
 
 
 def _peer_text(peer: dict[str, Any]) -> list[str]:

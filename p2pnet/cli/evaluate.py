@@ -6,7 +6,13 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from p2pnet.cli.options import Asked, chosen_data, client_options, release_option, table_options
+from p2pnet.cli.options import (
+    CommonOptions,
+    apply_table_options,
+    client_options,
+    release_option,
+    table_options,
+)
 from p2pnet.errors import UsageError
 
 WIDE = 12  # classes whose table fits into a terminal
@@ -16,7 +22,7 @@ PAIRS_SHOWN = 20
 @click.command()
 @click.argument("name")
 @click.option(
-    "--data", "ref", required=True, metavar="REF", callback=chosen_data,
+    "--data", "ref", required=True, metavar="REF", callback=apply_table_options,
     help="Samples and labels, as for `train`.",
 )  # fmt: skip
 @table_options
@@ -25,7 +31,7 @@ PAIRS_SHOWN = 20
 )
 @release_option
 @client_options
-def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
+def evaluate(name: str, ref: str, confusion: bool, common: CommonOptions) -> None:
     """Judge a network, as of its last commit, by data that it was not trained on.
 
     Its hosts compute the outputs, this machine the loss.
@@ -41,7 +47,7 @@ def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
     from p2pnet.client.training.data_sources import TrainingData
 
     data = TrainingData(ref)
-    with asked.connect() as client:
+    with common.connect() as client:
         found = client.network(name).evaluate(data)
     if confusion and not found["confusion"]:
         raise UsageError(f"{name} does not tell up to 1,000 classes: leave out --confusion")
@@ -55,7 +61,7 @@ def evaluate(name: str, ref: str, confusion: bool, asked: Asked) -> None:
         names = [*found["classes"], *map(str, range(len(found["classes"]), count))]
         shown = _table if count <= WIDE else _mistakes
         lines += shown(found["confusion"], names)
-    asked.print(found if confusion else found | {"confusion": None}, lines)
+    common.print(found if confusion else found | {"confusion": None}, lines)
 
 
 def _table(counts: Sequence[Sequence[int]], names: Sequence[str]) -> Iterator[str]:

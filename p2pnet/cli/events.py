@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import Asked, NewFile, client_options, connect, data_dir_option
+from p2pnet.cli.options import CommonOptions, NewFile, client_options, connect, data_dir_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
@@ -67,7 +67,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     "--output", type=NewFile(), help="Write a trace for ui.perfetto.dev or chrome://tracing."
 )
 @client_options
-def trace(name: str, output: Path | None, asked: Asked) -> None:
+def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     """Show a network's events on all peers in causal order.
 
     \b
@@ -82,7 +82,7 @@ def trace(name: str, output: Path | None, asked: Asked) -> None:
     from p2pnet.client.inspection import trace as ask
     from p2pnet.client.inspection.timeline import chrome_trace
 
-    with asked.connect() as client:
+    with common.connect() as client:
         shown, timeline = client.run(ask.trace(client.session, name))
     if output is not None:
         write_whole(output, json.dumps(chrome_trace(timeline)).encode())
@@ -100,4 +100,4 @@ def trace(name: str, output: Path | None, asked: Asked) -> None:
     lines += [f"{peer} did not answer: its events are missing." for peer in shown["silent"]]
     if output is not None:
         lines += [f"Wrote {output}: open it in https://ui.perfetto.dev or chrome://tracing."]
-    asked.print(shown, lines)
+    common.print(shown, lines)

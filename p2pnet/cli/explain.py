@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from p2pnet.base.text import printable
-from p2pnet.cli.options import Asked, client_options
+from p2pnet.cli.options import CommonOptions, client_options
 from p2pnet.cli.output import print_json
 
 _MOVES_SHOWN = 6
@@ -18,7 +18,7 @@ _WIDTH = 160
 @click.command()
 @click.argument("name", metavar="NETWORK[/VNODE]")
 @client_options
-def explain(name: str, asked: Asked) -> None:
+def explain(name: str, common: CommonOptions) -> None:
     """Show who placed a network's VNodes where and why, and what was committed.
 
     \b
@@ -41,9 +41,9 @@ def explain(name: str, asked: Asked) -> None:
     """
     from p2pnet.client.inspection.explain import explain as ask
 
-    with asked.connect() as client:
+    with common.connect() as client:
         shown = client.run(ask(client.session, name))
-    if asked.as_json:
+    if common.as_json:
         print_json(shown)
         return
     _print_table(shown)

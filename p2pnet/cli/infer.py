@@ -17,9 +17,9 @@ import click
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.text import cell
 from p2pnet.cli.options import (
-    Asked,
+    CommonOptions,
     NewFile,
-    chosen_data,
+    apply_table_options,
     client_options,
     release_option,
     table_options,
@@ -43,7 +43,7 @@ _NAMED = re.compile(r"\w+=")
 @click.command()
 @click.argument("name")
 @click.option(
-    "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF", callback=chosen_data,
+    "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF", callback=apply_table_options,
     help="A .npy file or its URL, samples first, or data as for `train`, of which the samples "
     "count. For several inputs repeat it with each input's name.",
 )  # fmt: skip
@@ -55,7 +55,7 @@ _NAMED = re.compile(r"\w+=")
 @traced
 @release_option
 @client_options
-def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> None:
+def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptions) -> None:
     """Run a network forward on a file of samples.
 
     A .csv or .parquet file has one line a sample: the name of its likeliest class, or the number if
@@ -83,7 +83,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
     x = _read(sources)
     files = getattr(x, "files", ())
     missing: list[Missing] = []
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         graph = network.graph
         x = _fetched(x, network)
@@ -94,7 +94,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
         spec = graph.tensor(graph.output)
         result = np.full((samples, *spec.shape), np.nan, spec.dtype)
         started = time.monotonic()
-        with ProgressBar(not asked.as_json, "samples", samples) as bar:
+        with ProgressBar(not common.as_json, "samples", samples) as bar:
             for item in network.infer(given):
                 if isinstance(item, Missing):
                     missing.append(item)
@@ -121,10 +121,10 @@ def infer(name: str, sources: tuple[str, ...], output: Path, asked: Asked) -> No
         }
         for item in missing
     ]
-    for item in missing[:MISSING_SHOWN] if not asked.as_json else ():
+    for item in missing[:MISSING_SHOWN] if not common.as_json else ():
         click.echo(f"p2pnet: {item}", err=True)
     text = f"{samples - lost} samples in {seconds:.2f} s, written to {output}."
-    asked.print({"shape": list(result.shape), "seconds": seconds, "missing": rows}, text)
+    common.print({"shape": list(result.shape), "seconds": seconds, "missing": rows}, text)
     if missing:
         raise UnreachableError(
             f"{lost} of {samples} samples have no output; their rows in {output} are NaN"

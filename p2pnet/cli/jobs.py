@@ -9,12 +9,12 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import AnyPath, Asked, client_options
+from p2pnet.cli.options import AnyPath, CommonOptions, client_options
 
 
 @click.command()
 @client_options
-def jobs(asked: Asked) -> None:
+def jobs(common: CommonOptions) -> None:
     """List the training jobs of the swarm: the last one of each network.
 
     Also those that a program feeds, if they have a schedule, a learning rate or --validate.
@@ -29,10 +29,10 @@ def jobs(asked: Asked) -> None:
     scores: {"step", "loss", "accuracy"} by the data of --validate; best: the best of them
     kept: steps whose weights `export --step` can read
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.jobs()
     none = "There are no jobs: `p2pnet train NAME --data REF --detach` begins one."
-    asked.print(rows, _jobs_text(rows), none)
+    common.print(rows, _jobs_text(rows), none)
 
 
 def _jobs_text(rows: list[dict[str, Any]]) -> Iterator[str]:
@@ -64,7 +64,7 @@ def scores_of(job: dict[str, Any]) -> Iterator[str]:
     help="Write scores there: a table, or events for TensorBoard.",
 )  # fmt: skip
 @client_options
-def attach(name: str, log: Path | None, asked: Asked) -> None:
+def attach(name: str, log: Path | None, common: CommonOptions) -> None:
     """Follow a training job as if it had been started here. Ctrl-C leaves it alone.
 
     An epoch's figures lack steps that an earlier feeder has seen. JSON: as of `p2pnet train`, with
@@ -75,9 +75,9 @@ def attach(name: str, log: Path | None, asked: Asked) -> None:
     from p2pnet.client.training.followed_jobs import follow
 
     logs = [log_to(log)] if log else []
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
-        with Progress(not asked.as_json, "training", stays=True) as progress:
+        with Progress(not common.as_json, "training", stays=True) as progress:
             status = partial(client.session.status, network.info)
             client.wait(follow(network.name, status, [progress, *logs], progress.notice))
         job = network.job() or {}
@@ -85,17 +85,17 @@ def attach(name: str, log: Path | None, asked: Asked) -> None:
     if job["state"] == "done":
         text = f"Done after {job['steps']} steps. Model digest {job['model_digest']}."
     event = {"event": job["state"], "steps": job["step"], "model_digest": job["model_digest"]}
-    asked.print(event, text)
+    common.print(event, text)
 
 
 @click.command()
 @click.argument("name")
 @client_options
-def stop(name: str, asked: Asked) -> None:
+def stop(name: str, common: CommonOptions) -> None:
     """End a training job; what it has trained stays.
 
     Only who began it, and the network's owner, can do that. JSON: {"network"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         client.network(name).stop_job()
-    asked.print({"network": name}, f"The job of {name} is stopped.")
+    common.print({"network": name}, f"The job of {name} is stopped.")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import AnyPath, Asked, Parsed, Whole, client_options
+from p2pnet.cli.options import AnyPath, CommonOptions, Integer, Parsed, client_options
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
@@ -50,20 +50,20 @@ may_export_option = click.option(
     help="Who may use it is as this charter says, whose volunteers host it (docs/governance.md).",
 )  # fmt: skip
 @click.option(
-    "--keep", type=Whole(2, 16), default=None, metavar="N",
+    "--keep", type=Integer(2, 16), default=None, metavar="N",
     show_default="as in the spec, else 2",
     help="Keep the states of so many commits, to which `p2pnet revert` can return.",
 )  # fmt: skip
 @click.option(
-    "--hosts-min", type=Whole(1), default=None, metavar="N",
+    "--hosts-min", type=Integer(1), default=None, metavar="N",
     help="Spread it over at least N hosts, though one may be faster.",
 )  # fmt: skip
 @click.option(
-    "--hosts-max", type=Whole(1), default=None, metavar="N",
+    "--hosts-max", type=Integer(1), default=None, metavar="N",
     help="Use at most N hosts at a time.",
 )  # fmt: skip
 @click.option(
-    "--claims-max", type=Whole(1), default=None, metavar="N",
+    "--claims-max", type=Integer(1), default=None, metavar="N",
     help="Allow at most N placements over its lifetime.",
 )  # fmt: skip
 @click.option(
@@ -86,7 +86,7 @@ def submit(
     hosts_max: int | None,
     claims_max: int | None,
     expires: float,
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Submit a network and wait until it is placed.
 
@@ -103,7 +103,7 @@ def submit(
 
     access = access_of(may_train, may_infer, may_export)
     graph = with_access(load_spec(spec), access)  # reports an invalid spec before connecting
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.submit(
             spec,
             name=name,
@@ -124,7 +124,7 @@ def submit(
     lines = [f"{placed} {_what_next(made)}", *_who_may(made.access.shown())]
     lines += explain(graph, made)
     chosen = {"micro_batches": made.micro_batches, "batch_max": made.batch_max}
-    asked.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
+    common.print(row | {"orchestrator": info.orchestrator} | chosen, lines)
 
 
 def access_of(
@@ -159,7 +159,7 @@ def access(
     may_train: tuple[str, ...],
     may_infer: tuple[str, ...],
     may_export: tuple[str, ...],
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Show who may use a network, or change it if you submitted it.
 
@@ -168,9 +168,9 @@ def access(
 
     JSON: {"train", "infer", "export"}, as `access` in a spec.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         terms = client.network(name).access(**access_of(may_train, may_infer, may_export))
-    asked.print(terms, _who_may(terms))
+    common.print(terms, _who_may(terms))
 
 
 def _what_next(graph: CompiledGraph) -> str:
@@ -192,12 +192,12 @@ def _what_next(graph: CompiledGraph) -> str:
 @click.command()
 @click.argument("name")
 @click.option(
-    "--to", type=Whole(1), default=None, metavar="STEP", show_default="the one before the last",
+    "--to", type=Integer(1), default=None, metavar="STEP", show_default="the one before the last",
     help="Return to the commit of this step, and undo all later ones.",
 )  # fmt: skip
 @click.option("--list", "only_list", is_flag=True, help="Only show which commits there are.")
 @client_options
-def revert(name: str, to: int | None, only_list: bool, asked: Asked) -> None:
+def revert(name: str, to: int | None, only_list: bool, common: CommonOptions) -> None:
     """Undo the last commits of your network.
 
     It goes on from an earlier one. A training run that goes on meanwhile fails, and a job that
@@ -208,17 +208,17 @@ def revert(name: str, to: int | None, only_list: bool, asked: Asked) -> None:
     """
     if only_list and to is not None:
         raise UsageError("--list only shows commits: leave out --to, or --list")
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         if only_list:
             rows = network.commits()
-            asked.print(rows, map(_commit_line, rows), "There is no commit yet.")
+            common.print(rows, map(_commit_line, rows), "There is no commit yet.")
             return
         before = network.learning_rate()
         step = network.revert(to)
         now = network.learning_rate()
     again = f" Its learning rate is {now:g} again." if now != before else ""
-    asked.print({"step": step}, f"{name} returns to step {step}.{again}")
+    common.print({"step": step}, f"{name} returns to step {step}.{again}")
 
 
 def _commit_line(row: dict[str, Any]) -> str:
@@ -235,7 +235,7 @@ def _commit_line(row: dict[str, Any]) -> str:
     "that compute the network. Of an imported model also a new directory, for transformers.",
 )  # fmt: skip
 @click.option(
-    "--step", type=Whole(1), help="Of an earlier commit, if peers keep it (`train --keep`); of a "
+    "--step", type=Integer(1), help="Of an earlier commit, if peers keep it (`train --keep`); of a "
     "charter, an earlier release.",
 )  # fmt: skip
 @click.option(
@@ -244,7 +244,9 @@ def _commit_line(row: dict[str, Any]) -> str:
     "model.sig into a directory, which `model_signing verify key` checks.",
 )  # fmt: skip
 @client_options
-def export(name: str, output: Path, step: int | None, key_file: Path | None, asked: Asked) -> None:
+def export(
+    name: str, output: Path, step: int | None, key_file: Path | None, common: CommonOptions
+) -> None:
     """Write a network's weights, as of its last commit, to a file.
 
     Names are VNODE.PARAM. Of an adapter, the output may also be a directory, for peft. An ONNX file
@@ -269,7 +271,7 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
         from p2pnet.client.onnx_file import check_onnx
 
         check_onnx()
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         if step and network.info.charter:
             network, step = client.network(f"{name.partition('@')[0]}@{step}"), None
@@ -286,7 +288,7 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
             f"have the digest that {whose}: {signed}."
         ]
     row = {"tensors": len(weights), "model_digest": digest, "release_digest": signed or None}
-    asked.print(row, lines)
+    common.print(row, lines)
 
 
 @click.command()
@@ -295,7 +297,7 @@ def export(name: str, output: Path, step: int | None, key_file: Path | None, ask
     "--reason", default="", metavar="TEXT", help="Shown to other users; up to 200 characters."
 )
 @client_options
-def cancel(name: str, reason: str, asked: Asked) -> None:
+def cancel(name: str, reason: str, common: CommonOptions) -> None:
     """End a network that you submitted, permanently.
 
     Export its weights first: members delete them, except those that another network uses, such as
@@ -304,10 +306,10 @@ def cancel(name: str, reason: str, asked: Asked) -> None:
 
     JSON: {"network_id", "name", "closed": true}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         network.cancel(reason)
     info = network.info
     row = {"network_id": info.network_id, "name": info.name, "closed": True}
     text = f"{info.name} ({info.network_id}) is closed: it can no longer be hosted or trained."
-    asked.print(row, text)
+    common.print(row, text)

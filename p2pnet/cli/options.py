@@ -113,7 +113,7 @@ def option(*names: str, advanced: bool = False, alias: str = "", **attrs: Any) -
     return decorate
 
 
-class Verbs(click.Group):
+class CommandGroup(click.Group):
     """A group of verbs. It refuses repeated options, and lists whole first sentences."""
 
     def resolve_command(
@@ -177,7 +177,7 @@ def _range(least: float | None, most: float | None) -> str:
     return f"{least} or more" if most is None else f"{least} to {most}"
 
 
-class Whole(click.IntRange):
+class Integer(click.IntRange):
     """A whole number within limits, and called so in messages."""
 
     name = "whole number"
@@ -186,7 +186,7 @@ class Whole(click.IntRange):
         return _range(self.min, self.max)
 
 
-class Real(click.FloatRange):
+class FiniteFloat(click.FloatRange):
     """A number within limits; infinity and NaN are none."""
 
     name = "number"
@@ -251,7 +251,7 @@ _CHOICE = "p2pnet.choice"
 
 
 def table_options(command: F) -> F:
-    """--columns and --label, for a verb whose data have `callback=chosen_data`."""
+    """--columns and --label, for a verb whose data have `callback=apply_table_options`."""
 
     def keep(context: click.Context, param: click.Parameter, value: str) -> None:
         if value:
@@ -269,7 +269,7 @@ def table_options(command: F) -> F:
     )(command)  # fmt: skip
 
 
-def chosen_data(context: click.Context, _: click.Parameter, given: Any) -> Any:
+def apply_table_options(context: click.Context, _: click.Parameter, given: Any) -> Any:
     """The data that a user names, one or several, with the columns of `table_options`."""
     from p2pnet.data.references import with_choice
 
@@ -294,7 +294,7 @@ def release_option(command: F) -> F:
         return command(name=f"{name}@{step}" if step else name, **given)
 
     return click.option(
-        "--step", type=Whole(1), help="If NAME is a charter's id: its release of this step, not "
+        "--step", type=Integer(1), help="If NAME is a charter's id: its release of this step, not "
         "the last one.",
     )(ask)  # type: ignore[return-value]  # fmt: skip
 
@@ -321,7 +321,7 @@ def traced(command: F) -> F:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class CommonOptions:
     """What the user says to every verb that talks to a swarm."""
 
     data_dir: Path
@@ -349,11 +349,11 @@ def connect(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Client:
 
 
 def client_options(verb: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of every verb that talks to a swarm, which gets them as `asked`."""
+    """The options of every verb that talks to a swarm, which gets them as `common`."""
 
     @wraps(verb)
     def call(data_dir: Path, bootstrap: tuple[str, ...], as_json: bool, **given: Any) -> Any:
-        return verb(asked=Asked(data_dir, bootstrap, as_json), **given)
+        return verb(common=CommonOptions(data_dir, bootstrap, as_json), **given)
 
     command = json_option(call)
     command = click.option(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pnet.cli.options import AnyPath, Asked, Whole, client_options
+from p2pnet.cli.options import AnyPath, CommonOptions, Integer, client_options
 from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
@@ -21,12 +21,12 @@ _ROWS_MAX = 20  # rejections printed without --json
 @click.command()
 @click.argument("spec", type=AnyPath(path_type=Path))
 @click.option(
-    "--batch-size", type=Whole(1, 1024), default=32, show_default=True,
+    "--batch-size", type=Integer(1, 1024), default=32, show_default=True,
     help="Batch size for the predicted step time.",
 )  # fmt: skip
 @click.option("--data", "dataset", metavar="NAME", help="Data that peers keep: show where.")
 @client_options
-def plan(spec: Path, batch_size: int, dataset: str | None, asked: Asked) -> None:
+def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions) -> None:
     """Show where a network's VNodes would be placed and why, without placing them.
 
     Memory is always reserved for the largest batch. The estimate leaves out the client's own work.
@@ -70,13 +70,13 @@ def plan(spec: Path, batch_size: int, dataset: str | None, asked: Asked) -> None
 
     graph = load({})
     step_s = _measured_s(graph, batch_size) if graph.rounds else 0.0
-    with asked.connect() as client:
+    with common.connect() as client:
         choosing = choose(client.session, load, batch_size=batch_size, step_s=step_s)
         made, found = client.run(choosing)
         found |= {key: getattr(made, key) for key in OPEN}
         if dataset:
             found["data"] = client.dataset(dataset)
-    asked.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
+    common.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
     if "error" in found:
         raise UsageError(f"{graph.name} cannot be placed: {found['error']}")
 

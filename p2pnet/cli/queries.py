@@ -13,7 +13,7 @@ import click
 
 from p2pnet.base.text import counted
 from p2pnet.cli.jobs import scores_of
-from p2pnet.cli.options import Asked, client_options, connect, data_dir_option, json_option
+from p2pnet.cli.options import CommonOptions, client_options, connect, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
 
@@ -30,7 +30,7 @@ MOVES_LISTED_MAX = 5
 
 @click.command()
 @client_options
-def members(asked: Asked) -> None:
+def members(common: CommonOptions) -> None:
     """List the members of the swarm.
 
     JSON: a list, which is empty if the swarm cannot be reached, of {"peer_id", "state", "addrs",
@@ -52,9 +52,9 @@ def members(asked: Asked) -> None:
     up_bytes_per_s, down_bytes_per_s: its line to other places; 0 until measured
     near_bytes_per_s: the same within its place
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.members()
-    asked.print(rows, _members_text(rows))
+    common.print(rows, _members_text(rows))
 
 
 def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
@@ -74,7 +74,7 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
 
 @click.command("networks")
 @client_options
-def list_networks(asked: Asked) -> None:
+def list_networks(common: CommonOptions) -> None:
     """List the networks of the swarm.
 
     It asks up to 256 members, those with the most VNodes first. JSON: a list of {"name",
@@ -83,10 +83,10 @@ def list_networks(asked: Asked) -> None:
     \b
     waits_for: peers that keep its log and are away, if it cannot go on without some of them
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.networks()
     none = "There are no networks yet: submit one with `p2pnet submit SPEC`."
-    asked.print(rows, map(_network_line, rows), none)
+    common.print(rows, map(_network_line, rows), none)
 
 
 def _network_line(row: dict[str, Any]) -> str:
@@ -101,27 +101,27 @@ def _network_line(row: dict[str, Any]) -> str:
 @click.command()
 @click.argument("name", metavar="NAME[/VNODE]")
 @client_options
-def whereis(name: str, asked: Asked) -> None:
+def whereis(name: str, common: CommonOptions) -> None:
     """Show which peers host a network's VNodes, as the DHT says.
 
     JSON: a list of {"vnode", "peer_id", "addrs", "epoch", "role", "expires_in_s", "cid"}. `role` is
     primary, or standby for a further copy; `cid` is the provider key for other libp2p tools.
     """
     name, _, vnode = name.partition("/")
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.network(name).locate(vnode or None)
     lines = (
         f"{row['vnode']:16} {row['peer_id']}  claim {row['epoch']}, expires in "
         f"{row['expires_in_s']:.0f} s{', copy' * (row['role'] == 'standby')}"
         for row in rows
     )
-    asked.print(rows, lines)
+    common.print(rows, lines)
 
 
 @click.command()
 @click.argument("name")
 @client_options
-def status(name: str, asked: Asked) -> None:
+def status(name: str, common: CommonOptions) -> None:
     """Show a network's state, progress and hosts.
 
     Over 20 VNodes are summarized by host; --json and `p2pnet whereis` list each.
@@ -152,12 +152,12 @@ def status(name: str, asked: Asked) -> None:
     from p2pnet.client.inspection.describe import status_json
     from p2pnet.client.training.jobs import job_json
 
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         reply = network.status()
         shown = status_json(reply) | {"data": _data(client, reply), "job": job_json(reply)}
         shown["lr"] = _unless_lost(network.learning_rate)
-    asked.print(shown, _status_text(shown))
+    common.print(shown, _status_text(shown))
 
 
 def _status_text(shown: dict[str, Any]) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import Asked, Parsed, client_options, release_option
+from p2pnet.cli.options import CommonOptions, Parsed, client_options, release_option
 from p2pnet.errors import UsageError
 
 _AUTO = "auto"
@@ -29,13 +29,13 @@ def _copies(text: str) -> int:
 )  # fmt: skip
 @release_option
 @client_options
-def serve(name: str, copies: int, asked: Asked) -> None:
+def serve(name: str, copies: int, common: CommonOptions) -> None:
     """Have more peers answer for a network, with its last commit, until Ctrl-C.
 
     JSON: a line for each change, {"peers", "step", "refused"}: `step` is that of the oldest commit
     among them, and `refused` says why fewer answer than you asked for.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         for state in network.serve(copies):
             peers = len(state.peers)
@@ -45,4 +45,4 @@ def serve(name: str, copies: int, asked: Asked) -> None:
                 why = state.refused or "none is idle; with --copies N busy ones are asked, too"
                 text = f"No other peer answers for {state.network}: {why}."
             row = {"peers": list(state.peers), "step": state.step, "refused": state.refused}
-            asked.print(row, text)
+            common.print(row, text)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import Asked, Verbs, client_options, json_option
+from p2pnet.cli.options import CommandGroup, CommonOptions, client_options, json_option
 from p2pnet.cli.output import print_result
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def state() -> None:
     """Look after what a directory or bucket of `join --state URL` has, or copy a network there."""
 
@@ -86,19 +86,19 @@ def clean(url: str, as_json: bool) -> None:
 @click.argument("to")
 @click.option("--as", "new_name", metavar="NAME", help="The copy's name. Default: NAME-copy.")
 @client_options
-def copy(name: str, to: str, new_name: str | None, asked: Asked) -> None:
+def copy(name: str, to: str, new_name: str | None, common: CommonOptions) -> None:
     """Copy a network to another place, where it goes on: TO is a URL, or `peers`.
 
     The copy is a network of its own, which begins with the last commit. Hosts must have been
     started with that URL. Needs a node, unlike the others. JSON: {"name", "network_id", "step"}.
     """
     new_name = new_name or f"{name}-copy"
-    with asked.connect() as client:
+    with common.connect() as client:
         copied = client.network(name).copy(new_name, "" if to == "peers" else to)
         step = copied.status().committed_step
     row = {"name": new_name, "network_id": copied.info.network_id, "step": step}
     text = f"{new_name} goes on from step {step}. `p2pnet cancel {name}` ends {name}."
-    asked.print(row, text)
+    common.print(row, text)
 
 
 def _check(url: str) -> None:

@@ -13,9 +13,9 @@ from p2pnet.base.text import decode_text
 from p2pnet.base.units import parse_duration
 from p2pnet.cli.options import (
     AnyPath,
-    Asked,
+    CommandGroup,
+    CommonOptions,
     Parsed,
-    Verbs,
     client_options,
     data_dir_option,
     json_option,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX = 1 << 16
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def ticket() -> None:
     """Let a peer use your network for a time (docs/trust.md)."""
 
@@ -46,30 +46,32 @@ def ticket() -> None:
     metavar="DURATION", help="How long, up to a year.",
 )  # fmt: skip
 @client_options
-def issue(name: str, peer_id: str, uses: tuple[str, ...], for_s: float, asked: Asked) -> None:
+def issue(
+    name: str, peer_id: str, uses: tuple[str, ...], for_s: float, common: CommonOptions
+) -> None:
     """Print a ticket for a peer, for its `p2pnet ticket use FILE`.
 
     It needs no word in the network's log. JSON: {"network", "peer_id", "uses", "ticket"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         text = client.network(name).ticket(peer_id, uses, for_s)
     row = {"network": name, "peer_id": peer_id, "uses": sorted(set(uses)), "ticket": text}
-    asked.print(row, text)
+    common.print(row, text)
 
 
 @ticket.command()
 @click.argument("name")
 @click.argument("peer_id", metavar="PEER")
 @client_options
-def revoke(name: str, peer_id: str, asked: Asked) -> None:
+def revoke(name: str, peer_id: str, common: CommonOptions) -> None:
     """Take back all tickets that a peer has for a network.
 
     Hosts know within seconds. JSON: {"network", "peer_id"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         client.network(name).revoke_tickets(peer_id)
     row = {"network": name, "peer_id": peer_id}
-    asked.print(row, f"The tickets of {peer_id} for {name} count no longer.")
+    common.print(row, f"The tickets of {peer_id} for {name} count no longer.")
 
 
 @ticket.command()

@@ -12,11 +12,11 @@ import click
 from p2pnet.base.units import parse_stretch
 from p2pnet.cli.options import (
     AnyPath,
-    Asked,
+    CommonOptions,
+    FiniteFloat,
+    Integer,
     Parsed,
-    Real,
-    Whole,
-    chosen_data,
+    apply_table_options,
     client_options,
     table_options,
     traced,
@@ -35,19 +35,19 @@ def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
     """What is trained on, and in which order."""
     for option in (
         click.option(
-            "--seed", type=Whole(0), default=0, show_default=True,
+            "--seed", type=Integer(0), default=0, show_default=True,
             help="Of the order of samples, which depends on nothing else but the epoch.",
         ),
         click.option(
-            "--batch-size", type=Whole(1, 1024), default=None,
+            "--batch-size", type=Integer(1, 1024), default=None,
             show_default="32, or as many as the network takes",
             help="Samples per step. A last batch with fewer than `micro_batches` is dropped.",
         ),
         click.option(
-            "--epochs", type=Whole(1), default=1, show_default=True, help="Passes over the data."
+            "--epochs", type=Integer(1), default=1, show_default=True, help="Passes over the data."
         ),
         click.option(
-            "--data", "ref", required=True, metavar="REF", callback=chosen_data,
+            "--data", "ref", required=True, metavar="REF", callback=apply_table_options,
             help="digits:train or :test; an .npz, .csv, .parquet or .safetensors file, its URL, or "
             "several by a 'pattern*'; a folder with one of pictures for each class; a dataset of "
             "`p2pnet data`; for a language model a .jsonl file of conversations, text:FILE, "
@@ -72,7 +72,7 @@ def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
     help="Have the swarm go on with it by itself; `p2pnet jobs` shows how it is.",
 )  # fmt: skip
 @click.option(
-    "--lr", type=Real(0), metavar="RATE", show_default="as before",
+    "--lr", type=FiniteFloat(0), metavar="RATE", show_default="as before",
     help="The learning rate from this run on, also in later ones.",
 )  # fmt: skip
 @click.option(
@@ -80,15 +80,15 @@ def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
     help="How the learning rate changes, `cosine` to 0 at the end.",
 )  # fmt: skip
 @click.option(
-    "--warmup", type=Whole(0), default=0, show_default=True, metavar="STEPS",
+    "--warmup", type=Integer(0), default=0, show_default=True, metavar="STEPS",
     help="In how many steps the learning rate rises at first.",
 )  # fmt: skip
 @click.option(
-    "--validate", "unseen", metavar="REF", callback=chosen_data,
+    "--validate", "unseen", metavar="REF", callback=apply_table_options,
     help="Judge the network by this data after every epoch, for which training pauses.",
 )  # fmt: skip
 @click.option(
-    "--validate-every", type=Whole(1), metavar="STEPS", help="Instead of after every epoch."
+    "--validate-every", type=Integer(1), metavar="STEPS", help="Instead of after every epoch."
 )
 @click.option(
     "--keep", default="", metavar="best|last:N",
@@ -96,7 +96,7 @@ def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
     "ones.",
 )  # fmt: skip
 @click.option(
-    "--stop-after", type=Whole(1), metavar="N",
+    "--stop-after", type=Integer(1), metavar="N",
     help="End after N scores by --validate without a better one.",
 )  # fmt: skip
 @click.option(
@@ -117,7 +117,7 @@ def train(
     unseen: str | None,
     log: Path | None,
     again: bool,
-    asked: Asked,
+    common: CommonOptions,
     **options: Unpack[TrainingOptions],
 ) -> None:
     """Train a submitted network.
@@ -148,7 +148,7 @@ def train(
         )
     how = parse_adaptation(adapter) if adapter else None
     data = TrainingData(ref)
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         if how is not None:
             network = network.adapter(
@@ -161,9 +161,9 @@ def train(
                 f"The swarm trains {name} for {steps} steps, and needs this machine no longer. "
                 f"`p2pnet attach {name}` shows the progress, `p2pnet stop {name}` ends it."
             )
-            asked.print({"network": name, "steps": steps}, text)
+            common.print({"network": name, "steps": steps}, text)
             return
-        with Progress(not asked.as_json, "training", stays=True) as progress:
+        with Progress(not common.as_json, "training", stays=True) as progress:
             network.train(
                 data,
                 epochs=epochs,
@@ -185,7 +185,7 @@ def train(
     if how is not None:
         done["network"] = name
         lines += [f"{name} is trained. `p2pnet export {name} --output DIRECTORY` is for peft."]
-    asked.print(done, lines)
+    common.print(done, lines)
 
 
 def _digest_of(network: Network) -> str | None:
@@ -205,7 +205,7 @@ def _digest_of(network: Network) -> str | None:
 @click.argument("name")
 @_training_options
 @click.option(
-    "--began-after", type=Whole(), default=0, show_default=True, metavar="STEP",
+    "--began-after", type=Integer(), default=0, show_default=True, metavar="STEP",
     help="The network's step when that training began.",
 )  # fmt: skip
 @click.option(
@@ -217,7 +217,7 @@ def _digest_of(network: Network) -> str | None:
 def audit(
     name: str,
     ref: str,
-    asked: Asked,
+    common: CommonOptions,
     **options: Any,
 ) -> None:
     """Check commits: repeat their steps here, with the options of `train`.
@@ -241,7 +241,7 @@ def audit(
     from p2pnet.client.training.data_sources import TrainingData
 
     data = TrainingData(ref)
-    with asked.connect() as client:
+    with common.connect() as client:
         found = client.network(name).audit(data, **options)
     row = {
         **fields(found, "after_step step verdict wrong_steps"),
@@ -253,7 +253,7 @@ def audit(
         lines += _wrong_text(found)
     elif found.why:
         lines += [f"{found.why.capitalize()}."]
-    asked.print(row, lines)
+    common.print(row, lines)
     if found.verdict == "different":
         raise click.exceptions.Exit(1)
 

@@ -6,17 +6,17 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from p2pnet.cli.options import Verbs, Whole, option
+from p2pnet.cli.options import CommandGroup, Integer, option
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def group() -> None:
     """A group."""
 
 
 @group.command()
 @option("--draft-model", alias="--guesser", required=True, help="A name.")
-@option("--replicas", alias="--copies", advanced=True, type=Whole(1), default=2, help="A count.")
+@option("--replicas", alias="--copies", advanced=True, type=Integer(1), default=2, help="A count.")
 @option("--faulty", alias="--liar", advanced=True, is_flag=True, help="A flag.")
 def run(draft_model: str, replicas: int, faulty: bool) -> None:
     """Print the options."""

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pnet.cli import cli
-from p2pnet.cli.options import Real, Whole, chosen_data, table_options
+from p2pnet.cli.options import FiniteFloat, Integer, apply_table_options, table_options
 from p2pnet.errors import UsageError
 
 
@@ -28,7 +28,7 @@ def options_of(
 NUMBERS = [
     (path, max(option.opts, key=len))
     for path, option in options_of(cli)
-    if isinstance(option.type, Whole | Real)
+    if isinstance(option.type, Integer | FiniteFloat)
 ]
 
 
@@ -43,7 +43,7 @@ def test_no_verb_takes_numbers_of_another_type() -> None:
         (path, option.name)
         for path, option in options_of(cli)
         if isinstance(option.type, click.types.IntParamType | click.types.FloatParamType)
-        and not isinstance(option.type, Whole | Real)
+        and not isinstance(option.type, Integer | FiniteFloat)
     ]
     assert not others
     assert len(NUMBERS) > 15
@@ -126,7 +126,7 @@ def test_the_help_that_is_named_exists() -> None:
 def test_columns_become_a_part_of_the_data(given: list[str], ref: str) -> None:
     @click.command()
     @table_options
-    @click.option("--data", callback=chosen_data)
+    @click.option("--data", callback=apply_table_options)
     def verb(data: str) -> None:
         click.echo(data)
 

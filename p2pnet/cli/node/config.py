@@ -6,11 +6,11 @@ import click
 
 from p2pnet.cli.node.config_file import settings_of
 from p2pnet.cli.node.join import join
-from p2pnet.cli.options import Verbs, refuse_repeats
+from p2pnet.cli.options import CommandGroup, refuse_repeats
 from p2pnet.cli.output import print_json
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def config() -> None:
     """Show the node's configuration."""
 

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import Asked, client_options, connect
+from p2pnet.cli.options import CommonOptions, client_options, connect
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 
 
 @click.command()
 @client_options
-def doctor(asked: Asked) -> None:
+def doctor(common: CommonOptions) -> None:
     """Check this machine, the peers to start from, and the running node, if any.
 
     It looks at clock, disk, memory, ports and device, and says what to do. A running node has
@@ -25,10 +25,10 @@ def doctor(asked: Asked) -> None:
     from p2pnet.client.inspection import doctor as examine
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
 
-    found = examine.of_machine(asked.data_dir)
+    found = examine.of_machine(common.data_dir)
     sources, alive = None, []
     try:
-        with connect(asked.data_dir, ()) as client:
+        with connect(common.data_dir, ()) as client:
             info, members = client.run(client.session.info()), client.members()
             found += examine.of_program(info)
             alive = [row["peer_id"] for row in members if row["state"] == "alive"]
@@ -43,8 +43,8 @@ def doctor(asked: Asked) -> None:
     except P2PNetError as error:
         found.append(examine.unreachable(error))
     try:
-        if asked.bootstrap or sources is None:
-            sources = list(asked.bootstrap or _sources_of_join(asked.data_dir))
+        if common.bootstrap or sources is None:
+            sources = list(common.bootstrap or _sources_of_join(common.data_dir))
         found += examine.of_bootstrap(sources, alive)
     except P2PNetError as error:
         found.append(examine.Finding("config", str(error), "`p2pnet join` refuses it", fatal=True))
@@ -53,7 +53,7 @@ def doctor(asked: Asked) -> None:
         + (f" → {it.advice}" if it.advice else "")
         for it in found
     )
-    asked.print([it.json() for it in found], lines)
+    common.print([it.json() for it in found], lines)
     if any(it.fatal for it in found):
         raise click.exceptions.Exit(1)
 

@@ -14,7 +14,7 @@ from click.core import ParameterSource
 from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.node.config_file import Configured, config_option, settings_of
-from p2pnet.cli.options import AnyPath, Parsed, Real, Whole, data_dir_option, traces_option
+from p2pnet.cli.options import AnyPath, FiniteFloat, Integer, Parsed, data_dir_option, traces_option
 from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
 from p2pnet.errors import UsageError, root_of
 from p2pnet.features.language.commands.api import allow_origin_option
@@ -56,7 +56,7 @@ RATE_MIN = 1e6 / 8  # bytes a second
     "be the same outside. Repeatable.",
 )
 @click.option(
-    "--grpc-port", type=Whole(0, 65535), default=0,
+    "--grpc-port", type=Integer(0, 65535), default=0,
     help="Port for gRPC. Default: a free one, the same after a restart.",
 )  # fmt: skip
 @data_dir_option
@@ -68,13 +68,13 @@ RATE_MIN = 1e6 / 8  # bytes a second
 )
 @click.option(
     "--cpus",
-    type=Real(0.1),
+    type=FiniteFloat(0.1),
     help="CPUs to lend for computing; encryption and communication come on top. Default: all, or "
     "a container's share.",
 )
 @click.option(
     "--threads",
-    type=Whole(1, 256),
+    type=Integer(1, 256),
     default=1,
     show_default=True,
     help="Threads per operation, at most --cpus. Use the same number on all nodes, or results "

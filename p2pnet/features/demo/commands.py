@@ -7,12 +7,14 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import Whole, json_option
+from p2pnet.cli.options import Integer, json_option
 from p2pnet.cli.output import ProgressBar, print_json, print_result
 
 
 @click.command()
-@click.option("--nodes", type=Whole(3, 32), default=5, show_default=True, help="How many to start.")
+@click.option(
+    "--nodes", type=Integer(3, 32), default=5, show_default=True, help="How many to start."
+)
 @click.option("--no-kill", is_flag=True, help="Do not kill any nodes.")
 @click.option("--liar", is_flag=True, help="Kill none, but let a host lie, which others check.")
 @click.option(

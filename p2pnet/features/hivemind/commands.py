@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pnet.base import source_code
-from p2pnet.cli.options import Real, Verbs, data_dir_option, json_option
+from p2pnet.cli.options import CommandGroup, FiniteFloat, data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.cli.terminal import print_last, stop_event
 from p2pnet.errors import UsageError
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 COMPRESSIONS = ("NONE", "FLOAT16", "MEANSTD_16BIT", "QUANTILE_8BIT", "UNIFORM_8BIT")
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def gateway() -> None:
     """Connect the local node to another system, such as hivemind."""
 
@@ -76,7 +76,7 @@ def gateway() -> None:
 )
 @data_dir_option
 @json_option
-@click.option("--patience", type=Real(0.1), default=60.0, hidden=True, metavar="S")
+@click.option("--patience", type=FiniteFloat(0.1), default=60.0, hidden=True, metavar="S")
 @click.option("--until-eof", is_flag=True, hidden=True, help="Stop when standard input ends.")
 def hivemind(
     initial_peers: tuple[str, ...],

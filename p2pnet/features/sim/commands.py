@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import NewFile, Whole, json_option
+from p2pnet.cli.options import Integer, NewFile, json_option
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
@@ -28,18 +28,18 @@ def _listed(context: click.Context, _: click.Parameter, wanted: bool) -> None:
 @click.command()
 @click.option("--scenario", "name", default="churn", show_default=True, help="See --list.")
 @click.option(
-    "--nodes", type=Whole(min=1), show_default="the scenario's own", help="How many to simulate."
+    "--nodes", type=Integer(min=1), show_default="the scenario's own", help="How many to simulate."
 )
 @click.option(
     "--seed",
-    type=Whole(min=0),
+    type=Integer(min=0),
     default=0,
     show_default=True,
     help="The same seed gives the same run.",
 )
 @click.option(
     "--seeds",
-    type=Whole(min=1),
+    type=Integer(min=1),
     default=1,
     show_default=True,
     help="Run this many consecutive seeds, starting at --seed, and show only failures.",

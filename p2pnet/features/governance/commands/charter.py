@@ -15,10 +15,10 @@ from p2pnet.base.units import parse_duration
 from p2pnet.cli.networks import access_of, may_export_option, may_infer_option, may_train_option
 from p2pnet.cli.options import (
     AnyPath,
-    Asked,
+    CommandGroup,
+    CommonOptions,
+    Integer,
     Parsed,
-    Verbs,
-    Whole,
     client_options,
     data_dir_option,
     json_option,
@@ -35,7 +35,7 @@ why_option = click.option(
 )
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def charter() -> None:
     """Govern a model together: some of its governors decide for all (docs/governance.md).
 
@@ -60,7 +60,7 @@ def key(data_dir: Path, as_json: bool) -> None:
     "--governor", "governors", multiple=True, required=True, metavar="KEY",
     help="Who decides; repeatable, up to 16.",
 )  # fmt: skip
-@click.option("--threshold", type=Whole(1), required=True, help="How many governors must sign.")
+@click.option("--threshold", type=Integer(1), required=True, help="How many governors must sign.")
 @may_train_option
 @may_infer_option
 @may_export_option
@@ -74,14 +74,14 @@ def new(
     may_infer: tuple[str, ...],
     may_export: tuple[str, ...],
     why: str,
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Begin a charter. It holds once enough governors have signed it.
 
     JSON: as of `proposals`.
     """
     access = access_of(may_train, may_infer, may_export)
-    with asked.connect() as client:
+    with common.connect() as client:
         row = client.new_charter(name, governors, threshold, access=access, why=why)
     lines = [f"Charter {row['charter']}", *_proposal_text(row)]
     if row["changes"]["train"]["would_be"] == "anyone":
@@ -91,7 +91,7 @@ def new(
         ]
     if row["missing"]:
         lines += [f"Other governors: p2pnet sign {row['id']} --charter {row['charter']}"]
-    asked.print(row, lines)
+    common.print(row, lines)
 
 
 @charter.command()
@@ -101,7 +101,7 @@ def new(
     help="Print only the key that signs exported releases, as PEM.",
 )  # fmt: skip
 @client_options
-def show(charter_id: str, only_key: bool, asked: Asked) -> None:
+def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
     """Show what holds. Other verbs mean this charter from then on.
 
     JSON: {"id", "name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
@@ -111,7 +111,7 @@ def show(charter_id: str, only_key: bool, asked: Asked) -> None:
     """
     from p2pnet.features.governance.charters import WORDS
 
-    with asked.connect() as client:
+    with common.connect() as client:
         if charter_id:
             client.choose_charter(charter_id)
         if only_key:
@@ -131,30 +131,30 @@ def show(charter_id: str, only_key: bool, asked: Asked) -> None:
             f"Governors have also signed {_decision(clash)}, which contradicts this. Ask them: a "
             "key may be stolen."
         ]
-    asked.print(row, lines)
+    common.print(row, lines)
 
 
 @charter.command()
 @charter_option
 @client_options
-def history(charter_id: str, asked: Asked) -> None:
+def history(charter_id: str, common: CommonOptions) -> None:
     """Show all decisions, also those before a fork.
 
     JSON: a list of {"name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
     "changes"}; `changes`: {"is", "would_be"} by what they change.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.charter_history(charter_id)
     lines = (
         line
         for row in rows
         for line in (f"{row['name']}: {_decision(row)}", *_changes_text(row["changes"]))
     )
-    asked.print(rows, lines)
+    common.print(rows, lines)
 
 
 @click.command()
-@click.option("--release", "step", type=Whole(1), metavar="STEP",
+@click.option("--release", "step", type=Integer(1), metavar="STEP",
               help="Release the weights after this step, for who names the charter.")  # fmt: skip
 @click.option("--of", default="", metavar="NETWORK",
               help="For --release and --train-on. Default: as last time.")  # fmt: skip
@@ -165,7 +165,7 @@ def history(charter_id: str, asked: Asked) -> None:
               "NETWORK.")  # fmt: skip
 @click.option("--add-governor", "add", multiple=True, metavar="KEY", help="Repeatable.")
 @click.option("--remove-governor", "remove", multiple=True, metavar="KEY", help="Repeatable.")
-@click.option("--threshold", type=Whole(1), help="How many governors must sign from then on.")
+@click.option("--threshold", type=Integer(1), help="How many governors must sign from then on.")
 @click.option("--train-on", "datasets", multiple=True, metavar="DATA",
               help="Allow training only on this data, instead of that before; repeatable. A "
               "dataset, or as for `train --data`.")  # fmt: skip
@@ -204,7 +204,7 @@ def propose(
     why: str,
     for_s: float,
     charter_id: str,
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Propose a change of a charter, and sign it.
 
@@ -213,7 +213,7 @@ def propose(
     """
     if datasets and any_data:
         raise UsageError("--train-on-any allows all data: leave it out, or --train-on")
-    with asked.connect() as client:
+    with common.connect() as client:
         row = client.propose(
             charter_id,
             release=step,
@@ -231,16 +231,16 @@ def propose(
             why=why,
             lapses_in_s=for_s,
         )
-    asked.print(row, _proposal_text(row))
+    common.print(row, _proposal_text(row))
 
 
 @charter.command()
 @click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
                 type=AnyPath(exists=True, path_type=Path))  # fmt: skip
-@click.option("--step", type=Whole(1), help="Of an earlier release. Default: the last one.")
+@click.option("--step", type=Integer(1), help="Of an earlier release. Default: the last one.")
 @charter_option
 @client_options
-def verify(path: Path | None, step: int | None, charter_id: str, asked: Asked) -> None:
+def verify(path: Path | None, step: int | None, charter_id: str, common: CommonOptions) -> None:
     """Verify weights against the digest that governors signed.
 
     FILE (.safetensors) or DIRECTORY is what `p2pnet export CHARTER` wrote; by default the weights
@@ -248,16 +248,16 @@ def verify(path: Path | None, step: int | None, charter_id: str, asked: Asked) -
 
     JSON: the release, {"name", "network_id", "step", "of", "model_digest"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         release = client.verify_release(path or "", charter_id, step=step)
-    asked.print(release, f"{path or 'The swarm'} has what the governors signed: {_plain(release)}")
+    common.print(release, f"{path or 'The swarm'} has what the governors signed: {_plain(release)}")
 
 
 @charter.command()
 @click.argument("name")
 @charter_option
 @client_options
-def apply(name: str, charter_id: str, asked: Asked) -> None:
+def apply(name: str, charter_id: str, common: CommonOptions) -> None:
     """Let the governors decide who may use your network, for good.
 
     Later decisions reach its hosts by themselves; if they could not, anybody can do this again.
@@ -265,16 +265,16 @@ def apply(name: str, charter_id: str, asked: Asked) -> None:
     """
     from p2pnet.features.governance.charters import WORDS
 
-    with asked.connect() as client:
+    with common.connect() as client:
         access = client.apply_charter(name, charter_id)
-    asked.print(access, (f"{WORDS[use]}: {_term(use, who)}" for use, who in access.items()))
+    common.print(access, (f"{WORDS[use]}: {_term(use, who)}" for use, who in access.items()))
 
 
 @click.command()
 @charter_option
 @click.option("--all", "whole", is_flag=True, help="Also those that can no longer be decided.")
 @client_options
-def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
+def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
     """Show what governors are asked to sign: what would change, beside what is.
 
     JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms",
@@ -282,7 +282,7 @@ def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
     open, decided, rejected, overtaken or lapsed; `missing`: which signatures; `objections`: reasons
     by governor.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.proposals(charter_id, closed=whole)
         if rows:
             lines = [f"{rows[0]['name']}  {rows[0]['charter']}"]
@@ -291,22 +291,22 @@ def proposals(charter_id: str, whole: bool, asked: Asked) -> None:
             with suppress(NotFoundError):  # its first list has lapsed
                 holds = client.charter(charter_id)
                 lines.insert(0, f"{holds['name']}  {holds['id']}")
-    asked.print(rows, chain(lines, *map(_proposal_text, rows)))
+    common.print(rows, chain(lines, *map(_proposal_text, rows)))
 
 
 @click.command()
 @click.argument("proposal", metavar="ID")
 @charter_option
 @client_options
-def sign(proposal: str, charter_id: str, asked: Asked) -> None:
+def sign(proposal: str, charter_id: str, common: CommonOptions) -> None:
     """Sign a proposal, as a governor. A signature cannot be taken back.
 
     The weights of a release are fetched and verified first. JSON: as of `proposals`.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         row = client.sign(proposal, charter_id)
         client.choose_charter(row["charter"])
-    asked.print(row, _proposal_text(row))
+    common.print(row, _proposal_text(row))
 
 
 @click.command("object")
@@ -314,24 +314,24 @@ def sign(proposal: str, charter_id: str, asked: Asked) -> None:
 @click.option("--why", required=True, metavar="TEXT", help="Up to 200 characters.")
 @charter_option
 @client_options
-def object_(proposal: str, why: str, charter_id: str, asked: Asked) -> None:
+def object_(proposal: str, why: str, charter_id: str, common: CommonOptions) -> None:
     """Say why a proposal should not be signed, as a governor.
 
     If so many object that too few are left to sign, it is rejected. JSON: as of `proposals`.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         row = client.object_to(proposal, why, charter_id)
-    asked.print(row, _proposal_text(row))
+    common.print(row, _proposal_text(row))
 
 
 @click.command()
 @click.argument("name")
 @click.option("--of", default="", metavar="NETWORK", help="Default: the one that was trained for "
               "the last release.")  # fmt: skip
-@click.option("--step", type=Whole(1), help="Begin with this commit. Default: the last one.")
+@click.option("--step", type=Integer(1), help="Begin with this commit. Default: the last one.")
 @charter_option
 @client_options
-def fork(name: str, of: str, step: int | None, charter_id: str, asked: Asked) -> None:
+def fork(name: str, of: str, step: int | None, charter_id: str, common: CommonOptions) -> None:
     """Go on with a model on your own, under a charter of your own.
 
     NAME is that of the new network and of the new charter, which keeps the history and the credits
@@ -340,7 +340,7 @@ def fork(name: str, of: str, step: int | None, charter_id: str, asked: Asked) ->
 
     JSON: {"charter", "network_id", "name", "step", "forked_from"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         row = client.fork(name, charter_id, of=of, step=step)
     lines = [
         f"{name} ({row['network_id']}) goes on from step {row['step']}, under your charter "
@@ -348,7 +348,7 @@ def fork(name: str, of: str, step: int | None, charter_id: str, asked: Asked) ->
         "`proposals`, `propose` and `sign` mean that charter from now on. `p2pnet charter show "
         f"{row['forked_from']}` returns to the one that you forked.",
     ]
-    asked.print(row, lines)
+    common.print(row, lines)
 
 
 def _proposal_text(row: dict[str, Any]) -> Iterator[str]:

@@ -11,9 +11,9 @@ import click
 
 from p2pnet.cli.options import (
     AnyPath,
-    Asked,
-    Verbs,
-    Whole,
+    CommandGroup,
+    CommonOptions,
+    Integer,
     client_options,
     data_dir_option,
     json_option,
@@ -24,7 +24,7 @@ from p2pnet.errors import UsageError
 _FILE = AnyPath(dir_okay=False, path_type=Path)
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def service() -> None:
     """Create, sign, publish and show lists of the networks that a service serves.
 
@@ -51,7 +51,7 @@ def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
 @service.command()
 @click.argument("file", type=_FILE)
 @click.option("--name", required=True, help="The service's name.")
-@click.option("--threshold", type=Whole(1), required=True, help="How many governors must sign.")
+@click.option("--threshold", type=Integer(1), required=True, help="How many governors must sign.")
 @click.option(
     "--governor",
     "governors",
@@ -69,7 +69,7 @@ def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
 )  # fmt: skip
 @click.option(
     "--version",
-    type=Whole(1),
+    type=Integer(1),
     default=1,
     show_default=True,
     help="Must grow with each published list.",
@@ -137,7 +137,7 @@ def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> No
 @service.command()
 @click.argument("file", type=_FILE)
 @client_options
-def publish(file: Path, asked: Asked) -> None:
+def publish(file: Path, common: CommonOptions) -> None:
     """Publish a list in the swarm, once enough governors have signed it.
 
     Exits with 1 if too few have, or its version is not new.
@@ -150,15 +150,15 @@ def publish(file: Path, asked: Asked) -> None:
     draft = open_draft(signed)
     if len(draft.signers) < draft.threshold:
         raise UsageError(f"{file} cannot be published yet: {missing(draft)}")
-    with asked.connect() as client:
+    with common.connect() as client:
         published = client.run(ask.publish(client.session, signed))
-    asked.print(published, _text(published))
+    common.print(published, _text(published))
 
 
 @service.command()
 @click.argument("what", metavar="[ID|FILE]", default="")
 @client_options
-def show(what: str, asked: Asked) -> None:
+def show(what: str, common: CommonOptions) -> None:
     """Show a service from a file or by id; by default the one that the local node serves."""
     from p2pnet.client.inspection import dht as ask
     from p2pnet.features.governance import service_file
@@ -168,12 +168,12 @@ def show(what: str, asked: Asked) -> None:
         shown = service_file.to_json(open_draft(service_file.read(Path(what))))
     else:
         pin = service_file.read_pin(what) if what else None
-        with asked.connect() as client:
+        with common.connect() as client:
             if pin is not None:
                 shown = client.run(ask.find(client.session, pin.service_id))
             else:
                 shown = ask.check_open(client.run(ask.pinned(client.session)))
-    asked.print(shown, _text(shown))
+    common.print(shown, _text(shown))
 
 
 def _key_file(file: Path | None, data_dir: Path) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from p2pnet.base import source_code
-from p2pnet.cli.options import Asked, client_options
+from p2pnet.cli.options import CommonOptions, client_options
 from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
 
@@ -28,7 +28,7 @@ allow_origin_option = click.option(
 )  # fmt: skip
 @allow_origin_option
 @client_options
-def api(address: str, token: str, origins: tuple[str, ...], asked: Asked) -> None:
+def api(address: str, token: str, origins: tuple[str, ...], common: CommonOptions) -> None:
     """Serve the swarm's language models over HTTP, with the protocol of OpenAI's API.
 
     Chat programs take the printed address as their base URL. It also shows a page to chat with.
@@ -45,14 +45,14 @@ def api(address: str, token: str, origins: tuple[str, ...], asked: Asked) -> Non
     source_code.pin()
 
     async def run() -> None:
-        stop = stop_event(asked.as_json)
+        stop = stop_event(common.as_json)
         client = AsyncClient(
-            asked.bootstrap, data_dir=asked.data_dir, kad_protocol=AskedDht.kad_protocol
+            common.bootstrap, data_dir=common.data_dir, kad_protocol=AskedDht.kad_protocol
         )
         async with client:
             with listen(address, token) as door:
                 url = url_of(door)
-                if asked.as_json:
+                if common.as_json:
                     print_json({"event": "ready", "url": url, "base_url": f"{url}/v1"})
                 else:
                     click.echo(f"Chat at {url}, or give programs the base URL {url}/v1")

@@ -6,7 +6,14 @@ import time
 
 import click
 
-from p2pnet.cli.options import Asked, Real, Whole, client_options, release_option, traced
+from p2pnet.cli.options import (
+    CommonOptions,
+    FiniteFloat,
+    Integer,
+    client_options,
+    release_option,
+    traced,
+)
 from p2pnet.cli.output import print_json
 
 
@@ -14,26 +21,32 @@ from p2pnet.cli.output import print_json
 @click.argument("name")
 @click.option("--prompt", required=True, metavar="TEXT", help="The text to continue.")
 @click.option(
-    "--tokens", type=Whole(1, 1_000_000), default=200, show_default=True, metavar="N",
+    "--tokens", type=Integer(1, 1_000_000), default=200, show_default=True, metavar="N",
     help="Number of bytes to generate (UTF-8).",
 )  # fmt: skip
 @click.option(
-    "--temperature", type=Real(0, 100), default=0.8, show_default=True, metavar="T",
+    "--temperature", type=FiniteFloat(0, 100), default=0.8, show_default=True, metavar="T",
     help="0 picks the likeliest byte, 1 samples as the model predicts; higher is more random.",
 )  # fmt: skip
 @click.option(
-    "--top-k", type=Whole(0), default=0, show_default="any", metavar="K",
+    "--top-k", type=Integer(0), default=0, show_default="any", metavar="K",
     help="Choose among the K likeliest bytes.",
 )  # fmt: skip
 @click.option(
-    "--seed", type=Whole(0), default=0, show_default=True,
+    "--seed", type=Integer(0), default=0, show_default=True,
     help="The same seed gives the same text.",
 )  # fmt: skip
 @traced
 @release_option
 @client_options
 def generate(
-    name: str, prompt: str, tokens: int, temperature: float, top_k: int, seed: int, asked: Asked
+    name: str,
+    prompt: str,
+    tokens: int,
+    temperature: float,
+    top_k: int,
+    seed: int,
+    common: CommonOptions,
 ) -> None:
     """Continue a text with a language model.
 
@@ -41,7 +54,7 @@ def generate(
     int64[context], and its output has 256 values for each. When its context is full, it continues
     with the last half of it. JSON: {"prompt", "text", "tokens", "seconds"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         started = time.monotonic()
         pieces: list[str] = []
@@ -49,14 +62,14 @@ def generate(
             for piece in network.generate(
                 prompt, tokens=tokens, temperature=temperature, top_k=top_k, seed=seed
             ):
-                if not asked.as_json:
+                if not common.as_json:
                     click.echo(piece if pieces else prompt + piece, nl=False)
                 pieces.append(piece)
         finally:
-            if pieces and not asked.as_json:
+            if pieces and not common.as_json:
                 click.echo()
         seconds = time.monotonic() - started
-    if asked.as_json:
+    if common.as_json:
         print_json(
             {"prompt": prompt, "text": "".join(pieces), "tokens": tokens, "seconds": seconds}
         )

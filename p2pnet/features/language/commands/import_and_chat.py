@@ -15,7 +15,14 @@ import click
 
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.text import decode_text
-from p2pnet.cli.options import AnyPath, Asked, Real, Whole, client_options, release_option
+from p2pnet.cli.options import (
+    AnyPath,
+    CommonOptions,
+    FiniteFloat,
+    Integer,
+    client_options,
+    release_option,
+)
 from p2pnet.cli.output import ProgressBar, print_json
 from p2pnet.errors import ResourceError, TooLongError, UsageError
 
@@ -30,7 +37,7 @@ _TALK_BYTES_MAX = 64 << 20
 @click.argument("path", type=AnyPath(path_type=Path))
 @click.option("--name", required=True, help="The network's name.")
 @click.option(
-    "--context", type=Whole(1), default=None, metavar="TOKENS", show_default="the model's own",
+    "--context", type=Integer(1), default=None, metavar="TOKENS", show_default="the model's own",
     help="The longest text, for which hosts keep memory.",
 )  # fmt: skip
 @click.option(
@@ -44,7 +51,7 @@ _TALK_BYTES_MAX = 64 << 20
     "frozen.",
 )  # fmt: skip
 @click.option(
-    "--lr", type=Real(0), default=1e-4, show_default=True, metavar="RATE",
+    "--lr", type=FiniteFloat(0), default=1e-4, show_default=True, metavar="RATE",
     help="The learning rate for --train.",
 )  # fmt: skip
 @click.option(
@@ -79,7 +86,7 @@ def import_model(
     adapts: str,
     progress: bool,
     orchestrator: str,
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Make a network of a published language model, which `chat` and `api` can use.
 
@@ -92,15 +99,15 @@ def import_model(
     """
     from p2pnet.features.language.checkpoints import hub
 
-    told = progress and asked.as_json
+    told = progress and common.as_json
     template = "" if chat_template is None else decode_text(chat_template.read_bytes())
     if chat_template is not None and not template.strip():
         raise UsageError(f"{chat_template} is empty: it needs a template in jinja")
     if hub.is_name(path):  # before anybody waits for us
         path = hub.download(path.as_posix(), _lines("downloaded") if told else None)
     with (
-        asked.connect() as client,
-        ProgressBar(not asked.as_json, "Sending weights (MiB)") as bar,
+        common.connect() as client,
+        ProgressBar(not common.as_json, "Sending weights (MiB)") as bar,
     ):
 
         def show(done: int, total: int) -> None:
@@ -125,7 +132,7 @@ def import_model(
         tokenizer = network.tokenizer()
     info = network.info
     size = sum(math.prod(it) for node in graph.nodes for it in node.param_shapes.values())
-    if asked.as_json:
+    if common.as_json:
         print_json(
             {
                 "network_id": info.network_id,
@@ -170,16 +177,16 @@ def _lines(event: str) -> Callable[[int, int], None]:
     "--continue", "goes_on", is_flag=True, help="Go on with the last conversation with this model."
 )
 @click.option(
-    "--tokens", type=Whole(1, 1_000_000), default=1000, show_default=True, metavar="N",
+    "--tokens", type=Integer(1, 1_000_000), default=1000, show_default=True, metavar="N",
     help="The longest answer.",
 )  # fmt: skip
 @click.option(
-    "--temperature", type=Real(0, 100), default=None, metavar="T",
+    "--temperature", type=FiniteFloat(0, 100), default=None, metavar="T",
     show_default="as the model's makers advise, or 0.7",
     help="0 always picks the likeliest word; higher is more random.",
 )  # fmt: skip
 @click.option(
-    "--seed", type=Whole(0), default=0, show_default=True, help="Another gives other answers."
+    "--seed", type=Integer(0), default=0, show_default=True, help="Another gives other answers."
 )
 @release_option
 @client_options
@@ -191,7 +198,7 @@ def chat(
     tokens: int,
     temperature: float | None,
     seed: int,
-    asked: Asked,
+    common: CommonOptions,
 ) -> None:
     """Talk to a language model.
 
@@ -201,9 +208,9 @@ def chat(
     "answer"}.
     """
     terminal = sys.stdin.isatty() and message is None
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
-        kept = asked.data_dir.expanduser() / "chats" / f"{network.info.network_id}.json"
+        kept = common.data_dir.expanduser() / "chats" / f"{network.info.network_id}.json"
         talk = _load(kept, name) if goes_on else []
         if system:  # instead of what it was told before
             talk = [it for it in talk if it["role"] != "system"]
@@ -230,7 +237,7 @@ def chat(
                 talk = _recent(network, talk)
                 # Whoever asks the same again wants to hear something else.
                 draw = seed + sum(it["role"] == "user" for it in talk) - 1
-                answer = _answer(network, talk, tokens, temperature, draw, shown=not asked.as_json)
+                answer = _answer(network, talk, tokens, temperature, draw, shown=not common.as_json)
             except (KeyboardInterrupt, TooLongError) as error:
                 if not terminal:
                     raise
@@ -239,7 +246,7 @@ def chat(
                 continue
             talk.append({"role": "assistant", "content": answer})
             _save(kept, talk)
-            if asked.as_json:
+            if common.as_json:
                 print_json({"message": said, "answer": answer})
             if message is not None:
                 return

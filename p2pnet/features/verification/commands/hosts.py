@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import Asked, Verbs, client_options
+from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 from p2pnet.errors import UsageError
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def quarantine() -> None:
     """Show hosts that have lied, and get no VNodes of a network for a while (docs/trust.md)."""
 
@@ -16,13 +16,13 @@ def quarantine() -> None:
 @quarantine.command("list")
 @click.argument("name", required=False)
 @client_options
-def list_(name: str | None, asked: Asked) -> None:
+def list_(name: str | None, common: CommonOptions) -> None:
     """List hosts that have lied, of one network or of all.
 
     JSON: a list of {"network", "peer_id", "step", "until_step", "times"}.
     """
     rows = []
-    with asked.connect() as client:
+    with common.connect() as client:
         for of in [name] if name else [row["network_id"] for row in client.networks()]:
             network = client.network(of)
             rows += [{"network": network.name, **row} for row in network.quarantined()]
@@ -31,40 +31,40 @@ def list_(name: str | None, asked: Asked) -> None:
         f"gets nothing before step {row['until_step']}"
         for row in rows
     )
-    asked.print(rows, lines, "No host is in quarantine.")
+    common.print(rows, lines, "No host is in quarantine.")
 
 
 @quarantine.command()
 @click.argument("name")
 @click.argument("peer_id")
 @client_options
-def show(name: str, peer_id: str, asked: Asked) -> None:
+def show(name: str, peer_id: str, common: CommonOptions) -> None:
     """Show what a host has stated, and who contradicts it.
 
     JSON: a list of {"step", "witnesses", "differs"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         rows = client.network(name).lies(peer_id)
     lines: list[str] = []
     for row in rows:
         what = ", ".join(row["differs"][:8]) or "its state afterwards"
         lines += [f"Step {row['step']}: {what}"]
         lines += [f"    contradicted by {witness}" for witness in row["witnesses"]]
-    asked.print(rows, lines)
+    common.print(rows, lines)
 
 
 @quarantine.command()
 @click.argument("name")
 @click.argument("peer_id")
 @client_options
-def lift(name: str, peer_id: str, asked: Asked) -> None:
+def lift(name: str, peer_id: str, common: CommonOptions) -> None:
     """Let a host get VNodes again, if you submitted the network.
 
     JSON: {"peer_id"}.
     """
-    with asked.connect() as client:
+    with common.connect() as client:
         client.network(name).pardon(peer_id)
-    asked.print({"peer_id": peer_id}, f"{peer_id} may get VNodes of {name} again.")
+    common.print({"peer_id": peer_id}, f"{peer_id} may get VNodes of {name} again.")
 
 
 @click.command()
@@ -76,7 +76,9 @@ def lift(name: str, peer_id: str, asked: Asked) -> None:
 @click.option("--leave-me-out", is_flag=True, help="Likewise, that it wants to be left out.")
 @click.option("--csv", "as_csv", is_flag=True, help="Print a table for spreadsheets.")
 @client_options
-def credits(name: str, called: str | None, leave_me_out: bool, as_csv: bool, asked: Asked) -> None:
+def credits(
+    name: str, called: str | None, leave_me_out: bool, as_csv: bool, common: CommonOptions
+) -> None:
     """Show how much each host has computed for a network, by its log.
 
     `steps`: in how many it took part. `flops_per_sample`: the operations that it has done, if each
@@ -92,12 +94,12 @@ def credits(name: str, called: str | None, leave_me_out: bool, as_csv: bool, ask
 
     if called is not None and leave_me_out:
         raise UsageError("--call-me and --leave-me-out exclude each other")
-    with asked.connect() as client:
+    with common.connect() as client:
         network = client.network(name)
         if called is not None or leave_me_out:
-            client.run(credited.choose_name(client.session, asked.data_dir, called or ""))
-        rows = client.run(credited.credits(client.session, asked.data_dir, network.info))
-    if as_csv and not asked.as_json:
+            client.run(credited.choose_name(client.session, common.data_dir, called or ""))
+        rows = client.run(credited.credits(client.session, common.data_dir, network.info))
+    if as_csv and not common.as_json:
         click.echo(credited.as_csv(rows), nl=False)
         return
     lines = (
@@ -106,4 +108,4 @@ def credits(name: str, called: str | None, leave_me_out: bool, as_csv: bool, ask
         f"{row['stored_bytes'] / 1e6:.3g} MB stored"
         for row in rows
     )
-    asked.print(rows, lines, f"No host has computed for {name} yet: the first commit counts.")
+    common.print(rows, lines, f"No host has computed for {name} yet: the first commit counts.")

@@ -10,9 +10,9 @@ import click
 
 from p2pnet.cli.options import (
     AnyPath,
-    Asked,
-    Verbs,
-    Whole,
+    CommandGroup,
+    CommonOptions,
+    Integer,
     client_options,
     data_dir_option,
     json_option,
@@ -28,7 +28,7 @@ key_option = click.option(
 )
 
 
-@click.group(cls=Verbs)
+@click.group(cls=CommandGroup)
 def trust() -> None:
     """Register hosts that you know, so that networks check them less (docs/trust.md)."""
 
@@ -47,7 +47,7 @@ def keygen(file: Path | None, data_dir: Path, as_json: bool) -> None:
 
 @trust.command()
 @click.argument("peer_id")
-@click.option("--days", type=Whole(1, 3650), default=365, show_default=True, help="How long.")
+@click.option("--days", type=Integer(1, 3650), default=365, show_default=True, help="How long.")
 @key_option
 @data_dir_option
 @json_option
@@ -74,7 +74,7 @@ def issue(peer_id: str, days: int, file: Path | None, data_dir: Path, as_json: b
 @click.argument("peer_id")
 @key_option
 @client_options
-def revoke(peer_id: str, file: Path | None, asked: Asked) -> None:
+def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
     """Take a host's credentials back; orchestrators and closed swarms know within seconds.
 
     JSON: {"peer_id", "authority"}.
@@ -85,9 +85,9 @@ def revoke(peer_id: str, file: Path | None, asked: Asked) -> None:
     from p2pnet.records.service import OWNERS_MAX, REVOKED, make_payload
     from p2pnet.v1.records_pb2 import SignedService
 
-    authority = _load(file, asked.data_dir)
+    authority = _load(file, common.data_dir)
     host = service_file.public_key_of(peer_id)
-    with asked.connect() as client:
+    with common.connect() as client:
         version, gone = client.run(ask.revoked(client.session, authority.peer_id))
         owners = {*map(service_file.public_key_of, gone), host}
         if len(owners) > OWNERS_MAX:
@@ -103,28 +103,28 @@ def revoke(peer_id: str, file: Path | None, asked: Asked) -> None:
         signed = service_file.with_signature(SignedService(payload=payload), authority)
         client.run(ask.publish(client.session, signed))
     row = {"peer_id": peer_id, "authority": authority.peer_id}
-    asked.print(row, f"{peer_id} is no longer registered.")
+    common.print(row, f"{peer_id} is no longer registered.")
 
 
 @trust.command("list")
 @click.argument("authority", required=False)
 @key_option
 @client_options
-def list_(authority: str | None, file: Path | None, asked: Asked) -> None:
+def list_(authority: str | None, file: Path | None, common: CommonOptions) -> None:
     """List the members that an authority vouches for, and those that it has revoked.
 
     JSON: a list of {"peer_id", "state"}: registered or revoked.
     """
     from p2pnet.client.inspection import dht as ask
 
-    known = authority or _load(file, asked.data_dir).peer_id
-    with asked.connect() as client:
+    known = authority or _load(file, common.data_dir).peer_id
+    with common.connect() as client:
         _, gone = client.run(ask.revoked(client.session, known))
         members = [row["peer_id"] for row in client.members() if known in row["authorities"]]
     rows = [{"peer_id": peer, "state": "revoked"} for peer in gone]
     rows += [{"peer_id": peer, "state": "registered"} for peer in members if peer not in gone]
     lines = (f"{row['peer_id']}  {row['state']}" for row in rows)
-    asked.print(rows, lines, f"{known} vouches for no member.")
+    common.print(rows, lines, f"{known} vouches for no member.")
 
 
 def _load(file: Path | None, data_dir: Path) -> Any:
