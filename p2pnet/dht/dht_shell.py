@@ -37,9 +37,9 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.features.governance.list_store_shell import ListStoreShell
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
+from p2pnet.node.list_store_shell import ListStoreShell
 from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, open_record
 from p2pnet.records.sequence_numbers import Numbering
 from p2pnet.v1 import common_pb2, records_pb2

@@ -10,10 +10,10 @@ from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
 from p2pnet.dht.store import ProviderStore, RecordStore
 from p2pnet.dht.wire import ADDRS_MAX, PEERS_MAX, Kind, Message
 from p2pnet.errors import MalformedError
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, peer_position, position
+from p2pnet.records.list_store import Lists
 from p2pnet.records.record import OpenRecord, open_set, serialise_set
 
 # Rate limits: a token bucket per IP group

@@ -47,7 +47,7 @@ class Held:
 
     Each record has the source that it is charged to; those nearest to us come first. `lists` are in
     records that have expired since, but hold on themselves
-    (`p2pnet.features.governance.list_store`).
+    (`p2pnet.records.list_store`).
     """
 
     records: Sequence[tuple[OpenRecord, str]] = ()

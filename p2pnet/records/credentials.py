@@ -3,7 +3,7 @@
 A host carries its credentials in its advert. What an authority has revoked is a service's list
 (`p2pnet.records.service`) of the name REVOKED, signed by the authority alone: its `owners` are the
 keys of these hosts. Peers that have seen it never forget it
-(`p2pnet.features.governance.list_store`).
+(`p2pnet.records.list_store`).
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def revocations_id(authority: str) -> str:
 
 
 def revoked(authority: str, found: Sequence[OpenRecord]) -> frozenset[str]:
-    """The peer ids that any of these lists names: see `p2pnet.features.governance.list_store`."""
+    """The peer ids that any of these lists names: see `p2pnet.records.list_store`."""
     list_id = revocations_id(authority)
     lists = [
         open_service(record.content)

@@ -1,7 +1,7 @@
 """Proposals: lists of a charter that too few governors have signed yet. Pure.
 
 Each is kept on the *board* of the governors who decide it, whose id is as that of a service: so
-proposals are stored, found and renewed as lists are (`p2pnet.features.governance.list_store`).
+proposals are stored, found and renewed as lists are (`p2pnet.records.list_store`).
 Whoever meets two copies of one joins their signatures; with enough of them, it is the charter's
 next list.
 """

@@ -20,9 +20,9 @@ from community import DAY_MS, START_MS, Person, begun, key_of, meet
 from memory_wire import keypair_of
 
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.governance import list_store
+from p2pnet.features.governance.charter_actions import Governed
+from p2pnet.records import list_store
 from p2pnet.records.charter import Changes
-from p2pnet.records.charter_actions import Governed
 from p2pnet.records.proposals import joined
 from p2pnet.records.service import Service, sign
 from p2pnet.v1.records_pb2 import SignedService

@@ -23,10 +23,10 @@ from p2pnet.client import AsyncClient, AsyncNetwork
 from p2pnet.client.network import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.features.governance.release_checks import digest_of
 from p2pnet.log.frozen import Pin
 from p2pnet.records.charter import Changes
+from p2pnet.records.list_store import Lists
 from p2pnet.records.manifest import Terms, open_manifest
 from p2pnet.v1 import control_pb2
 from p2pnet.v1.records_pb2 import Release

@@ -14,13 +14,13 @@ from memory_wire import keypair_of
 from test_lists_for_good import Night
 
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.features.governance import list_store_shell
 from p2pnet.features.governance import service_policy as shell
+from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
+from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.records.charter import Changes
-from p2pnet.records.charter_actions import Governed
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, open_any
 

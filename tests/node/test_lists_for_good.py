@@ -16,13 +16,13 @@ from memory_network import MemoryFabric
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
 from p2pnet.dht.dht_shell import Dht
-from p2pnet.features.governance import list_store_shell
-from p2pnet.features.governance.list_store import OTHERS_MAX, REVOCATIONS_MAX, Lists
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
+from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.records import credentials, service
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.list_store import OTHERS_MAX, REVOCATIONS_MAX, Lists
 from p2pnet.records.record import SERVICE, make_record, open_record
 from p2pnet.v1 import records_pb2
 

@@ -20,10 +20,11 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import ForgedError, LocalError, UsageError
-from p2pnet.features.governance import list_store_shell, service_file
+from p2pnet.features.governance import service_file
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
+from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.records import service as core
 from p2pnet.records.keyspace import service_key

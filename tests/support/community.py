@@ -8,10 +8,10 @@ from typing import Any
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.features.governance.list_store import Lists
-from p2pnet.records import charter_actions
+from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.records.charter import Changes
-from p2pnet.records.charter_actions import Governed, Stage
+from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import open_any, version_id
 from p2pnet.records.service import Service
 from p2pnet.v1.records_pb2 import SignedService

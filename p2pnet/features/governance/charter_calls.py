@@ -16,11 +16,11 @@ from p2pnet.client.open_network import limited
 from p2pnet.client.session import Session
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charters, governed_networks, release_keys, releases
+from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.lists import find_all
 from p2pnet.features.governance.release_files import check_export
 from p2pnet.features.governance.service_file import public_key_of
 from p2pnet.records.charter import LAPSE_MS, Changes, release_shown
-from p2pnet.records.charter_actions import Governed, Stage
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)

@@ -16,13 +16,13 @@ from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.inspection.dht import pinned, publish
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import NotFoundError, UsageError
-from p2pnet.features.governance.list_store import Lists
+from p2pnet.features.governance import charter_actions
+from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
 from p2pnet.features.governance.lists import find, find_all
 from p2pnet.features.governance.releases import check_proposed
 from p2pnet.records import charter as charters
-from p2pnet.records import charter_actions
 from p2pnet.records.charter import Changes
-from p2pnet.records.charter_actions import SHORT, Governed, Stage
+from p2pnet.records.list_store import Lists
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import open_any, version_id
 from p2pnet.records.service import Service, missing
@@ -205,7 +205,7 @@ async def begin(
 ) -> dict[str, Any]:
     """Proposes a new charter; returns its first list, as a proposal.
 
-    `more`: see `p2pnet.records.charter_actions.begin`.
+    `more`: see `p2pnet.features.governance.charter_actions.begin`.
     """
     signed = charter_actions.begin(name, governors, threshold, founder, wall_ms(), **more)
     lists = Lists()

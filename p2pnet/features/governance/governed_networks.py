@@ -11,13 +11,13 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client.networks import check_owner
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import RemoteError, UsageError
+from p2pnet.features.governance.charter_actions import SHORT
 from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.features.governance.lists import find_all
 from p2pnet.log.governed import Governed, governed, owners_terms, pass_on
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access
-from p2pnet.records.charter_actions import SHORT
+from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import version_id
 from p2pnet.records.service import Service
 from p2pnet.v1 import log_pb2, orchestrator_pb2

@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.list_store import Lists
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of
 from p2pnet.records.service import Service

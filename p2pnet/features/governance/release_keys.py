@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
+from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.charters import standing_list
-from p2pnet.records.charter_actions import Governed
 
 SIGNATURE_FILE = "model.sig"  # in a directory
 _PEM_BYTES_MAX = 4096

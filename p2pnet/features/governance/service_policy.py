@@ -76,7 +76,7 @@ class Scope:
     @property
     def owners(self) -> frozenset[str]:
         """The peer ids of the owners whom the lists name that count
-        (`p2pnet.features.governance.list_store`).
+        (`p2pnet.records.list_store`).
         """
         if self._newest is None:
             return frozenset()

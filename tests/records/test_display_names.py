@@ -7,9 +7,9 @@ from community import START_MS
 from memory_wire import keypair_of
 
 from p2pnet.errors import ForgedError, UsageError
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.records import service
 from p2pnet.records.display_names import choose, list_id
+from p2pnet.records.list_store import Lists
 
 
 def said(lists: Lists, name: str) -> str | None:

@@ -12,10 +12,10 @@ from enum import StrEnum
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.records import charter as charters
 from p2pnet.records import service as services
 from p2pnet.records.charter import NOTHING, Changes
+from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import board_id, has_lapsed, joined, open_any, version_id
 from p2pnet.records.service import Service, check_manifest, missing, objection_terms
 from p2pnet.v1.records_pb2 import Charter, Objection, Origin, ServiceManifest, SignedService

@@ -15,9 +15,9 @@ from p2pnet.base.datadir import finished_files, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
 from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError
-from p2pnet.features.governance.list_store import Lists
 from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
+from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import ranks_by_key
 from p2pnet.records.record import SERVICE, OpenRecord, OwnRecords, open_record
 from p2pnet.records.service import SIGNED_BYTES_MAX, Service, parse_signed

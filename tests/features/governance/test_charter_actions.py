@@ -11,11 +11,11 @@ from community import DAY_MS, START_MS, Person, begun, key_of, meet
 from memory_wire import keypair_of
 
 from p2pnet.errors import ForgedError, MalformedError, NotFoundError, RemoteError, UsageError
-from p2pnet.features.governance.list_store import Lists
+from p2pnet.features.governance.charter_actions import Governed, Stage, begin
 from p2pnet.records import charter as charters
 from p2pnet.records import proposals, service
 from p2pnet.records.charter import Changes
-from p2pnet.records.charter_actions import Governed, Stage, begin
+from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import open_any
 from p2pnet.records.service import Newest, Verdict, open_service
 from p2pnet.v1.records_pb2 import Origin, Release, ServiceManifest, SignedService
