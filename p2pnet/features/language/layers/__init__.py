@@ -1,0 +1,1 @@
+"""Layers of language models in torch: attention with a KV cache, MoE, quantized weights."""
