@@ -26,11 +26,11 @@ import safetensors.numpy
 from safetensors import SafetensorError
 
 from p2pnet.errors import MalformedError, NewerError
-from p2pnet.features.language.kernels.quantization import plain
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT, PART_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span, covers, fold
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array, raw_bytes
+from p2pnet.vnode.quantization import plain
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -16,8 +16,8 @@ from p2pnet.features.language.kernels.codegen import Cpu
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
-from p2pnet.features.language.kernels.quantization import joined, pack, unpack
 from p2pnet.graph.catalogue.sequences import BLOCK
+from p2pnet.vnode.quantization import joined, pack, unpack
 
 FMA = ("+avx", "+fma", "+f16c")
 CPUS = {

@@ -15,10 +15,10 @@ from scale import first
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
+from p2pnet.features.language.layers.kv_cache import Caches
 from p2pnet.features.language.models.architecture import Source, whole_tensors
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.incremental_decoding import looks_around
-from p2pnet.vnode.layers.kv_cache import Caches
 from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -13,9 +13,9 @@ from test_families import MODELS, TOKENS, outputs, saved
 
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.language.inference import quantized_layers
-from p2pnet.features.language.kernels.quantization import KINDS, plain
-from p2pnet.vnode.layers.kv_cache import Caches
+from p2pnet.features.language.layers import quantized
+from p2pnet.features.language.layers.kv_cache import Caches
+from p2pnet.vnode.quantization import KINDS, plain
 from p2pnet.vnode.state import decode_state, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -60,7 +60,7 @@ def test_families_with_every_kind_of_layer(name: str, tmp_path: Path) -> None:
 def test_quantized_weights_take_what_is_reserved(
     weights: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quantized_layers, "_GPU_VALUES", 10_000)  # several chunks, the last short
+    monkeypatch.setattr(quantized, "_GPU_VALUES", 10_000)  # several chunks, the last short
     sizes = {"hidden_size": 128, "intermediate_size": 256, "num_hidden_layers": 1}
     saved(tmp_path, "llama", {**sizes, "tie_word_embeddings": True, "mlp_bias": True})
     check_family(tmp_path, weights)

@@ -23,9 +23,9 @@ from p2pnet.features.language.checkpoints.gguf_config import llama3_scaling
 from p2pnet.features.language.checkpoints.gguf_header import read_header
 from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
-from p2pnet.features.language.kernels.quantization import plain, unpack
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.vnode.quantization import plain, unpack
 from p2pnet.vnode.state import decode_state, weights_of
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja?"

@@ -14,8 +14,8 @@ from test_families import MODELS, TOKENS, outputs, runner, saved
 from p2pnet.errors import MalformedError
 from p2pnet.features.language.inference.graph_capture import Tape, just_do
 from p2pnet.features.language.kernels import launch
+from p2pnet.features.language.layers.kv_cache import Cache, Caches
 from p2pnet.vnode.layers import components
-from p2pnet.vnode.layers.kv_cache import Cache, Caches
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 NODE = "layers.0.self_attn"

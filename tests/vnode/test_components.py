@@ -13,11 +13,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError, ResourceError, SpecError
+from p2pnet.features.language.layers.kv_cache import Caches
 from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES, Shape
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
 from p2pnet.vnode.layers.components import Component, draw_seed, init_seed
-from p2pnet.vnode.layers.kv_cache import Caches
 from p2pnet.vnode.layers.modules import MODULES
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale, gradient_squares
 from p2pnet.vnode.training.step_events import Metrics

@@ -10,13 +10,13 @@ from small_network import plain_output, small_graph
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
+from p2pnet.features.language.layers.kv_cache import Cache
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.batch_runner import Answer, No, Turn, do_continue, do_run
 from p2pnet.vnode.inference.batching import Choice, Part, Session, largest
-from p2pnet.vnode.layers.kv_cache import Cache
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 
@@ -146,8 +146,8 @@ def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
 @pytest.mark.parametrize("room", [64, 4])
 def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each gets what it would get alone, and none keeps the memory of others that are gone."""
-    monkeypatch.setattr("p2pnet.vnode.layers.kv_cache.BLOCK", room)
-    monkeypatch.setattr("p2pnet.vnode.layers.kv_cache._SOON", 1)
+    monkeypatch.setattr("p2pnet.features.language.layers.kv_cache.BLOCK", room)
+    monkeypatch.setattr("p2pnet.features.language.layers.kv_cache._SOON", 1)
     hosted, stage = hosted_all(language_graph())
     texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
     sessions, at = [Session() for _ in texts], [0] * len(texts)

@@ -13,13 +13,13 @@ from test_components import SAMPLE, SAMPLES, a_component
 from torch import Tensor
 
 from p2pnet.errors import MalformedError, ResourceError
+from p2pnet.features.language.layers.kv_cache import Caches
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.layers import attention
 from p2pnet.vnode.layers.components import Component
-from p2pnet.vnode.layers.kv_cache import Caches
 
 
 def check_same(run: Callable[[str], Sequence[Tensor]]) -> None:

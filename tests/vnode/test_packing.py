@@ -8,9 +8,12 @@ import pytest
 import torch
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.language.inference import quantized_kernel_layers
 from p2pnet.features.language.kernels import codegen
-from p2pnet.features.language.kernels.quantization import (
+from p2pnet.features.language.layers import quantized_kernels
+from p2pnet.graph.spec import load_spec
+from p2pnet.vnode.layers import components
+from p2pnet.vnode.layers.components import Component
+from p2pnet.vnode.quantization import (
     INT4,
     KINDS,
     can_pack,
@@ -19,9 +22,6 @@ from p2pnet.features.language.kernels.quantization import (
     plain,
     unpack,
 )
-from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.layers import components
-from p2pnet.vnode.layers.components import Component
 from p2pnet.vnode.state import encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -125,11 +125,11 @@ def test_layers_with_the_same_input_become_one(
 
 def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wide layer's inner outputs do not: that takes twice as long."""
-    monkeypatch.setattr(quantized_kernel_layers, "_VOCABULARY", 64)
+    monkeypatch.setattr(quantized_kernels, "_VOCABULARY", 64)
     parts, x = pack(MATRIX, INT4), torch.randn(5, 96)
     wanted = x @ torch.from_numpy(unpack(parts)).T
     for scores in (True, False):
-        found = quantized_kernel_layers.PackedLinear(parts, None, scores=scores)(x)
+        found = quantized_kernels.PackedLinear(parts, None, scores=scores)(x)
         assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores
 
 
@@ -137,5 +137,5 @@ def test_who_cannot_run_the_kernels_is_told(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(codegen, "this_cpu", Mock(side_effect=PermissionError("SELinux")))
-    assert not quantized_kernel_layers.has_kernels.__wrapped__()
+    assert not quantized_kernels.has_kernels.__wrapped__()
     assert "many times slower: install it, or allow that (SELinux)" in caplog.text

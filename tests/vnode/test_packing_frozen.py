@@ -18,11 +18,11 @@ from torch import nn
 from p2pnet.client.from_torch.models import spec_of, states_of
 from p2pnet.client.network import fetch_weights
 from p2pnet.errors import SpecError
-from p2pnet.features.language.kernels.quantization import pack, unpack
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
+from p2pnet.vnode.quantization import pack, unpack
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

@@ -23,7 +23,6 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization
 from p2pnet.features.language.checkpoints.checkpoint import CONFIG, FILES, Checkpoint, parse_object
-from p2pnet.features.language.kernels.quantization import can_pack, pack
 from p2pnet.features.language.models.architecture import Design, Source, whole_tensors
 from p2pnet.features.language.models.families import design, trained_in_part
 from p2pnet.features.language.text.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
@@ -32,6 +31,7 @@ from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.quantization import can_pack, pack
 from p2pnet.vnode.state import PARAM, encode_state
 
 logger = logging.getLogger(__name__)

@@ -114,7 +114,7 @@ def do_continue(
     has_time: Callable[[], bool] = lambda: True,
 ) -> list[Result]:
     """Like `do_run`, for sessions. Answers go on while all of them can, and it `has_time`."""
-    from p2pnet.vnode.layers.kv_cache import Caches
+    from p2pnet.features.language.layers.kv_cache import Caches
 
     each = [turn.session.caches or hosted.do_cache(stage.nodes) for turn in turns]
     for turn, caches in zip(turns, each, strict=True):

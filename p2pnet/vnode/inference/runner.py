@@ -25,9 +25,9 @@ from p2pnet.vnode.state import to_array, to_tensor
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from p2pnet.features.language.layers.kv_cache import Cache, Caches
     from p2pnet.graph.compiled import GraphPart
     from p2pnet.vnode.layers.components import Component
-    from p2pnet.vnode.layers.kv_cache import Cache, Caches
 
 _Sources = Mapping[str, Sequence[str]]
 _STAGES_KEPT = 64

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.vnode.layers.kv_cache import Caches, causal, product
+from p2pnet.features.language.layers.kv_cache import Caches, causal, product
 from p2pnet.vnode.layers.lora import Joinable, Pair, adapted, pairs
 
 _FAR = 128  # tokens, from which all distances are alike

@@ -24,8 +24,9 @@ from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
 from p2pnet.features.language.inference.graph_capture import Do
-from p2pnet.features.language.inference.quantized_kernel_layers import PackedEmbedding, has_kernels
-from p2pnet.features.language.inference.quantized_layers import QuantizedEmbedding
+from p2pnet.features.language.layers.kv_cache import Cache, Caches
+from p2pnet.features.language.layers.quantized import QuantizedEmbedding
+from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, has_kernels
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, find_component
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -34,7 +35,6 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers
 from p2pnet.vnode.layers.frozen_weights import filled, unfilled
-from p2pnet.vnode.layers.kv_cache import Cache, Caches
 from p2pnet.vnode.layers.modules import MODULES, Embedding, Inputs, LocalHead, form_of
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale

@@ -11,12 +11,12 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
-from p2pnet.features.language.inference.quantized_kernel_layers import PackedEmbedding, PackedLinear
-from p2pnet.features.language.inference.quantized_layers import QuantizedEmbedding, QuantizedLinear
-from p2pnet.features.language.kernels.quantization import parts_of, unpack
+from p2pnet.features.language.layers.quantized import QuantizedEmbedding, QuantizedLinear
+from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, PackedLinear
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.lora import Joinable
 from p2pnet.vnode.layers.modules import Embedding
+from p2pnet.vnode.quantization import parts_of, unpack
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
 

@@ -13,6 +13,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError
+from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD, LOSSES, TIED, find_component
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -24,7 +26,6 @@ from p2pnet.vnode.layers.attention import (
     RotaryAttention,
     ScaledDotProductAttention,
 )
-from p2pnet.vnode.layers.feedforward import Experts, GatedMLP, Router
 from p2pnet.vnode.layers.functions import (
     Compare,
     Constant,
@@ -36,7 +37,6 @@ from p2pnet.vnode.layers.functions import (
 )
 from p2pnet.vnode.layers.lora import Adapter, Linear
 from p2pnet.vnode.layers.recurrent import GRU, LSTM, GatedDeltaNet
-from p2pnet.vnode.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.vnode.state import Expected
 
 

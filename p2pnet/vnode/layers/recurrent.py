@@ -1,8 +1,8 @@
 """Layers that read a sequence token by token: torch's LSTM and GRU, and gated delta networks.
 
 Batch first, they give their output for each token, and their states stay inside. A session (see
-`p2pnet.vnode.layers.kv_cache`) keeps those of an LSTM or a GRU after every token, as it can go back
-to any; a GatedDeltaNet's are too large for that.
+`p2pnet.features.language.layers.kv_cache`) keeps those of an LSTM or a GRU after every token, as it
+can go back to any; a GatedDeltaNet's are too large for that.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.features.language.layers.kv_cache import Cache, Caches
 from p2pnet.graph.catalogue.sequences import DELTA_LEAST, DELTA_TOKENS
-from p2pnet.vnode.layers.kv_cache import Cache, Caches
 from p2pnet.vnode.layers.lora import adapted, pairs
 
 State = tuple[Tensor, Tensor]  # hidden and cell, [layers, samples, values]; a GRU has one twice

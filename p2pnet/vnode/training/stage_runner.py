@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 
 from p2pnet.errors import LocalError, MalformedError, UsageError
-from p2pnet.features.language.kernels.quantization import plain
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Span
@@ -24,6 +23,7 @@ from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received, finite
+from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, Run
 from p2pnet.vnode.state import Held, decode_state, encode_state, flat, to_array, to_tensor
 from p2pnet.vnode.training.all_reduce import rounded

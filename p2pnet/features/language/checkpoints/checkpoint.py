@@ -68,7 +68,7 @@ class Checkpoint(Protocol):
         """How a matrix is kept that could be `kind`, in a network with `weights`."""
 
     def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
-        """What `read` gives, as `p2pnet.features.language.kernels.quantization` has it, if the file
+        """What `read` gives, as `p2pnet.vnode.quantization` has it, if the file
         has it just so.
         """
 

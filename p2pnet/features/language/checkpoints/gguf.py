@@ -26,7 +26,7 @@ from p2pnet.features.language.models.architecture import Source
 Array = np.ndarray[Any, np.dtype[Any]]
 
 _WHOLE = ("F32", "F16")
-# By GGUF's names of types, those that `p2pnet.features.language.kernels.quantization` has in as
+# By GGUF's names of types, those that `p2pnet.vnode.quantization` has in as
 # many bits.
 _FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
 _GROUP = 32

@@ -19,7 +19,7 @@ from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
     from p2pnet.features.language.kernels.launch import Plan
-    from p2pnet.vnode.layers.kv_cache import Caches
+    from p2pnet.features.language.layers.kv_cache import Caches
 
 Call = Callable[..., Array]  # of arrays, and of `caches` if it has some
 Step = Callable[[], object]

@@ -15,20 +15,20 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.features.language.inference.graph_capture import Call, Do, just_do
-from p2pnet.features.language.inference.quantized_kernel_layers import PackedEmbedding, PackedLinear
 from p2pnet.features.language.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.launch import Plan, floats
 from p2pnet.features.language.kernels.matmul import PlainProduct
+from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.features.language.layers.kv_cache import Cache, Caches
+from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, PackedLinear
+from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
-from p2pnet.vnode.layers.feedforward import Experts, GatedMLP, Router
-from p2pnet.vnode.layers.kv_cache import Cache, Caches
 from p2pnet.vnode.layers.lora import Joinable
 from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
 from p2pnet.vnode.layers.recurrent import GatedDeltaNet
-from p2pnet.vnode.layers.shared_kv import KVProjection, SharedKVAttention
 
 # Computes a component of its inputs and caches; None: these are for its module. What it calls
 # depends on nothing but their forms.

@@ -33,8 +33,8 @@ from p2pnet.features.language.kernels.codegen import (
 )
 from p2pnet.features.language.kernels.elementwise import ROUNDING, SHARDS
 from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats, with_columns
-from p2pnet.features.language.kernels.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 
 _BITS = {BFLOAT16: 16, INT8: 8, INT4: 4}
 _TOGETHER = 96  # rows that pass a tile while the processor's cache has it; whole blocks

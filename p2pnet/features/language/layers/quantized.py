@@ -14,8 +14,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.features.language.kernels.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
 
 # Weights that are float32 at a time: what a CPU's cache holds; on a GPU, few enough launches.
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 22

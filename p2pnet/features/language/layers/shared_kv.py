@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.features.language.layers.kv_cache import Caches, causal
 from p2pnet.vnode.layers.attention import Rope, rotated
-from p2pnet.vnode.layers.kv_cache import Caches, causal
 from p2pnet.vnode.layers.lora import Joinable, adapted, pairs
 
 

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.features.language.inference.graph_capture import Call
-from p2pnet.features.language.kernels.quantization import unpack
 from p2pnet.hops.tensors import Array
+from p2pnet.vnode.quantization import unpack
 
 logger = logging.getLogger(__name__)
 
