@@ -73,7 +73,7 @@ def _fold(sums: MutableMapping[Span, T], span: Span, plus: Callable[[T, T], T]) 
 
 
 @dataclass(frozen=True)  # no slots: the cached property lives in __dict__
-class Lineup:
+class ReplicaAssignment:
     """Which copy of each VNode computes which lane.
 
     Attributes:
@@ -166,15 +166,15 @@ class Lineup:
         """The VNodes of which a host computes a lane."""
         return tuple(vnode for vnode in self.copies if self.host(vnode, shard) == host)
 
-    def without(self, host: str, from_step: int) -> Lineup:
+    def without(self, host: str, from_step: int) -> ReplicaAssignment:
         """The lineup after a host has failed."""
         return self._moved(replace(self, gone=(*self.gone, host)), from_step)
 
-    def with_rows(self, rows: tuple[int, ...], from_step: int) -> Lineup:
+    def with_rows(self, rows: tuple[int, ...], from_step: int) -> ReplicaAssignment:
         """The lineup with other copies for some lanes."""
         return self._moved(replace(self, rows=rows), from_step)
 
-    def repeated(self, from_step: int) -> Lineup | None:
+    def repeated(self, from_step: int) -> ReplicaAssignment | None:
         """The lineup in which other copies compute every lane of a step; None if there is none."""
         most = max(map(len, self.copies.values()), default=1)
         for turn in range(1, most):
@@ -188,11 +188,11 @@ class Lineup:
                 return after
         return None
 
-    def keeping(self, from_step: int) -> Lineup:
+    def keeping(self, from_step: int) -> ReplicaAssignment:
         """The lineup in which the same hosts compute a step again, and keep its tensors."""
         return replace(self._anew(from_step), keeps=True)
 
-    def _anew(self, from_step: int) -> Lineup:
+    def _anew(self, from_step: int) -> ReplicaAssignment:
         number = self.number + 1
         return replace(
             self,
@@ -202,7 +202,7 @@ class Lineup:
             repeats=self.repeats + 1,
         )
 
-    def _moved(self, after: Lineup, from_step: int) -> Lineup:
+    def _moved(self, after: ReplicaAssignment, from_step: int) -> ReplicaAssignment:
         number = self.number + 1
         attempts = tuple(
             number
@@ -224,7 +224,7 @@ class Lineup:
             keeps=self.keeps,
         )
 
-    def after(self, moved: pnode_pb2.LanesMoved) -> Lineup:
+    def after(self, moved: pnode_pb2.LanesMoved) -> ReplicaAssignment:
         """The lineup with those changes since the claim; raises MalformedError."""
         if not len(moved.attempts) == len(moved.rows) == self.shards:
             raise MalformedError(f"{len(moved.attempts)} lanes were moved, of {self.shards}")

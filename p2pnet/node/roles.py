@@ -12,7 +12,7 @@ from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.server import Method
 from p2pnet.node.bandwidth_probe import LineService
 from p2pnet.node.event_bus import Tracing
-from p2pnet.orchestrator.leader_takeover import sightings_of
+from p2pnet.orchestrator.leader_takeover import known_networks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
@@ -52,7 +52,7 @@ class Roles:
         self.orchestrator = Orchestrator(
             peers,
             config.state_url,
-            sightings=lambda: sightings_of(self.log_replica, self.host),
+            sightings=lambda: known_networks(self.log_replica, self.host),
             serves=scope.serves,
             records=None if config.client else directory / "hosts",
         )

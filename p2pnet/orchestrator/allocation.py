@@ -1,6 +1,6 @@
 """Allocates VNodes to hosts under a claim. Pure.
 
-A part of `Conductor`. Every host of a VNode must agree; a host that would only be a standby
+A part of `Controller`. Every host of a VNode must agree; a host that would only be a standby
 may refuse or fail, and is left out.
 """
 
@@ -17,7 +17,7 @@ from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.hops.refusals import BUSY, STATE_LOST
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, by_host, locations
+from p2pnet.orchestrator.controller_state import ControllerState, by_host, locations
 from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
 
@@ -93,7 +93,7 @@ def check_accepted(
         raise RefusedError("the host signed other allocations than requested")
 
 
-class PendingPlacement:
+class PendingAllocation:
     """A new placement, from its choice until every host has answered.
 
     Attributes:
@@ -103,7 +103,7 @@ class PendingPlacement:
         why_not: why it has failed; "" if it has not.
     """
 
-    def __init__(self, network: ConductorState) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self.copies: Copies = {}
         self.without: dict[str, None] = {}
         self.terms = network.history.terms
@@ -154,7 +154,7 @@ class PendingPlacement:
         )
         self._asked = dict.fromkeys(requests)
         network.out += [
-            m.AskHost(host, request, ALLOCATE_TIMEOUT_S) for host, request in requests.items()
+            m.CallHost(host, request, ALLOCATE_TIMEOUT_S) for host, request in requests.items()
         ]
 
     def awaits(self, host: str, term: int) -> bool:
@@ -205,14 +205,14 @@ class PendingPlacement:
     def settle(self) -> None:
         """All have agreed: this becomes the present placement."""
         network = self._network
-        network.hosts.lost(network.hosts_now, self.hosts)
+        network.hosts.lost(network.current_hosts, self.hosts)
         network.placed(self.copies)
         acceptances, log_replicas = tuple(self._acceptances), network.history.log_replicas
         network.out.append(m.Publish(network.term, acceptances, log_replicas))
 
     def fail(self) -> None:
         """The placement failed. Hosts that agreed must release their VNodes."""
-        self._network.hosts.lost(self.hosts, self._network.hosts_now)
+        self._network.hosts.lost(self.hosts, self._network.current_hosts)
 
     def _answered(self, host: str) -> bool:
         del self._asked[host]

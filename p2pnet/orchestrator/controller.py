@@ -23,15 +23,15 @@ from collections.abc import Mapping
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
-from p2pnet.features.diloco.verified_rounds import CheckedRounds
-from p2pnet.features.verification.verifier import Checks
+from p2pnet.features.diloco.verified_rounds import RoundVerification
+from p2pnet.features.verification.verifier import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
 from p2pnet.log.history import History, open_charter
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, Phase
-from p2pnet.orchestrator.heartbeats import LOOK_INTO_THE_LOG, Heartbeats
+from p2pnet.orchestrator.controller_state import ControllerState, Phase
+from p2pnet.orchestrator.heartbeats import CLAIM_CONFLICTS, Heartbeats
 from p2pnet.orchestrator.leader_takeover import closed_by_owner
 from p2pnet.orchestrator.log_access import Entry, LogAccess
 from p2pnet.orchestrator.migrations import Moves
@@ -44,7 +44,7 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 IMPROVE_S = 30.0
 
 
-class Conductor:
+class Controller:
     """One network under this node's claim.
 
     Args:
@@ -66,9 +66,9 @@ class Conductor:
         *,
         states: Mapping[str, common_pb2.BlobRef] | None = None,
         step: int = 0,
-        checks: Checks | CheckedRounds | None = None,
+        checks: StepVerification | RoundVerification | None = None,
     ) -> None:
-        network = ConductorState(
+        network = ControllerState(
             key,
             history,
             manifest,
@@ -76,7 +76,7 @@ class Conductor:
             graph,
             dict(states or {}),
             trouble=lambda reason, host: self._recovery.trouble(reason, host),
-            log_is_free=self._write,
+            flush_log=self._write,
             submitted_step=step,
         )
         self.network = network
@@ -119,7 +119,7 @@ class Conductor:
         self._training.check()
         if network.ready:
             assert sorted(network.placement) == sorted(network.graph.vnodes())
-            for hosts in network.lineup.copies.values():
+            for hosts in network.assignment.copies.values():
                 assert len(hosts) == len({*hosts})
         if network.phase is Phase.ALLOCATING:
             assert self._recovery.pending.pending
@@ -137,7 +137,7 @@ class Conductor:
 
     def needs(self, peer_id: str) -> bool:
         """Whether a peer hosts or follows a VNode, will do so, or is a log keeper."""
-        hosts = (*self.network.hosts_now, *self._recovery.pending.hosts)
+        hosts = (*self.network.current_hosts, *self._recovery.pending.hosts)
         return peer_id in hosts or peer_id in self.network.history.log_replicas
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
@@ -179,7 +179,7 @@ class Conductor:
                 self._log.read()
             case m.LogRead():
                 self._log_read(event)
-            case m.LogSilent():
+            case m.LogReadFailed():
                 self._log_silent(event.reason)
             case m.Appended():
                 self._appended(event.entry)
@@ -189,14 +189,14 @@ class Conductor:
                 self._recovery.planned(event)
                 if event.purpose is not m.Purpose.PLACE and self._moves.planned(event):
                     self._serve_requests()
-            case m.HostAnswered() | m.HostFailed():
+            case m.HostReplied() | m.HostFailed():
                 self._host_replied(event)
             case m.MemberGone():
                 self.network.hosts.gone(event.peer_id)
                 why = f"peer {short(event.peer_id)} {event.why}"
                 self._recovery.member_gone(event.peer_id, why)
                 self._moves.replace_log_replicas(patient=True)
-            case m.MemberCame():
+            case m.MemberJoined():
                 self.network.hosts.came(event.peer_id, event.member)
                 self._holder_back |= self.network.is_holder(event.peer_id)
                 self._recovery.member_came(event.peer_id)
@@ -208,7 +208,7 @@ class Conductor:
             case _:
                 self._training.handle(event)
 
-    def _host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+    def _host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         network, host = self.network, event.asked.host
         failed = event if isinstance(event, m.HostFailed) else None
         match event.asked.request:
@@ -231,14 +231,14 @@ class Conductor:
 
     def _look_for_claims(self, failed: m.HostFailed | None) -> None:
         """Reads the log if a host knows another claim than ours."""
-        if failed is not None and failed.code in LOOK_INTO_THE_LOG:
+        if failed is not None and failed.code in CLAIM_CONFLICTS:
             self._log.read()
 
     def _refuse(self, event: m.Event) -> None:
         """Refuses requests that arrive after the end."""
         code = STALE_TERM if self.network.history.closing is None else CLOSED
         match event:
-            case m.FeederCame():
+            case m.FeederConnected():
                 self.network.out.append(m.Tell(event.feeder, refused(code, self.network.detail)))
             case m.Request():
                 self.network.answer(event.ask, code, self.network.detail)
@@ -269,10 +269,10 @@ class Conductor:
         """All hosts have agreed."""
         network = self.network
         self._improve_at = network.now + IMPROVE_S
-        self._moves.begin_epoch()
-        self._heartbeats.begin_epoch()
+        self._moves.begin_term()
+        self._heartbeats.begin_term()
         network.note("placed", epoch=network.term, placement=dict(network.placement))
-        self._training.begin_epoch()
+        self._training.begin_term()
         if self._recovery.pending.terms != network.history.terms:  # they came in the meantime
             self._training.terms_changed()
         for host in self._recovery.pending.without:
@@ -360,9 +360,9 @@ class Conductor:
     def _end_refused_training(self) -> None:
         """Ends training on data that a charter now forbids; the log takes none of its steps."""
         network = self.network
-        if why := network.why_data_is_refused:
-            network.tell_feeder(refused(BAD_REQUEST, why))
-            if network.feeder.here or self._training.undecided_work:
+        if why := network.dataset_refusal:
+            network.send_to_feeder(refused(BAD_REQUEST, why))
+            if network.feeder.here or self._training.has_uncommitted_work:
                 self._recovery.trouble("its charter lists other datasets now")
 
     def _not_appended(self, reason: str) -> None:
@@ -412,7 +412,7 @@ class Conductor:
 
     def _requested(self, event: m.Request) -> None:
         self._requests.add(event)
-        if isinstance(event, m.CancelAsked | m.StatementAsked):
+        if isinstance(event, m.CancelRequested | m.StatementRequested):
             self._write()
         elif self.network.ready:
             self._serve_requests()
@@ -431,7 +431,7 @@ class Conductor:
             self._moves.empty(leaving)
         if requests.resigns and not leaving and not self._moves.busy:
             self._training.last_snapshot()
-            if requests.resigns and not self._training.undecided_work:
+            if requests.resigns and not self._training.has_uncommitted_work:
                 self._resign()
 
     def _resign(self) -> None:
@@ -459,6 +459,6 @@ class Conductor:
         self._requests.refuse_all(code, reason)
         if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
             term = network.history.term if code == CLOSED else network.term
-            network.out += [network.release(host, term) for host in network.hosts_now]
+            network.out += [network.release(host, term) for host in network.current_hosts]
         network.note("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
         network.out.append(m.Over(code, reason, orchestrator))

@@ -1,4 +1,4 @@
-"""Events and effects of `Conductor`, the core that orchestrates one network.
+"""Events and effects of `Controller`, the core that orchestrates one network.
 
 A shell or the simulator carries the effects out. Every effect that asks for something is
 answered by exactly one of the events that its docstring names; an answer that is late, or
@@ -50,7 +50,7 @@ class LogRead:
 
 
 @dataclass(frozen=True, slots=True)
-class LogSilent:
+class LogReadFailed:
     """The log could not be read."""
 
     reason: str
@@ -85,10 +85,10 @@ class Planned:
 
 
 @dataclass(frozen=True, slots=True)
-class HostAnswered:
+class HostReplied:
     """A host has done what it was asked for. `reply` is the reply to that request."""
 
-    asked: AskHost
+    asked: CallHost
     reply: Any
 
 
@@ -96,7 +96,7 @@ class HostAnswered:
 class HostFailed:
     """A host has not done what it was asked for. `code`: a RefusalCode; 0: no answer."""
 
-    asked: AskHost
+    asked: CallHost
     reason: str
     code: int = 0
 
@@ -119,7 +119,7 @@ class MemberGone:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberCame:
+class MemberJoined:
     """A member has joined or returned; `member`: what is known of it."""
 
     peer_id: str
@@ -127,7 +127,7 @@ class MemberCame:
 
 
 @dataclass(frozen=True, slots=True)
-class FeederCame:
+class FeederConnected:
     """A feeder has connected. `feeder`: a number for this stream.
 
     `peer_id` is that of its program, `allowed` the one by which it may train the network.
@@ -140,21 +140,21 @@ class FeederCame:
 
 
 @dataclass(frozen=True, slots=True)
-class FeederLeft:
+class FeederDisconnected:
     """A feeder's stream is closed."""
 
     feeder: int
 
 
 @dataclass(frozen=True, slots=True)
-class JobWaits:
+class JobBlocked:
     """Why this node cannot feed the network's job now; "": it can again."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class FeederSays:
+class FeederCommand:
     """What a feeder tells after it has begun."""
 
     feeder: int
@@ -174,7 +174,7 @@ class SnapshotRequested(Request):
 
 
 @dataclass(frozen=True, slots=True)
-class HostLeaves(Request):
+class HostLeaving(Request):
     """A host is about to leave: answer once it hosts nothing any more."""
 
     peer_id: str
@@ -186,14 +186,14 @@ class Resign(Request):
 
 
 @dataclass(frozen=True, slots=True)
-class CancelAsked(Request):
+class CancelRequested(Request):
     """The owner ends the network."""
 
     cancellation: common_pb2.Signed
 
 
 @dataclass(frozen=True, slots=True)
-class StatementAsked(Request):
+class StatementRequested(Request):
     """A user's signed statement is to be in the log.
 
     `what`: "access" for the owner's new terms for users, "job" for a job that begins or ends.
@@ -206,9 +206,9 @@ class StatementAsked(Request):
 
 
 Event = (
-    Begin | LogRead | LogSilent | Appended | NotAppended | Planned | HostAnswered | HostFailed
-    | ReportArrived | MemberGone | MemberCame | FeederCame | FeederLeft | FeederSays | Request
-    | JobWaits
+    Begin | LogRead | LogReadFailed | Appended | NotAppended | Planned | HostReplied | HostFailed
+    | ReportArrived | MemberGone | MemberJoined | FeederConnected | FeederDisconnected | FeederCommand | Request
+    | JobBlocked
     | Tick
 )  # fmt: skip
 
@@ -218,7 +218,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read the log from a slot on: `LogRead` or `LogSilent`. One at a time."""
+    """Read the log from a slot on: `LogRead` or `LogReadFailed`. One at a time."""
 
     from_slot: int
 
@@ -250,8 +250,8 @@ class MakePlan:
 
 
 @dataclass(frozen=True, slots=True)
-class AskHost:
-    """Call a host, with the method that has this request: `HostAnswered` or `HostFailed`."""
+class CallHost:
+    """Call a host, with the method that has this request: `HostReplied` or `HostFailed`."""
 
     host: str
     request: Any
@@ -268,7 +268,7 @@ class Publish:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepJournal:
+class StoreJournal:
     """Give these peers, or the network's store, what hosts have signed about committed steps."""
 
     holders: tuple[str, ...]
@@ -313,5 +313,5 @@ class Over:
 
 
 Effect = (
-    ReadLog | Append | MakePlan | AskHost | Publish | KeepJournal | Tell | Answer | Note | Over
+    ReadLog | Append | MakePlan | CallHost | Publish | StoreJournal | Tell | Answer | Note | Over
 )  # fmt: skip

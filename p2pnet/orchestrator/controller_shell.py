@@ -1,4 +1,4 @@
-"""The shell of `Conductor`: makes its plans, calls hosts, and keeps its records in the DHT."""
+"""The shell of `Controller`: makes its plans, calls hosts, and keeps its records in the DHT."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import DRAINING, FAILED, raise_refusal
 from p2pnet.log.network_log import Log
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import Conductor
+from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.placement.planner import Planning, host_view, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
@@ -194,7 +194,7 @@ JOURNAL_TIMEOUT_S = 20.0
 OUR_ERROR = "an error of this orchestrator: see its log"
 
 
-async def ask_host(swarm: Peers, asked: m.AskHost) -> m.HostAnswered | m.HostFailed:
+async def call_host(swarm: Peers, asked: m.CallHost) -> m.HostReplied | m.HostFailed:
     """Makes a call to a host."""
     try:
         reply: Any = await swarm.call(asked.host, asked.request, timeout_s=asked.timeout_s)
@@ -203,13 +203,13 @@ async def ask_host(swarm: Peers, asked: m.AskHost) -> m.HostAnswered | m.HostFai
     if reply.HasField("refusal"):
         code = reply.refusal.code or FAILED
         return m.HostFailed(asked, reply.refusal.detail, code)
-    return m.HostAnswered(asked, reply)
+    return m.HostReplied(asked, reply)
 
 
-OnOver = Callable[["ConductedNetwork", m.Over], None]
+OnOver = Callable[["ControllerShell", m.Over], None]
 
 
-class ConductedNetwork:
+class ControllerShell:
     """One network under this node's claim. Lives on the gRPC thread.
 
     `on_over` is called once, when this node has finished with the network.
@@ -218,7 +218,7 @@ class ConductedNetwork:
     def __init__(
         self,
         swarm: Peers,
-        core: Conductor,
+        core: Controller,
         log: Log,
         publisher: Publisher,
         planner: Planner,
@@ -240,7 +240,7 @@ class ConductedNetwork:
         self._tasks = TaskSet(f"network {core.network.graph.name}")
 
     @property
-    def state(self) -> ConductorState:
+    def state(self) -> ControllerState:
         """The network's state; read-only."""
         return self.core.network
 
@@ -271,13 +271,13 @@ class ConductedNetwork:
         number = next(self._feeder_numbers)
         queue: asyncio.Queue[orchestrator_pb2.TrainEvent] = asyncio.Queue()
         self._feeders[number] = queue
-        self.feed(m.FeederCame(number, peer_id, allowed, begin))
+        self.feed(m.FeederConnected(number, peer_id, allowed, begin))
         return number, queue
 
     def feeder_left(self, number: int) -> None:
         """Unregisters a feeder whose stream is closed."""
         del self._feeders[number]
-        self.feed(m.FeederLeft(number))
+        self.feed(m.FeederDisconnected(number))
 
     async def stop(self) -> None:
         """Stops all background work and lets the records expire."""
@@ -291,16 +291,16 @@ class ConductedNetwork:
     def _carry_out(self, effect: m.Effect) -> None:
         match effect:
             case m.ReadLog():
-                self._spawn(self._read(effect), m.LogSilent(OUR_ERROR))
+                self._spawn(self._read(effect), m.LogReadFailed(OUR_ERROR))
             case m.Append():
                 self._spawn(self._append(effect), m.NotAppended(OUR_ERROR))
             case m.MakePlan():
                 self._spawn(self._planner.plan(effect), m.Planned(effect.purpose, None, OUR_ERROR))
-            case m.AskHost():
-                self._spawn(ask_host(self._swarm, effect), m.HostFailed(effect, OUR_ERROR))
+            case m.CallHost():
+                self._spawn(call_host(self._swarm, effect), m.HostFailed(effect, OUR_ERROR))
             case m.Publish():
                 self._tasks.spawn(self._publish(effect))
-            case m.KeepJournal():
+            case m.StoreJournal():
                 self._tasks.spawn(self._keep_journal(effect))
             case m.Tell():
                 if (queue := self._feeders.get(effect.feeder)) is not None:
@@ -337,7 +337,7 @@ class ConductedNetwork:
         try:
             return m.LogRead(tuple(await self._log.read(effect.from_slot)))
         except P2PNetError as error:
-            return m.LogSilent(str(error))
+            return m.LogReadFailed(str(error))
 
     async def _append(self, effect: m.Append) -> m.Event:
         try:
@@ -354,7 +354,7 @@ class ConductedNetwork:
         finally:
             self.settled.set()  # its submitter may look up its VNodes at once
 
-    async def _keep_journal(self, effect: m.KeepJournal) -> None:
+    async def _keep_journal(self, effect: m.StoreJournal) -> None:
         """Stores it, as far as that works: an audit finds more with it."""
         if url := self.state.charter.state_url:
             with suppress(P2PNetError):

@@ -8,7 +8,7 @@ from enum import Enum, auto
 
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, Lineup
+from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
 from p2pnet.log.entries import condemned, open_access
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
@@ -44,7 +44,7 @@ class Phase(Enum):
 
 
 @dataclass(slots=True)
-class ConductorState:
+class ControllerState:
     """One network, as its orchestrator knows it.
 
     Only `Recovery` sets how far it is (`phase`, `epoch`, `hindered`, `why`), only `Commits` sets
@@ -73,7 +73,7 @@ class ConductorState:
     graph: CompiledGraph
     submitted: Mapping[str, common_pb2.BlobRef]
     trouble: Callable[[str, str], None]
-    log_is_free: Callable[[], None]
+    flush_log: Callable[[], None]
     submitted_step: int = 0
     phase: Phase = Phase.READING
     term: int = 0
@@ -81,7 +81,7 @@ class ConductorState:
     hindered: bool = False
     why: str = ""
     uncommitted: str = ""
-    lineup: Lineup = field(default_factory=lambda: Lineup(1, {}))
+    assignment: ReplicaAssignment = field(default_factory=lambda: ReplicaAssignment(1, {}))
     lost: LostStates = field(default_factory=LostStates)
     returns: bool = False
     verdicts: list[log_pb2.Verdict] = field(default_factory=list)
@@ -93,7 +93,7 @@ class ConductorState:
     def __post_init__(self) -> None:
         self.hosts = HostHealth(self.key.peer_id)
 
-    def tell_feeder(self, event: orchestrator_pb2.TrainEvent) -> None:
+    def send_to_feeder(self, event: orchestrator_pb2.TrainEvent) -> None:
         """Sends the feeder an event, if there is one."""
         if self.feeder.stream is not None:
             self.out.append(m.Tell(self.feeder.stream, event))
@@ -222,7 +222,7 @@ class ConductorState:
     @property
     def fingerprint(self) -> str:
         """How its hosts round, as a fingerprint; "" if they do not round alike, or nobody knows."""
-        found = dict.fromkeys(self.hosts.rounding(host) for host in self.hosts_now)
+        found = dict.fromkeys(self.hosts.rounding(host) for host in self.current_hosts)
         return next(iter(found)) if len(found) == 1 else ""
 
     @property
@@ -234,44 +234,46 @@ class ConductorState:
         return open_access(terms, self.network_id, self.charter.owner)[1]
 
     @property
-    def why_data_is_refused(self) -> str:
+    def dataset_refusal(self) -> str:
         """Why its charter forbids the data of the open job, or else of a feeder; "" if not."""
         dataset = "" if self.job is None else self.job.begin.dataset
         return self.access.refuse_data(self.graph.name, dataset)
 
     def locations(self) -> list[pnode_pb2.Location]:
         """The host of every VNode, then those of its other copies."""
-        rows = locations(self.term, self.lineup.left)
+        rows = locations(self.term, self.assignment.left)
         if self.graph.lanes > 1:
             shards = range(self.graph.lanes)
             for row in rows:
-                mine = (shard for shard in shards if self.lineup.host(row.vnode, shard) == row.host)
+                mine = (
+                    shard for shard in shards if self.assignment.host(row.vnode, shard) == row.host
+                )
                 row.lanes.extend(mine)
         return rows
 
     def claimed_locations(self) -> list[pnode_pb2.Location]:
         """The same as of the claim, from which all know who computes what."""
-        return locations(self.term, self.lineup.copies)
+        return locations(self.term, self.assignment.copies)
 
     @property
     def placement(self) -> Mapping[str, str]:
         """VNode -> the host that stands for it."""
-        return self.lineup.placement
+        return self.assignment.placement
 
     @property
-    def hosts_now(self) -> tuple[str, ...]:
+    def current_hosts(self) -> tuple[str, ...]:
         """Every peer that has a copy of a VNode, sorted."""
-        return tuple(by_host(self.lineup.left))
+        return tuple(by_host(self.assignment.left))
 
     @property
     def needed(self) -> tuple[str, ...]:
         """The hosts without which no step can be decided, unless others go on without them."""
-        return self.hosts_now if self.lineup.copied else tuple(self.placement.values())
+        return self.current_hosts if self.assignment.copied else tuple(self.placement.values())
 
     def computes(self, host: str, vnodes: Sequence[str]) -> bool:
         """Whether a host computes VNodes; of those with copies, it may have any."""
-        if self.lineup.copied:
-            return host in self.hosts_now
+        if self.assignment.copied:
+            return host in self.current_hosts
         return all(self.placement.get(vnode) == host for vnode in vnodes)
 
     def may_host(self, copies: Copies) -> bool:
@@ -287,14 +289,14 @@ class ConductorState:
 
     def placed(self, copies: Copies) -> None:
         """These are the hosts from now on."""
-        self.lineup = Lineup(self.graph.lanes, copies)
+        self.assignment = ReplicaAssignment(self.graph.lanes, copies)
 
-    def last_commit_has_lies(self, why: str) -> None:
+    def roll_back_commit(self, why: str) -> None:
         """A condemned host may have lied before the last commit, too: leave that."""
         self.returns = True
         self.trouble(why, "")
 
-    def one_has_lied(self, step: int, suspects: Sequence[str]) -> None:
+    def dispute(self, step: int, suspects: Sequence[str]) -> None:
         """Return to the last commit without the hosts of which one has lied; never this one."""
         for host in suspects:
             if host != self.key.peer_id:
@@ -308,7 +310,7 @@ class ConductorState:
         self.verdicts.append(verdict)
         self.verdicts_changed()
         self.note("condemned", peer=verdict.host, step=verdict.step, epoch=self.term)
-        self.log_is_free()
+        self.flush_log()
 
     def verdicts_changed(self) -> None:
         """Others may have lied, or been pardoned: those get nothing, or again something."""
@@ -316,10 +318,10 @@ class ConductorState:
         step = self.committed_step
         self.hosts.condemned = {host: None for host in until if step < until[host]}
 
-    def release(self, host: str, term: int) -> m.AskHost:
+    def release(self, host: str, term: int) -> m.CallHost:
         """Has a former host drop its VNodes of all epochs up to this one."""
         request = pnode_pb2.DropRequest(network_id=self.network_id, epoch=term)
-        return m.AskHost(host, request, RELEASE_TIMEOUT_S)
+        return m.CallHost(host, request, RELEASE_TIMEOUT_S)
 
     def answer(self, ask: int, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
         """Answers a request, with a refusal if `code` is given."""

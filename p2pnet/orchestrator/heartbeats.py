@@ -1,6 +1,6 @@
 """Heartbeats renew the leases of hosts, and show whether these still run their VNodes. Pure.
 
-A part of `Conductor`. `HostHealth` says how many may be missed.
+A part of `Controller`. `HostHealth` says how many may be missed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from p2pnet.base.keys import short
 from p2pnet.hops.refusals import CLOSED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.hops.traffic import EDGES_MAX
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, by_host
+from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 LEASE_S = 60
@@ -23,7 +23,7 @@ IDLE_AFTER_S = 60.0
 IDLE_HEARTBEAT_S = 5
 # Refusals by a host that knows another claim than ours: the log knows which counts. This is not
 # what a refusal means to callers (`hops.refusals`): a host that is full has the same claim.
-LOOK_INTO_THE_LOG = STALE_TERM, UNKNOWN_TERM, CLOSED
+CLAIM_CONFLICTS = STALE_TERM, UNKNOWN_TERM, CLOSED
 TRAFFIC_S = 10.0  # longer than between two heartbeats
 HOSTS_MAX = 1024
 
@@ -36,7 +36,7 @@ class Heartbeats:
         at: when the next heartbeats are due.
     """
 
-    def __init__(self, network: ConductorState) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self.health: dict[str, pnode_pb2.HostedVNode] = {}
         self._traffic: dict[str, tuple[float, Sequence[pnode_pb2.EdgeTraffic]]] = {}  # by host
         self.at = 0.0
@@ -46,7 +46,7 @@ class Heartbeats:
         self._told: tuple[int, common_pb2.Signed | None] = (0, None)
         self._busy_at = 0.0  # when something last happened
 
-    def begin_epoch(self) -> None:
+    def begin_term(self) -> None:
         """Starts anew, as every host has just agreed."""
         self._told = 0, self._network.history.access
         self._beating.clear()
@@ -64,20 +64,20 @@ class Heartbeats:
         is_idle = network.now >= self._busy_at + IDLE_AFTER_S
         self.at = network.now + (IDLE_HEARTBEAT_S if is_idle else HEARTBEAT_S)
         self._release()
-        for host in network.hosts_now:
+        for host in network.current_hosts:
             if host not in self._beating:
                 self._beat(host, IDLE_HEARTBEAT_S if is_idle else 0)
 
     def tell_changes(self) -> None:
         """Tells all hosts at once who computes what, and who may use it, if that has changed."""
         network = self._network
-        now = network.lineup.number, network.history.access
+        now = network.assignment.number, network.history.access
         if now == self._told:
             return
         self._told = now
-        for host in network.lineup.gone:
+        for host in network.assignment.gone:
             self._beating.pop(host, None)
-        for host in network.hosts_now:
+        for host in network.current_hosts:
             self._beat(host, 0)
 
     def _beat(self, host: str, every_s: int) -> None:
@@ -88,20 +88,20 @@ class Heartbeats:
             epoch=network.term,
             lease_s=LEASE_S,
             every_s=every_s,
-            moved=network.lineup.to_proto() if network.lineup.number else None,
+            moved=network.assignment.to_proto() if network.assignment.number else None,
             access=network.history.access,
         )
-        network.out.append(m.AskHost(host, request, HEARTBEAT_TIMEOUT_S))
+        network.out.append(m.CallHost(host, request, HEARTBEAT_TIMEOUT_S))
 
     def traffic(self, now: float) -> list[pnode_pb2.EdgeTraffic]:
         """How much goes between VNodes, as their hosts have said lately."""
         return [it for at, edges in self._traffic.values() if at + TRAFFIC_S >= now for it in edges]
 
-    def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+    def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """A host has answered a heartbeat, or not."""
         host = event.asked.host
         self._beating.pop(host, None)
-        if isinstance(event, m.HostAnswered):
+        if isinstance(event, m.HostReplied):
             self._answered(host, event.reply)
         elif event.code:  # it no longer accepts our claim
             self._network.hosts.answered(host)
@@ -132,7 +132,7 @@ class Heartbeats:
 
     def _vnodes_of(self, host: str) -> tuple[str, ...]:
         # Which copy of a VNode is the first may have changed since the host was asked.
-        return by_host(self._network.lineup.left).get(host, ())
+        return by_host(self._network.assignment.left).get(host, ())
 
     def _runs_no_longer(self, host: str, vnodes: Sequence[str]) -> None:
         network = self._network

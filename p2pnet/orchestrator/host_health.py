@@ -9,8 +9,8 @@ from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator import controller_events as m
 
 HEARTBEATS_MISSED_MAX = 2
-SHUNNED_S = 15.0  # a failed host gets no VNodes for this long; doubles each time
-SHUNNED_MAX_S = 900.0
+EXCLUSION_S = 15.0  # a failed host gets no VNodes for this long; doubles each time
+EXCLUSION_MAX_S = 900.0
 FAILURES_KEPT = 10_000
 GONE_MAX = 10_000
 RELEASE_TIMEOUT_S = 1.5
@@ -33,7 +33,7 @@ class HostHealth:
         self.condemned: dict[str, None] = {}
         self._me = me
         self._gone: dict[str, None] = {}  # members that left or failed, and have not returned
-        self._shunned: dict[str, float] = {}  # peer -> until when
+        self._excluded_until: dict[str, float] = {}  # peer -> until when
         self._failures: dict[str, int] = {}  # in a row
         self._blamed: dict[str, int] = {}  # reports against a host since the last commit
         self._leaving: dict[str, None] = {}
@@ -87,17 +87,19 @@ class HostHealth:
     def trust(self, peer_id: str) -> None:
         """The peer can get VNodes again."""
         self._leaving.pop(peer_id, None)
-        self._shunned.pop(peer_id, None)
+        self._excluded_until.pop(peer_id, None)
         self._failures.pop(peer_id, None)
 
     def shun(self, peer_id: str, now: float) -> None:
         """Places nothing on the peer for a while, longer after each failure in a row."""
-        self._shunned = {peer: until for peer, until in self._shunned.items() if until > now}
-        if peer_id in self._shunned:
+        self._excluded_until = {
+            peer: until for peer, until in self._excluded_until.items() if until > now
+        }
+        if peer_id in self._excluded_until:
             return  # the same failure, seen from another side
         failures = self._failures.get(peer_id, 0)
         keep_latest(self._failures, peer_id, failures + 1, FAILURES_KEPT)
-        self._shunned[peer_id] = now + min(SHUNNED_S * 2**failures, SHUNNED_MAX_S)
+        self._excluded_until[peer_id] = now + min(EXCLUSION_S * 2**failures, EXCLUSION_MAX_S)
 
     def blame(self, host: str, by: str, now: float) -> None:
         """`by` reports that it cannot reach a host, which others may reach perfectly.
@@ -122,11 +124,11 @@ class HostHealth:
         """Whether the peer may be placed on: neither shunned nor leaving."""
         if peer_id in self._leaving or peer_id in self.condemned:
             return False
-        return self._shunned.get(peer_id, 0.0) <= now
+        return self._excluded_until.get(peer_id, 0.0) <= now
 
     def barred(self, now: float) -> tuple[str, ...]:
         """Peers that may not be placed on, sorted."""
-        shunned = (peer for peer, until in self._shunned.items() if until > now)
+        shunned = (peer for peer, until in self._excluded_until.items() if until > now)
         return tuple(sorted({*shunned, *self.condemned, *self._leaving}))
 
     def answered(self, host: str) -> None:

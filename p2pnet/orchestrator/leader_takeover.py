@@ -21,7 +21,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.log.history import History
-from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
+from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
 from p2pnet.records.keyspace import network_key, peer_position, position
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2
@@ -84,7 +84,7 @@ class Failed:
     network_id: str
 
 
-Event = Known | Forget | Alive | HostAnswered | HostFailed | Failed | Tick
+Event = Known | Forget | Alive | HostReplied | HostFailed | Failed | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class TakeOver:
     reason: str
 
 
-Effect = AskHost | TakeOver  # it asks orchestrators for their lease
+Effect = CallHost | TakeOver  # it asks orchestrators for their lease
 
 
 @dataclass(slots=True)
@@ -113,7 +113,7 @@ class _Watched:
     trying_until: float = 0.0
 
 
-class Succession:
+class LeaderTakeover:
     """Watches all networks that this node could take over. `me`: its peer id."""
 
     def __init__(self, me: str) -> None:
@@ -136,7 +136,7 @@ class Succession:
             case Known():
                 self._network_known(event, now)
                 network_id = event.network_id
-            case HostAnswered() | HostFailed():
+            case HostReplied() | HostFailed():
                 network_id = self._answered(event, now)
             case Failed(network_id):
                 watched = self._networks.get(network_id)
@@ -185,7 +185,7 @@ class Succession:
         ):
             watched.known = known
 
-    def _answered(self, event: HostAnswered | HostFailed, now: float) -> str:
+    def _answered(self, event: HostReplied | HostFailed, now: float) -> str:
         """An orchestrator has its lease, or not; returns the network's id."""
         network_id: str = event.asked.request.network_id
         watched = self._networks.get(network_id)
@@ -193,7 +193,7 @@ class Succession:
             return network_id
         watched.asking = False
         watched.ask_at = now + ASK_EVERY_S
-        if isinstance(event, HostAnswered):
+        if isinstance(event, HostReplied):
             watched.silent = watched.denied = 0
             watched.lapsed_at = None
         elif event.code:
@@ -237,7 +237,7 @@ class Succession:
         elif not watched.asking and now >= watched.ask_at and self._asks(watched):
             watched.asking = True
             request = orchestrator_pb2.LeaseRequest(network_id=watched.known.network_id)
-            effects.append(AskHost(orchestrator, request, LEASE_TIMEOUT_S))
+            effects.append(CallHost(orchestrator, request, LEASE_TIMEOUT_S))
         self._wakes_at = min(self._wakes_at, self._deadline_of(watched))
         return effects
 
@@ -295,7 +295,7 @@ def closed_by_owner(name: str, why: str) -> str:
     return f"its owner has closed {name}" + (f": {why}" if why else "")
 
 
-def sightings_of(log_replica: Keeping, host: Hosting) -> list[Known]:
+def known_networks(log_replica: Keeping, host: Hosting) -> list[Known]:
     """All networks that a node keeps or hosts; twice if the host has newer news of one."""
     seen = [it for history in log_replica.histories() if (it := of_history(history)) is not None]
     kept = {it.network_id: (it.term, it.closed) for it in seen}

@@ -1,4 +1,4 @@
-"""The shell of `Succession`: watches networks that this node keeps or hosts; takes them over."""
+"""The shell of `LeaderTakeover`: watches networks that this node keeps or hosts; takes them over."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from p2pnet.hops.refusals import UNKNOWN_NETWORK
 from p2pnet.log.history import History
 from p2pnet.log.stores import LogInStore, open_store
 from p2pnet.orchestrator import leader_takeover
-from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
-from p2pnet.orchestrator.controller_shell import ask_host
+from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
+from p2pnet.orchestrator.controller_shell import call_host
 from p2pnet.records.keyspace import by_distance, network_key
 
 logger = logging.getLogger(__name__)
@@ -26,8 +26,8 @@ LOOK_INTO_STORE_EVERY_S = 30.0
 REMEMBERED_S = 120.0
 
 
-class SuccessionShell:
-    """Drives the core `Succession`. Lives on the gRPC thread.
+class LeaderTakeoverShell:
+    """Drives the core `LeaderTakeover`. Lives on the gRPC thread.
 
     Args:
         sightings: all networks that this node keeps or hosts.
@@ -36,7 +36,7 @@ class SuccessionShell:
         state_url: a store of logs that have no keepers; their networks are watched, too.
 
     Attributes:
-        known: what is known of a network, by its id; see `Succession`.
+        known: what is known of a network, by its id; see `LeaderTakeover`.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class SuccessionShell:
         self._state_url = state_url
         self._stored: dict[str, LogInStore] = {}
         self._warned: dict[str, str] = {}
-        self._core = leader_takeover.Succession(swarm.keypair.peer_id)
+        self._core = leader_takeover.LeaderTakeover(swarm.keypair.peer_id)
         self._driver = Driver[leader_takeover.Event, leader_takeover.Effect, None](
             self._core, self._carry_out, swarm.now
         )
@@ -140,7 +140,7 @@ class SuccessionShell:
             self._seen_at[sighting.network_id] = self._swarm.now()
 
     def _carry_out(self, effect: leader_takeover.Effect) -> None:
-        if isinstance(effect, AskHost):
+        if isinstance(effect, CallHost):
             self._tasks.spawn(self._ask(effect))
         else:
             self._tasks.spawn(self._claim(effect))
@@ -153,11 +153,11 @@ class SuccessionShell:
                 del self._seen_at[network_id]
                 self._driver.feed(leader_takeover.Forget(network_id))
 
-    async def _ask(self, effect: AskHost) -> None:
+    async def _ask(self, effect: CallHost) -> None:
         if effect.host != self._swarm.keypair.peer_id:
-            self._driver.feed(await ask_host(self._swarm, effect))
+            self._driver.feed(await call_host(self._swarm, effect))
         elif self._holds(effect.request.network_id):
-            self._driver.feed(HostAnswered(effect, None))
+            self._driver.feed(HostReplied(effect, None))
         else:
             self._driver.feed(HostFailed(effect, "it has restarted", UNKNOWN_NETWORK))
 

@@ -11,7 +11,7 @@ from p2pnet.log import compaction
 from p2pnet.log.history import check_entry
 from p2pnet.log.new_entries import new_checkpoint, new_verdict
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.v1 import common_pb2, log_pb2
 
 PATIENCE_S = 60.0  # how long the lease holds while the log takes no writes
@@ -49,7 +49,7 @@ class Written:
 class LogAccess:
     """The network's log, as this orchestrator reads and writes it."""
 
-    def __init__(self, network: ConductorState) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self._network = network
         self._reading = False
         self._waits_since: float | None = None  # since when writes fail

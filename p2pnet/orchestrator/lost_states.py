@@ -4,7 +4,7 @@ A host that finds no holder may only be cut off for a moment. So they count as l
 reports in two epochs, and thus two tries, some time apart. Then the network returns to the commit
 before, whose states are kept for that.
 
-Where all known holders of a state are away, nothing is lost yet: see `ConductorState.waits_for`.
+Where all known holders of a state are away, nothing is lost yet: see `ControllerState.waits_for`.
 """
 
 from __future__ import annotations

@@ -10,11 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
-from p2pnet.graph.data_parallel import Copies, Lineup
+from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.history import claims_left
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, by_host
+from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.orchestrator.placement.replicas import count
 from p2pnet.orchestrator.recovery import Recovery
 from p2pnet.orchestrator.requests import PendingRequests
@@ -39,9 +39,9 @@ class Move:
     cutting: bool = False
     tries: int = 0
 
-    def prepare(self, copies: Copies, network: ConductorState) -> None:
+    def prepare(self, copies: Copies, network: ControllerState) -> None:
         """Has hosts fetch the states that they will need for this placement."""
-        self.copies, had = copies, by_host(network.lineup.left)
+        self.copies, had = copies, by_host(network.assignment.left)
         gains = {
             host: vnodes
             for host, here in by_host(copies).items()
@@ -56,9 +56,9 @@ class Move:
                 vnodes=vnodes,
                 states={v: network.states[v] for v in vnodes if v in network.states},
             )
-            network.out.append(m.AskHost(host, request, READY_TIMEOUT_S))
+            network.out.append(m.CallHost(host, request, READY_TIMEOUT_S))
 
-    def host_ready(self, host: str, failed: m.HostFailed | None, network: ConductorState) -> bool:
+    def host_ready(self, host: str, failed: m.HostFailed | None, network: ControllerState) -> bool:
         """A host has what it needs, or has failed; False if the move must be planned anew."""
         if host not in self.waiting:
             return True
@@ -78,9 +78,9 @@ class Move:
         """Whether another plan is not worthwhile."""
         return self.purpose is m.Purpose.IMPROVE or self.tries >= TRIES
 
-    def newcomers(self, network: ConductorState) -> tuple[str, ...]:
+    def newcomers(self, network: ControllerState) -> tuple[str, ...]:
         """Hosts that have no part of the network yet."""
-        there = dict.fromkeys(network.hosts_now)
+        there = dict.fromkeys(network.current_hosts)
         return tuple(host for host in by_host(self.copies) if host not in there)
 
 
@@ -89,7 +89,7 @@ class Moves:
 
     def __init__(
         self,
-        network: ConductorState,
+        network: ControllerState,
         training: Training,
         requests: PendingRequests,
         recovery: Recovery,
@@ -106,7 +106,7 @@ class Moves:
         """Whether a move is under way."""
         return self._move is not None
 
-    def begin_epoch(self) -> None:
+    def begin_term(self) -> None:
         """The network has been placed, which ends any move."""
         self._move = self._log_replicas_at = None
 
@@ -135,7 +135,7 @@ class Moves:
             self._move = Move(purpose, reason)
             self._recovery.make_plan(purpose)
         else:
-            self._requests.nowhere_to_go("the owner allows no more claims")
+            self._requests.refuse_leaves("the owner allows no more claims")
 
     @property
     def _claims_left(self) -> bool:
@@ -146,15 +146,15 @@ class Moves:
         network, move = self._network, self._move
         if move is None or move.purpose is not event.purpose or not network.ready:
             return False
-        now, copies = network.lineup, event.copies
+        now, copies = network.assignment, event.copies
         if copies is None or (
             not event.reason
-            and Lineup(now.shards, copies).placement == now.placement
+            and ReplicaAssignment(now.shards, copies).placement == now.placement
             and count(copies) == count(now.left)
         ):
             self._move = None
             if event.purpose is m.Purpose.MOVE:
-                self._requests.nowhere_to_go(event.reason)
+                self._requests.refuse_leaves(event.reason)
         elif not network.may_host(copies):
             self._move = None
             return True
@@ -174,7 +174,7 @@ class Moves:
                 return
             self._move = None
             if move.purpose is m.Purpose.MOVE:
-                self._requests.nowhere_to_go("" if failed is None else failed.reason)
+                self._requests.refuse_leaves("" if failed is None else failed.reason)
         elif move.cutting:
             self._training.last_snapshot(move.newcomers(network))
             self.go_on()
@@ -182,7 +182,7 @@ class Moves:
     def go_on(self) -> None:
         """Claims the placement of a move, once all decided steps are committed."""
         move = self._move
-        if move is None or not move.cutting or self._training.undecided_work:
+        if move is None or not move.cutting or self._training.has_uncommitted_work:
             return
         if self._network.may_host(move.copies):
             self._recovery.move(move.copies, move.reason)
@@ -211,6 +211,6 @@ class Moves:
             reason = "more peers can keep its log"
             if lost:
                 reason = f"keeper {short(lost)} of the log is gone"
-            self._move = Move(m.Purpose.MOVE, reason, network.lineup.left, cutting=True)
+            self._move = Move(m.Purpose.MOVE, reason, network.assignment.left, cutting=True)
             self._training.last_snapshot()
             self.go_on()

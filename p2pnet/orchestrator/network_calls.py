@@ -16,8 +16,8 @@ from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
 from p2pnet.log.tickets import ticketed
 from p2pnet.net.rpc.server import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_shell import ConductedNetwork
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_shell import ControllerShell
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.records.access import EXPORT, TRAIN
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
@@ -33,7 +33,7 @@ class NetworkCalls:
     `find`: a network by its id; raises RefusedError if this node does not have it.
     """
 
-    def __init__(self, swarm: Peers, find: Callable[[str], ConductedNetwork]) -> None:
+    def __init__(self, swarm: Peers, find: Callable[[str], ControllerShell]) -> None:
         self._swarm = swarm
         self._find = find
 
@@ -88,23 +88,25 @@ class NetworkCalls:
 
     async def _cancel(self, request: pb.CancelRequest, caller: Caller) -> pb.CancelReply:
         network = self._find(_meant(log_pb2.Cancellation, request.cancellation))
-        await network.ask(lambda ask: m.CancelAsked(ask, request.cancellation), CANCEL_TIMEOUT_S)
+        await network.ask(
+            lambda ask: m.CancelRequested(ask, request.cancellation), CANCEL_TIMEOUT_S
+        )
         return pb.CancelReply()
 
     async def _access(self, request: pb.AccessRequest, caller: Caller) -> pb.AccessReply:
         network = self._find(_meant(log_pb2.AccessTerms, request.terms))
         if why := self._too_old(network.state, request.terms):
             raise RefusedError(why, code=BAD_REQUEST)
-        asked = partial(m.StatementAsked, what="access", signed=request.terms)
+        asked = partial(m.StatementRequested, what="access", signed=request.terms)
         await network.ask(asked, CANCEL_TIMEOUT_S)
         return pb.AccessReply()
 
-    def _too_old(self, state: ConductorState, signed: common_pb2.Signed) -> str:
+    def _too_old(self, state: ControllerState, signed: common_pb2.Signed) -> str:
         """Which peers do not understand terms; "" if that does not matter."""
         terms = log_pb2.AccessTerms.FromString(signed.payload)
         if not (terms.export or terms.revert_to or terms.revoked):
             return ""
-        needed = dict.fromkeys((*state.history.log_replicas, *state.hosts_now))
+        needed = dict.fromkeys((*state.history.log_replicas, *state.current_hosts))
         old = [it.peer_id for it in self._swarm.members() if it.peer_id in needed and not it.guards]
         if not old:
             return ""
@@ -119,7 +121,7 @@ class NetworkCalls:
             and peer_id_of(signer) in caller.peer_ids
             and not _refuse_use(network.state, TRAIN, caller)
         )
-        asked = partial(m.StatementAsked, what="job", signed=request.terms, may_train=may)
+        asked = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
         await network.ask(asked, CANCEL_TIMEOUT_S)
         return pb.JobReply()
 
@@ -142,7 +144,7 @@ class NetworkCalls:
 
         async def listen() -> None:
             async for command in commands:
-                network.feed(m.FeederSays(feeder, command))
+                network.feed(m.FeederCommand(feeder, command))
 
         listener = asyncio.ensure_future(listen())
         try:
@@ -157,13 +159,13 @@ class NetworkCalls:
             listener.cancel()
             await asyncio.gather(listener, return_exceptions=True)
 
-    def _check_feeder(self, state: ConductorState, begin: pb.TrainBegin, caller: Caller) -> None:
+    def _check_feeder(self, state: ControllerState, begin: pb.TrainBegin, caller: Caller) -> None:
         """Refuses who may not train a network, or not now. Jobs are fed by this node itself."""
         name = state.graph.name
         if begin.for_job:
             if state.job is None or self._swarm.keypair.peer_id not in caller.peer_ids:
                 raise RefusedError(f"no job trains {name}", code=NO_ACCESS)
-            if why := state.why_data_is_refused:  # the job began before the charter said so
+            if why := state.dataset_refusal:  # the job began before the charter said so
                 raise RefusedError(why, code=BAD_REQUEST)
             return
         if state.job is not None:
@@ -172,7 +174,7 @@ class NetworkCalls:
                 code=BUSY,
             )
         why = state.graph.why_frozen(name) or _refuse_use(state, TRAIN, caller)
-        why = why or state.why_data_is_refused
+        why = why or state.dataset_refusal
         if state.graph.rounds:
             why = why or (
                 f"{name} trains in rounds, in which nobody feeds it step by step: name its data, "
@@ -193,21 +195,21 @@ def _meant(
         return ""
 
 
-def _refuse_use(state: ConductorState, use: str, caller: Caller) -> str:
+def _refuse_use(state: ControllerState, use: str, caller: Caller) -> str:
     """Why a caller may not use a network, or ""."""
     owner, proven = state.charter.owner, caller.peer_ids
     lets = _ticketed(state, caller)
     return state.access.refuse(use, state.graph.name, owner, proven, lets)
 
 
-def _ticketed(state: ConductorState, caller: Caller) -> Mapping[str, str]:
+def _ticketed(state: ControllerState, caller: Caller) -> Mapping[str, str]:
     """What tickets let a caller do with a network."""
     owner, revoked = state.charter.owner, state.access.revoked
     tickets, proven = caller.tickets, caller.peer_ids
     return ticketed(tickets, state.network_id, owner, proven, wall_ms(), revoked)
 
 
-def _allowed(state: ConductorState, caller: Caller) -> str:
+def _allowed(state: ControllerState, caller: Caller) -> str:
     """The peer id by which a caller may train a network: programs have keys of their own."""
     owner, proven = state.charter.owner, caller.peer_ids
     named = (it for it in reversed(proven) if not state.access.refuse(TRAIN, "", owner, (it,)))

@@ -1,7 +1,7 @@
 """The orchestrator role of a PNode, as a gRPC service.
 
 A node orchestrates networks that were submitted to it or that it took over
-(`ConductedNetwork`), and watches those that it only keeps or hosts (`SuccessionShell`).
+(`ControllerShell`), and watches those that it only keeps or hosts (`LeaderTakeoverShell`).
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import sha256, short
 from p2pnet.errors import P2PNetError, RefusedError
-from p2pnet.features.diloco.verified_rounds import CheckedRounds
-from p2pnet.features.verification.host_records import KeptRecords
+from p2pnet.features.diloco.verified_rounds import RoundVerification
+from p2pnet.features.verification.host_records import PersistentReputation
 from p2pnet.features.verification.registered_hosts import Registered
 from p2pnet.features.verification.reputation import Judge, Records
-from p2pnet.features.verification.verifier import Checks
+from p2pnet.features.verification.verifier import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.peers import Peers
@@ -42,12 +42,12 @@ from p2pnet.log.network_log import Log, open_log
 from p2pnet.log.referenced_states import clean
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import Conductor
-from p2pnet.orchestrator.controller_shell import ConductedNetwork, Planner, Publisher, ask_host
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller import Controller
+from p2pnet.orchestrator.controller_shell import ControllerShell, Planner, Publisher, call_host
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.leader_takeover import Known, closed_by_owner, of_manifest
-from p2pnet.orchestrator.leader_takeover_shell import SuccessionShell
+from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.records.service import Serves, anything
@@ -92,17 +92,17 @@ class Orchestrator:
         self._state_url = state_url
         self._serves = serves
         self._draw = draw  # which steps are checked
-        self._kept_records = None if records is None else KeptRecords(records)
+        self._kept_records = None if records is None else PersistentReputation(records)
         self._records = self._kept_records or Records()
         self._registered = Registered(swarm, self._authorities)
-        self._networks: dict[str, ConductedNetwork] = {}
+        self._networks: dict[str, ControllerShell] = {}
         self._logs: dict[str, Log] = {}  # opened for takeovers, finished or not
         self._reading: dict[str, None] = {}
         self._former: dict[str, m.Over] = {}
         self._draining = False
         self._calls = NetworkCalls(swarm, self._find)
         self._tasks = TaskSet("the orchestrator role")
-        self._succession = SuccessionShell(
+        self._takeover = LeaderTakeoverShell(
             swarm, sightings, holds=self._holds, take_over=self._take_over, state_url=state_url
         )
 
@@ -117,7 +117,7 @@ class Orchestrator:
 
     def start(self) -> None:
         """Begins to watch the networks that this node does not orchestrate."""
-        self._succession.start()
+        self._takeover.start()
         self._tasks.spawn(self._registered.run())
         if self._kept_records is not None:
             self._tasks.spawn(self._kept_records.run())
@@ -149,7 +149,7 @@ class Orchestrator:
 
     async def close(self) -> None:
         """Stops orchestrating all networks."""
-        await self._succession.close()
+        await self._takeover.close()
         await self._tasks.close()
         await asyncio.gather(*(network.stop() for network in list(self._networks.values())))
         if self._kept_records is not None:
@@ -177,10 +177,10 @@ class Orchestrator:
     def member_changed(self, peer_id: str, alive: bool, why: str) -> None:
         """Passes a change of the membership on."""
         known = next((it for it in self._swarm.members() if it.peer_id == peer_id), None)
-        event = m.MemberCame(peer_id, known) if alive else m.MemberGone(peer_id, why)
+        event = m.MemberJoined(peer_id, known) if alive else m.MemberGone(peer_id, why)
         for network in list(self._networks.values()):
             network.feed(event)
-        self._succession.members_changed()
+        self._takeover.members_changed()
 
     # Taking networks
 
@@ -193,7 +193,7 @@ class Orchestrator:
             locations=state.locations(),
         )
 
-    async def _start_submitted(self, request: pb.SubmitRequest) -> ConductorState:
+    async def _start_submitted(self, request: pb.SubmitRequest) -> ControllerState:
         manifest = open_manifest(request.manifest)
         network_id = network_id_of(request.manifest)
         network = self._networks.get(network_id)
@@ -225,7 +225,7 @@ class Orchestrator:
 
     async def _take_over(
         self, sighting: Known, reason: str, handed_by: str = ""
-    ) -> ConductedNetwork:
+    ) -> ControllerShell:
         """Reads the log, checks the grant, and begins to claim the network.
 
         `handed_by`: the orchestrator that hands it over; the log must confirm that it has it.
@@ -303,14 +303,14 @@ class Orchestrator:
         history: History,
         states: Mapping[str, common_pb2.BlobRef],
         step: int = 0,
-    ) -> ConductedNetwork:
+    ) -> ControllerShell:
         network_id = history.network_id
         assert network_id not in self._networks
         self._check_may_take(network_id, charter)
         log = self._logs.pop(network_id, None) or open_log(self._swarm, network_id, signed)
-        network = ConductedNetwork(
+        network = ControllerShell(
             self._swarm,
-            Conductor(
+            Controller(
                 self._swarm.keypair,
                 history,
                 signed,
@@ -328,7 +328,7 @@ class Orchestrator:
         self._former.pop(network_id, None)
         return network
 
-    def _checks(self, graph: CompiledGraph) -> Checks | CheckedRounds | None:
+    def _checks(self, graph: CompiledGraph) -> StepVerification | RoundVerification | None:
         if graph.checked == graph.round_check == OFF:
             return None
         authorities = graph.trusted.split()
@@ -340,8 +340,8 @@ class Orchestrator:
             self._ip_group,
         )
         if graph.rounds:
-            return CheckedRounds(graph.round_check, judge, self._draw)
-        return Checks(graph, judge, self._draw)
+            return RoundVerification(graph.round_check, judge, self._draw)
+        return StepVerification(graph, judge, self._draw)
 
     def _ip_group(self, host: str) -> str:
         groups = (it.ip_group for it in self._swarm.members() if it.peer_id == host)
@@ -352,15 +352,15 @@ class Orchestrator:
         for network in self._networks.values():
             yield from network.state.graph.trusted.split()
 
-    def _over(self, network: ConductedNetwork, over: m.Over) -> None:
+    def _over(self, network: ControllerShell, over: m.Over) -> None:
         state = network.state
         if self._networks.get(state.network_id) is network:
             del self._networks[state.network_id]
             keep_latest(self._former, state.network_id, over, FORMER_MAX)
-        self._succession.over(state.history)
+        self._takeover.over(state.history)
         self._tasks.spawn(self._stop_later(network))
 
-    async def _stop_later(self, network: ConductedNetwork) -> None:
+    async def _stop_later(self, network: ControllerShell) -> None:
         # Give the last messages to feeders and hosts time to be sent.
         await asyncio.sleep(RESIGN_TIMEOUT_S)
         await network.stop()
@@ -372,7 +372,7 @@ class Orchestrator:
 
     # Handing networks over
 
-    async def _hand_over(self, network: ConductedNetwork) -> bool:
+    async def _hand_over(self, network: ControllerShell) -> bool:
         state = network.state
         try:
             await network.ask(m.Resign, RESIGN_TIMEOUT_S)
@@ -392,9 +392,9 @@ class Orchestrator:
             keepers=state.history.log_replicas,
             manifest=state.manifest,
         )
-        for peer_id in self._succession.successors(state.history)[:SUCCESSORS_ASKED]:
-            asked = m.AskHost(peer_id, request, SUCCEED_TIMEOUT_S)
-            if isinstance(answer := await ask_host(self._swarm, asked), m.HostAnswered):
+        for peer_id in self._takeover.successors(state.history)[:SUCCESSORS_ASKED]:
+            asked = m.CallHost(peer_id, request, SUCCEED_TIMEOUT_S)
+            if isinstance(answer := await call_host(self._swarm, asked), m.HostReplied):
                 return True
             logger.info("peer %s does not take over: %s", short(peer_id), answer.reason)
         return False
@@ -405,7 +405,7 @@ class Orchestrator:
         )
         if sighting is None or sighting.network_id != request.network_id:
             raise RefusedError("the manifest is not that network's", code=BAD_REQUEST)
-        known = self._succession.known(request.network_id)
+        known = self._takeover.known(request.network_id)
         if known is not None and known.term > request.epoch:
             raise RefusedError("another orchestrator has that network", code=BAD_REQUEST)
         with _refusing():
@@ -429,10 +429,10 @@ class Orchestrator:
         networks = [network for network in self._networks.values() if network.core.needs(peer_id)]
         return sum(await asyncio.gather(*(self._move_away(it, peer_id) for it in networks)))
 
-    async def _move_away(self, network: ConductedNetwork, peer_id: str) -> int:
+    async def _move_away(self, network: ControllerShell, peer_id: str) -> int:
         before = sum(1 for host in network.state.placement.values() if host == peer_id)
         try:
-            await network.ask(lambda ask: m.HostLeaves(ask, peer_id), LEAVE_TIMEOUT_S)
+            await network.ask(lambda ask: m.HostLeaving(ask, peer_id), LEAVE_TIMEOUT_S)
         except P2PNetError as error:
             logger.warning(
                 "network %s: peer %s leaves before its VNodes are moved: %s",
@@ -445,9 +445,9 @@ class Orchestrator:
         """The training jobs that this node has to feed."""
         loop = asyncio.get_running_loop()
 
-        def waits(network: ConductedNetwork, reason: str) -> None:
+        def waits(network: ControllerShell, reason: str) -> None:
             with suppress(RuntimeError):  # the loop is closed
-                loop.call_soon_threadsafe(network.feed, m.JobWaits(reason))
+                loop.call_soon_threadsafe(network.feed, m.JobBlocked(reason))
 
         return [
             OpenJob(
@@ -463,14 +463,14 @@ class Orchestrator:
             if (job := (state := network.state).job) is not None and state.term
         ]
 
-    def _find(self, network_id: str) -> ConductedNetwork:
+    def _find(self, network_id: str) -> ControllerShell:
         """A network; RefusedError if this node does not orchestrate it, whose `host` does."""
         if (network := self._networks.get(network_id)) is not None:
             return network
         over = self._former.get(network_id)
         if over is not None and over.code == CLOSED:
             raise RefusedError(over.reason, code=CLOSED)
-        known = self._succession.known(network_id)
+        known = self._takeover.known(network_id)
         if known is not None and known.closed:
             raise RefusedError(closed_by_owner(known.charter.name, known.why), code=CLOSED)
         detail = "this peer does not orchestrate that network"

@@ -1,6 +1,6 @@
 """From trouble to a ready network: a plan, a claim, and the agreement of all hosts. Pure.
 
-A part of `Conductor`, which tells what this is for.
+A part of `Controller`, which tells what this is for.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from p2pnet.log.entries import placement_of
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.new_entries import new_claim
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.allocation import PendingPlacement
-from p2pnet.orchestrator.controller_state import ConductorState, Phase
+from p2pnet.orchestrator.allocation import PendingAllocation
+from p2pnet.orchestrator.controller_state import ControllerState, Phase
 from p2pnet.orchestrator.training.synchronous import Training
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
@@ -43,12 +43,12 @@ class Recovery:
 
     def __init__(
         self,
-        network: ConductorState,
+        network: ControllerState,
         training: Training,
         ready: Callable[[], None],
         over: Callable[[common_pb2.RefusalCode, str], None],
     ) -> None:
-        self.pending = PendingPlacement(network)
+        self.pending = PendingAllocation(network)
         self.relocations = Relocations()
         self.resume_at: float | None = None
         self._network = network
@@ -66,9 +66,9 @@ class Recovery:
     def trouble(self, reason: str, host: str = "") -> None:
         """Goes on without a host that has failed, or starts a recovery; if it was ready."""
         network = self._network
-        if not network.ready or (host and host in network.lineup.gone):
+        if not network.ready or (host and host in network.assignment.gone):
             return
-        if not host or not self._training.go_without(host, reason):
+        if not host or not self._training.fail_over(host, reason):
             self.start(reason)
 
     def start(self, reason: str) -> None:
@@ -92,7 +92,7 @@ class Recovery:
         self.pending.choose(copies)
         self._interrupt(reason)
         self._network.phase = Phase.CLAIMING
-        self._network.log_is_free()
+        self._network.flush_log()
 
     def wait(self, reason: str, wait_s: float = WAIT_S) -> None:
         """Tries again later."""
@@ -174,7 +174,7 @@ class Recovery:
             network.note("waiting", reason=network.detail)
             return
         network.phase = Phase.PLANNING
-        probe = dict.fromkeys((*network.hosts_now, *network.hosts.former(network.now)))
+        probe = dict.fromkeys((*network.current_hosts, *network.hosts.former(network.now)))
         self.make_plan(m.Purpose.PLACE, tuple(probe))
 
     def make_plan(self, purpose: m.Purpose, probe: tuple[str, ...] = ()) -> None:
@@ -187,7 +187,7 @@ class Recovery:
             network.out.append(
                 m.MakePlan(
                     purpose,
-                    network.lineup.left,
+                    network.assignment.left,
                     barred,
                     probe,
                     disputed,
@@ -212,7 +212,7 @@ class Recovery:
         else:
             self.pending.choose(event.copies)
             network.phase = Phase.CLAIMING
-            network.log_is_free()
+            network.flush_log()
 
     # Claims
 
@@ -292,10 +292,10 @@ class Recovery:
 
     # Hosts
 
-    def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+    def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """A host has agreed to its part of the placement, or not."""
         host = event.asked.host
-        if isinstance(event, m.HostAnswered):
+        if isinstance(event, m.HostReplied):
             was_last = self.pending.accepted(host, event.reply.acceptances)
         else:
             was_last = self.pending.refused(host, event.reason, event.code)
@@ -317,7 +317,7 @@ class Recovery:
         self.relocations.note(network, pending.copies, self._reason, since)
         pending.settle()
         network.phase, network.hindered, network.why = Phase.READY, False, self._setback
-        if network.graph.checked != OFF and not network.lineup.copied:
+        if network.graph.checked != OFF and not network.assignment.copied:
             network.why = self._setback or "no other host can check results: add peers"
         self._noticed_at, self._tries = None, 0
         self._ready_at = network.now
@@ -341,7 +341,7 @@ class Relocations:
                     self._add(vnode, before[vnode], host, claim.epoch, claim.reason)
             before, term = now, claim.epoch
 
-    def note(self, network: ConductorState, copies: Copies, reason: str, since: float) -> None:
+    def note(self, network: ControllerState, copies: Copies, reason: str, since: float) -> None:
         """Records a move to a placement; its cause was noticed at `since`."""
         now = {vnode: hosts[0] for vnode, hosts in copies.items()}
         for vnode, host in _moved(network.placement, now):

@@ -1,6 +1,6 @@
 """Requests to a conductor: cut, leave, resign, cancel, or write a user's statement into the log.
 
-A part of `Conductor`. Every request gets exactly one `Answer`. Pure.
+A part of `Controller`. Every request gets exactly one `Answer`. Pure.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from p2pnet.log.jobs import open_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.log_access import Entry
 from p2pnet.orchestrator.training.feeder_state import why_busy
 from p2pnet.orchestrator.training.synchronous import Training
@@ -29,7 +29,7 @@ RequestT = TypeVar("RequestT", bound=m.Request)
 class PendingRequests:
     """Requests that wait for an answer, the oldest first."""
 
-    def __init__(self, network: ConductorState) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self._network = network
         self._waiting: dict[int, m.Request] = {}
         self._snapshots_until: dict[int, float] = {}  # by request
@@ -37,15 +37,15 @@ class PendingRequests:
     def add(self, event: m.Request) -> None:
         """A new request has come in."""
         network = self._network
-        if isinstance(event, m.CancelAsked) and self._first(m.CancelAsked) is not None:
+        if isinstance(event, m.CancelRequested) and self._first(m.CancelRequested) is not None:
             network.answer(event.ask, BUSY, "it is being cancelled already")
             return
         self._waiting[event.ask] = event
         if isinstance(event, m.SnapshotRequested):
             self._snapshots_until[event.ask] = network.now + SNAPSHOT_S
-        elif isinstance(event, m.HostLeaves):
+        elif isinstance(event, m.HostLeaving):
             network.hosts.leaves(event.peer_id)
-            copies = event.peer_id in network.hosts_now
+            copies = event.peer_id in network.current_hosts
             if copies and event.peer_id not in network.placement.values():
                 network.trouble("it is leaving", event.peer_id)
 
@@ -84,7 +84,7 @@ class PendingRequests:
                     f"{network.graph.cut_every} steps"
                 )
                 self._answer(asked, BUSY, why)
-            elif committed and (training.feeding or not training.undecided_work):
+            elif committed and (training.feeding or not training.has_uncommitted_work):
                 self._answer(asked)
             else:
                 training.snapshot_now()
@@ -92,36 +92,36 @@ class PendingRequests:
     @property
     def leaves(self) -> bool:
         """Whether a peer waits until it may leave."""
-        return self._first(m.HostLeaves) is not None
+        return self._first(m.HostLeaving) is not None
 
     def serve_leaves(self) -> str:
         """Answers peers that may leave; returns one that still hosts something, or ""."""
         network = self._network
         hosts = {*network.placement.values()}
         kept_by = network.history.log_replicas if network.lost_log_replica else ()
-        for asked in self._all(m.HostLeaves):
+        for asked in self._all(m.HostLeaving):
             if asked.peer_id not in hosts and asked.peer_id not in kept_by:
                 self._answer(asked)
-        return next((it.peer_id for it in self._all(m.HostLeaves) if it.peer_id in hosts), "")
+        return next((it.peer_id for it in self._all(m.HostLeaving) if it.peer_id in hosts), "")
 
     def entry(self) -> tuple[Entry, common_pb2.Signed] | None:
         """What users want to have in the log next. What can't be there is refused."""
         network = self._network
-        if (closing := self._first(m.CancelAsked)) is not None:
+        if (closing := self._first(m.CancelRequested)) is not None:
             try:
                 entry = new_closing(network.history, network.key, closing.cancellation)
                 check_new_entry(entry, network.history)
                 return Entry.CLOSING, entry
             except RemoteError as error:
                 self.closed(NOT_GRANTED, str(error))
-        for asked in self._all(m.StatementAsked) if network.term else ():
+        for asked in self._all(m.StatementRequested) if network.term else ():
             try:
                 return Entry.STATEMENT, self._statement(asked)
             except RemoteError as error:
                 self._answer(asked, BAD_REQUEST, str(error))
         return None
 
-    def _statement(self, asked: m.StatementAsked) -> common_pb2.Signed:
+    def _statement(self, asked: m.StatementRequested) -> common_pb2.Signed:
         """The entry with a user's statement; raises RemoteError if that does not count."""
         network = self._network
         new = new_job_entry if asked.what == "job" else new_access_entry
@@ -131,7 +131,7 @@ class PendingRequests:
         check_new_entry(entry, network.history)
         return entry
 
-    def _check_job(self, asked: m.StatementAsked) -> None:
+    def _check_job(self, asked: m.StatementRequested) -> None:
         """Raises RemoteError if somebody begins to train who may not, or not now."""
         network = self._network
         signer, terms = open_job(asked.signed, network.network_id)
@@ -147,9 +147,9 @@ class PendingRequests:
         if why:
             raise RefusedError(why)
 
-    def nowhere_to_go(self, reason: str) -> None:
+    def refuse_leaves(self, reason: str) -> None:
         """Tells leaving peers that their VNodes cannot be moved."""
-        for asked in self._all(m.HostLeaves):
+        for asked in self._all(m.HostLeaving):
             self._answer(asked, FAILED, f"the VNodes have nowhere to go: {reason}")
 
     @property
@@ -164,12 +164,12 @@ class PendingRequests:
 
     def closed(self, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
         """The owner's cancellation is in the log, or failed for the given reason."""
-        if (asked := self._first(m.CancelAsked)) is not None:
+        if (asked := self._first(m.CancelRequested)) is not None:
             self._answer(asked, code, why)
 
     def stated(self, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
         """The oldest statement is in the log, or failed for the given reason."""
-        self._answer(self._all(m.StatementAsked)[0], code, why)
+        self._answer(self._all(m.StatementRequested)[0], code, why)
 
     def refuse_all(self, code: common_pb2.RefusalCode, why: str) -> None:
         """Refuses all requests, as this orchestrator has finished with the network."""

@@ -325,7 +325,7 @@ def _known_host(net: HostedNetwork, vnode: str, request: Hop) -> str:
     replica = request.replica if isinstance(request, vnode_pb2.ForwardRequest) else 0
     if not replica:
         return net.locations.get(vnode, "")
-    if host := net.lineup.copy(vnode, replica):
+    if host := net.assignment.copy(vnode, replica):
         return host
     raise HopFailed("", f"{vnode} has no copy number {replica}")
 

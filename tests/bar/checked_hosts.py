@@ -1,7 +1,8 @@
-"""A network on hosts of which some lie: hashes for tensors, the shipped `Checks` as the judge.
+"""A network on hosts of which some lie: hashes for tensors, the shipped `StepVerification` as the
+judge.
 
-What the conductor and hosts do around `Checks` is here in a few lines, so that a hundred thousand
-steps take a minute. `tests/client/test_checks.py` runs the shells themselves.
+What the conductor and hosts do around `StepVerification` is here in a few lines, so that a hundred
+thousand steps take a minute. `tests/client/test_checks.py` runs the shells themselves.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ from p2pnet.features.verification.attempts import Statement
 from p2pnet.features.verification.reputation import Judge, Records
 from p2pnet.features.verification.verifier import (
     Approve,
-    Checks,
     Disputed,
     Point,
     Repeat,
+    StepVerification,
     Unchecked,
 )
 from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import common_pb2
@@ -102,7 +103,7 @@ class CheckedNetwork:
         hosts: dict[str, Behaviour],
         check: str,
         seed: int,
-        make: Callable[..., Checks] = Checks,
+        make: Callable[..., StepVerification] = StepVerification,
         *,
         judges: bool = True,
     ) -> None:
@@ -121,13 +122,13 @@ class CheckedNetwork:
     def run(self, steps: int) -> Outcome:
         """Trains until so many steps are committed."""
         while self._committed < steps:
-            lineup = self._place()
-            self._checks.begin_epoch(self._committed)
-            self._train(lineup)
+            assignment = self._place()
+            self._checks.begin_term(self._committed)
+            self._train(assignment)
         self.out.steps = self._committed
         return self.out
 
-    def _place(self) -> Lineup:
+    def _place(self) -> ReplicaAssignment:
         """Two rows of two hosts each that round alike, as far as there are so many."""
         free = [host for host in self.hosts if self._is_free(host)]
         groups: dict[str, list[str]] = {}
@@ -142,25 +143,27 @@ class CheckedNetwork:
             vnode: tuple(row[number * len(row) // len(self.graph.vnodes())] for row in rows)
             for number, vnode in enumerate(self.graph.vnodes())
         }
-        return Lineup(1, copies)
+        return ReplicaAssignment(1, copies)
 
     def _is_free(self, host: str) -> bool:
         return self._barred.get(host, 0) <= self.out.computed and (host != ME or self._judges)
 
-    def _train(self, lineup: Lineup) -> None:
+    def _train(self, assignment: ReplicaAssignment) -> None:
         """Trains from the last commit until there is a dispute, or the next commit."""
-        states = {(vnode, h): self._state[vnode] for vnode, on in lineup.copies.items() for h in on}
+        states = {
+            (vnode, h): self._state[vnode] for vnode, on in assignment.copies.items() for h in on
+        }
         right = dict(self._right)
         for step in range(self._committed + 1, self._committed + SNAPSHOT_EVERY + 1):
             point = Point(step, self._committed, 1)
             while True:
-                sums = self._compute(step, lineup, states)
+                sums = self._compute(step, assignment, states)
                 found = self._checks.complete(
                     point, self._committed, is_last=step == self._committed + SNAPSHOT_EVERY
                 )
                 if not isinstance(found, Repeat):
                     break
-                lineup = found.lineup
+                assignment = found.assignment
                 self.out.comparisons += 1
             if isinstance(found, Unchecked):
                 return
@@ -171,23 +174,26 @@ class CheckedNetwork:
             self._judge(found.verdicts)
             for (vnode, host), state in states.items():
                 states[vnode, host] = self.hosts[host].make("state", step, state, sums[vnode])
-            right = self._honestly(step, right, self.hosts[lineup.copies["loss"][0]].rounds)
-        self._snapshot(lineup, states, right)
+            right = self._honestly(step, right, self.hosts[assignment.copies["loss"][0]].rounds)
+        self._snapshot(assignment, states, right)
 
     def _snapshot(
-        self, lineup: Lineup, states: dict[tuple[str, str], bytes], right: dict[str, bytes]
+        self,
+        assignment: ReplicaAssignment,
+        states: dict[tuple[str, str], bytes],
+        right: dict[str, bytes],
     ) -> None:
         point = Point(self._committed + SNAPSHOT_EVERY, self._committed, 1)
-        for vnode, on in lineup.copies.items():
+        for vnode, on in assignment.copies.items():
             found = {host: states[vnode, host] for host in on}
             if len(set(found.values())) > 1:
                 verdicts = self._checks.states_differ(point, vnode, found)
                 self._judge(verdicts)
                 self._bar([*verdicts] or on)
                 return
-        new = {vnode: states[vnode, on[0]] for vnode, on in lineup.copies.items()}
+        new = {vnode: states[vnode, on[0]] for vnode, on in assignment.copies.items()}
         refs = {vnode: common_pb2.BlobRef(digest=state) for vnode, state in new.items()}
-        self._judge(self._checks.states_agree(point, refs, lineup.copies))
+        self._judge(self._checks.states_agree(point, refs, assignment.copies))
         self.out.commits += 1
         self.out.wrong += new != right
         self._committed += SNAPSHOT_EVERY
@@ -207,39 +213,39 @@ class CheckedNetwork:
 
     def _honestly(self, step: int, states: dict[str, bytes], rounds: str) -> dict[str, bytes]:
         """The states after a step that only honest hosts have computed."""
-        honest = Lineup(1, dict.fromkeys(states, ("honest",)))
+        honest = ReplicaAssignment(1, dict.fromkeys(states, ("honest",)))
         all_here = {(vnode, "honest"): state for vnode, state in states.items()}
         sums, _, _ = self._step(step, honest, all_here, {"honest": Behaviour(rounds=rounds)})
         return {vnode: mix(rounds, state, sums[vnode]) for vnode, state in states.items()}
 
     def _compute(
-        self, step: int, lineup: Lineup, states: dict[tuple[str, str], bytes]
+        self, step: int, assignment: ReplicaAssignment, states: dict[tuple[str, str], bytes]
     ) -> dict[str, bytes]:
         """A step, about which all hosts state what they did; returns the sums of gradients."""
-        sums, got, made = self._step(step, lineup, states, self.hosts)
+        sums, got, made = self._step(step, assignment, states, self.hosts)
         self.out.computed += 1
-        for host in dict.fromkeys(h for on in lineup.copies.values() for h in on):
+        for host in dict.fromkeys(h for on in assignment.copies.values() for h in on):
             does = self.hosts[host]
             if host in made and does.lies(step) and host not in self.out.condemned:
                 self.out.lies[host] = self.out.lies.get(host, 0) + 1
             signed = common_pb2.Signed(public_key=host.encode())
             said = Statement(host, got.get(host, {}), made.get(host, {}), does.rounds, signed)
-            self._checks.stated(said, step, lineup)
+            self._checks.stated(said, step, assignment)
         return sums
 
     def _step(
         self,
         step: int,
-        lineup: Lineup,
+        assignment: ReplicaAssignment,
         states: dict[tuple[str, str], bytes],
         hosts: dict[str, Behaviour],
     ) -> tuple[dict[str, bytes], Stated, Stated]:
         """The sums of gradients by VNode, and what each host got and made."""
         got: Stated = {}
         made: Stated = {}
-        whole = lineup.repeats > 0 and lineup.from_step == step
+        whole = assignment.repeats > 0 and assignment.from_step == step
         vnodes = self.graph.vnodes()
-        on = {vnode: lineup.host(vnode, 0) for vnode in vnodes}
+        on = {vnode: assignment.host(vnode, 0) for vnode in vnodes}
 
         def make(vnode: str, what: str, *parts: object) -> bytes:
             host = on[vnode]
@@ -269,7 +275,7 @@ class CheckedNetwork:
             sums[vnode] = make(vnode, "sum", gradient, values[number])
             name = sum_name(vnode, 0, (0, 1))
             made.setdefault(on[vnode], {})[name] = sums[vnode]
-            for other in lineup.living(vnode):
+            for other in assignment.living(vnode):
                 if other != on[vnode]:
                     got.setdefault(other, {})[name] = sums[vnode]
         return sums, got, made

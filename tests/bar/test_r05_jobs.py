@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from p2pnet.features.sim.scenarios.jobs import SCENARIO
-from p2pnet.orchestrator.leader_takeover_shell import SuccessionShell
+from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 
 SEED = 3
 SHORT = {
@@ -44,7 +44,7 @@ def test_r05_jobs(scale: Any, figure: Callable[[str], None]) -> None:
 
 
 def test_r05_mutant_without_successors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SuccessionShell, "_carry_out", lambda *_: None)
+    monkeypatch.setattr(LeaderTakeoverShell, "_carry_out", lambda *_: None)
     options = {**SHORT, "duration_s": 30.0, "every_s": 5.0, "steps": 10.0, "churning": 0.8}
     report = SCENARIO.play(20, SEED, options)
     assert any("not done" in failure for failure in report.failures)

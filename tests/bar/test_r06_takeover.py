@@ -19,7 +19,7 @@ from scale import parts
 from p2pnet.features.sim.environment import nat
 from p2pnet.features.sim.scenario import quantile
 from p2pnet.features.sim.scenarios.takeover import SCENARIO
-from p2pnet.orchestrator.leader_takeover_shell import SuccessionShell
+from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.hosting.loading import LoadedVNodes
 from p2pnet.vnode.hosting.tenancy_events import End
@@ -62,7 +62,7 @@ def test_r06_mutant_that_keeps_a_dead_relay(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_r06_mutant_without_successors(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SuccessionShell, "_carry_out", lambda *_: None)
+    monkeypatch.setattr(LeaderTakeoverShell, "_carry_out", lambda *_: None)
     report = SCENARIO.play(5, 0, {"steps": 2.0, "point": 12.0})
     assert any("not done" in failure for failure in report.failures)
 

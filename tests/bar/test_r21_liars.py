@@ -22,7 +22,7 @@ from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 from p2pnet.features.verification import verifier
 from p2pnet.features.verification.attempts import Order, Statement
 from p2pnet.features.verification.reputation import Judge, Records
-from p2pnet.features.verification.verifier import Approve, Checks
+from p2pnet.features.verification.verifier import Approve, StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def played(
     check: str,
     steps: int,
     make_hosts: Callable[[random.Random], dict[str, Behaviour]],
-    make: Callable[..., Checks] = Checks,
+    make: Callable[..., StepVerification] = StepVerification,
     *,
     judges: bool = True,
 ) -> list[Outcome]:
@@ -81,7 +81,7 @@ def test_nothing_wrong_is_committed_if_all_is_checked(scale: Scale) -> None:
     judge_all(played("all", STEPS if scale.as_written else SHORT, always))
 
 
-class Trusting(Checks):
+class Trusting(StepVerification):
     """Lets every step count at once."""
 
     def complete(self, *args: object, **more: object) -> Approve:
@@ -152,7 +152,7 @@ def test_who_lies_now_and_then_is_found_soon(
 def test_r22_mutant_that_believes_any_two_condemns_honest_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Checks, "_can_condemn", lambda *given: True)
+    monkeypatch.setattr(StepVerification, "_can_condemn", lambda *given: True)
     assert honest_ones(played("auto", 2 * SHORT, now_and_then, judges=False))
 
 
@@ -164,16 +164,18 @@ class Foreseeable(Records):
 
 
 def test_r22_mutant_whose_checks_can_be_foreseen_finds_nobody() -> None:
-    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> Checks:
-        return Checks(graph, Judge(Foreseeable()), lambda: 1 - 1e-9)
+    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> StepVerification:
+        return StepVerification(graph, Judge(Foreseeable()), lambda: 1 - 1e-9)
 
     with pytest.raises(AssertionError):
         judge_some(played("auto", 2 * SHORT, now_and_then, make))
 
 
 def test_registered_hosts_cost_little() -> None:
-    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> Checks:
-        return Checks(graph, Judge(Records(), lambda host: host.startswith("honest")), draw)
+    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> StepVerification:
+        return StepVerification(
+            graph, Judge(Records(), lambda host: host.startswith("honest")), draw
+        )
 
     def hosts(rng: random.Random) -> dict[str, Behaviour]:
         return {f"honest{n}": Behaviour() for n in range(HOSTS)}

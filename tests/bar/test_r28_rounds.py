@@ -15,7 +15,7 @@ import pytest
 from scale import parts
 
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.sim.scenarios.apart import SCENARIO
 
 LIARS = {"liars": 0.1}
@@ -36,7 +36,7 @@ def test_r28_liars(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 def test_r28_mutant_that_believes_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CheckedRounds, "made", lambda *unit: False)
+    monkeypatch.setattr(RoundVerification, "made", lambda *unit: False)
     assert SCENARIO.play(100, 0, LIARS).failures
 
 

@@ -25,7 +25,7 @@ from p2pnet.features.verification.comparison import Task, do_repeat, given_for
 from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.attestations import DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
@@ -101,7 +101,7 @@ def computed(model: str, steps: int) -> Iterator[Computed]:
 
 def _exchange(graph: CompiledGraph) -> Exchange:
     copies = dict.fromkeys(graph.vnodes(), ("host", "checker"))
-    return Exchange(graph, "host", Lineup(graph.lanes, copies))
+    return Exchange(graph, "host", ReplicaAssignment(graph.lanes, copies))
 
 
 class _Host:

@@ -20,7 +20,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.demo.faulty_hosts import LIES, lying
 from p2pnet.features.verification import audit
 from p2pnet.features.verification.audit import Audit
-from p2pnet.features.verification.verifier import Checks
+from p2pnet.features.verification.verifier import StepVerification
 from p2pnet.log import compaction
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -176,7 +176,7 @@ async def test_a_liar_is_named_by_what_it_has_signed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lie: str, changes: dict[str, Any]
 ) -> None:
     """Also long after, and although the orchestrator has left out all checks."""
-    monkeypatch.setattr(Checks, "_is_due", lambda *args, **named: False)
+    monkeypatch.setattr(StepVerification, "_is_due", lambda *args, **named: False)
     at, steps, changes = SNAPSHOT_EVERY + 2, 4 * SNAPSHOT_EVERY, {"check": "auto", **changes}
     async with MemorySwarm(tmp_path) as swarm:
         # c sends no outputs: it has the last part.

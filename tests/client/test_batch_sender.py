@@ -16,7 +16,7 @@ from p2pnet.client.training.batch_sender import BUSY_S, HOLD_S, HOPS_MAX, BatchS
 from p2pnet.client.training.batches import StepBatch
 from p2pnet.client.training.feeder_events import Batch, FeedFailed, FeedStep, SendDecision
 from p2pnet.errors import LocalError, UnreachableError, UsageError
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 INFO = NetworkInfo("0" * 32, "small", "o", (), 1, "")
 
 
-def on(**hosts: str) -> Lineup:
-    return Lineup(1, {vnode: (host,) for vnode, host in hosts.items()})
+def on(**hosts: str) -> ReplicaAssignment:
+    return ReplicaAssignment(1, {vnode: (host,) for vnode, host in hosts.items()})
 
 
 WHERE = on(fc1="host-a", act="host-a", fc2="host-a", skip="host-b", loss="host-c")

@@ -14,7 +14,7 @@ from virtual_time import InlineCompute
 
 from p2pnet.features.demo.faulty_hosts import lying
 from p2pnet.features.diloco import audit, outer_step
-from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.diloco.worker import Trainer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1.pnode_pb2 import RoundReply
@@ -145,14 +145,14 @@ async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
             await begin(self, *given)
 
         pools: list[list[str]] = []
-        drawn = CheckedRounds._drawn
+        drawn = RoundVerification._drawn
 
-        def noted(self: CheckedRounds, made: Any, peers: Any) -> str:
+        def noted(self: RoundVerification, made: Any, peers: Any) -> str:
             pools.append(sorted(swarm.names(list(peers))))
             return drawn(self, made, peers)
 
         monkeypatch.setattr(Trainer, "_begin", slow)
-        monkeypatch.setattr(CheckedRounds, "_drawn", noted)
+        monkeypatch.setattr(RoundVerification, "_drawn", noted)
         await begun(swarm, check="all")
         await swarm.until(lambda: bool(swarm.emitted("round_over")))
         assert set(swarm.emitted("round_begun")[0]["hosts"]) == first

@@ -20,7 +20,7 @@ from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
 from p2pnet.log.network_log import open_log
 from p2pnet.log.new_entries import new_claim, new_commit
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.storage.retention import UNNAMED_KEPT_S
 from p2pnet.v1 import log_pb2, vnode_pb2
 from p2pnet.v1.common_pb2 import BlobRef
@@ -144,7 +144,7 @@ async def test_hosts_and_clients_ignore_the_weights_that_an_orchestrator_names(
     async with MemorySwarm(tmp_path) as swarm:
         network = await imported(swarm)
         wrong = await stored_wrong_states(swarm, network)
-        monkeypatch.setattr(ConductorState, "states", wrong)
+        monkeypatch.setattr(ControllerState, "states", wrong)
         await swarm.leave((await network.locate("fc1"))[0]["peer_id"])
         assert swarm.emitted("relocated")
         await assert_unchanged(network)

@@ -186,7 +186,7 @@ def test_it_begins_at_the_orchestrator_that_is_known() -> None:
     started = only(Started, run.take(ready(3, step=7)))
     assert started == Started(7, b"g")
     fed = only(FeedStep, run.give())
-    assert (fed.term, fed.step, fed.lineup.host("v", 0)) == (3, 8, "host-3")
+    assert (fed.term, fed.step, fed.assignment.host("v", 0)) == (3, 8, "host-3")
 
 
 def test_one_step_is_out_at_a_time_and_results_come_in_order() -> None:
@@ -227,7 +227,7 @@ def test_a_decision_rides_on_the_next_batch_or_goes_alone() -> None:
     assert not of(SendDecision, effects)
     told = only(SendDecision, run.take(decided(2)))
     assert (told.term, told.step, told.norms) == (1, 2, (0.5, 1.0))
-    assert told.lineup.host("v", 0) == "host-1"
+    assert told.assignment.host("v", 0) == "host-1"
     assert only(SendDecision, run.take(decided(3))).norms == (1.0, 1.5)
     after = only(FeedStep, run.give())  # it says so again: it may overtake the other
     assert (after.step, after.decided_step, after.norms) == (5, 3, (1.0, 1.5))

@@ -19,7 +19,7 @@ from p2pnet.base.versioned_files import seal
 from p2pnet.dht import snapshot
 from p2pnet.dht.request_handler import Holder
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
-from p2pnet.features.verification.host_records import KeptRecords
+from p2pnet.features.verification.host_records import PersistentReputation
 from p2pnet.gossip import snapshot as members
 from p2pnet.log.entries import open_stored
 from p2pnet.log.replication.replica import LogReplica
@@ -112,7 +112,7 @@ def test_what_is_only_a_help_is_ignored_but_not_overwritten(
 ) -> None:
     file = tmp_path / "hosts"
     file.write_bytes(newer := seal(b"seen", 200, b"?"))
-    known = KeptRecords(file)
+    known = PersistentReputation(file)
     known.valid(KEY.peer_id)
     assert "written by a newer p2pnet" in caplog.text
     with pytest.raises(ResourceError, match="written by a newer p2pnet"):

@@ -6,18 +6,18 @@ from collections.abc import Mapping
 
 import pytest
 
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.orchestrator.training.shard_balancing import STEPS, Pace, ShardBalance
 
 
 def after(
     steps: int, speeds: Mapping[str, float], lies: Mapping[str, float] | None = None
-) -> Lineup:
+) -> ReplicaAssignment:
     """The lineup of 8 lanes; `speeds` are seconds a lane takes, `lies` what hosts add."""
-    lineup = Lineup(8, {"fc1": tuple(speeds)})
-    balance, now = ShardBalance(lineup), 0.0
+    assignment = ReplicaAssignment(8, {"fc1": tuple(speeds)})
+    balance, now = ShardBalance(assignment), 0.0
     for _ in range(steps):
-        done = {h: lineup.rows.count(at) * speeds[h] for at, h in enumerate(speeds)}
+        done = {h: assignment.rows.count(at) * speeds[h] for at, h in enumerate(speeds)}
         for host in speeds:
             more = (lies or {}).get(host, 0.0)
             balance.late_reported(
@@ -25,9 +25,9 @@ def after(
             )
         now += max(done.values()) + 0.01
         if (rows := balance.decided(now)) is not None:
-            lineup = lineup.with_rows(rows, 1)
-            balance = ShardBalance(lineup)
-    return lineup
+            assignment = assignment.with_rows(rows, 1)
+            balance = ShardBalance(assignment)
+    return assignment
 
 
 @pytest.mark.parametrize(
@@ -41,18 +41,18 @@ def after(
     ],
 )
 def test_lanes_go_to_who_is_done_first(speeds: tuple[float, ...], shares: list[int]) -> None:
-    lineup = after(10 * STEPS, {f"h{at}": speed for at, speed in enumerate(speeds)})
-    assert [lineup.rows.count(row) for row in range(len(speeds))] == shares
+    assignment = after(10 * STEPS, {f"h{at}": speed for at, speed in enumerate(speeds)})
+    assert [assignment.rows.count(row) for row in range(len(speeds))] == shares
 
 
 def test_whoever_says_that_others_are_late_gets_more_to_do_and_little_changes() -> None:
-    lineup = after(10_000, {"liar": 0.1, "honest": 0.1}, {"liar": 100.0})
-    assert lineup.rows.count(0) >= 6
-    assert lineup.number < 80
+    assignment = after(10_000, {"liar": 0.1, "honest": 0.1}, {"liar": 100.0})
+    assert assignment.rows.count(0) >= 6
+    assert assignment.number < 80
 
 
 def test_what_is_no_number_or_no_copy_counts_for_nothing() -> None:
-    balance = ShardBalance(Lineup(4, {"fc1": ("a", "b")}))
+    balance = ShardBalance(ReplicaAssignment(4, {"fc1": ("a", "b")}))
     for step in range(3 * STEPS):
         balance.late_reported("a", {"b": float("nan"), "c": 5.0})
         balance.late_reported("c", {"b": 5.0})

@@ -11,9 +11,9 @@ import pytest
 from p2pnet.features.diloco.verified_rounds import (
     NOT_REPRODUCED,
     OTHER_RESULT,
-    CheckedRounds,
     Found,
     Made,
+    RoundVerification,
 )
 from p2pnet.features.verification.reputation import Judge, Records
 from p2pnet.graph.draft import ALL, SOME
@@ -28,13 +28,13 @@ def made(peer: str, digest: bytes) -> Made:
     return Made(peer, digest, PEERS[peer], common_pb2.Signed(payload=peer.encode()))
 
 
-def checks() -> CheckedRounds:
-    return CheckedRounds(SOME, Judge(Records(), me=ME), lambda: 0.0)
+def checks() -> RoundVerification:
+    return RoundVerification(SOME, Judge(Records(), me=ME), lambda: 0.0)
 
 
 def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]:
     """Who is drawn for an update in 1,000 rounds, after `busy` updates of honest peers."""
-    core = CheckedRounds(ALL, Judge(Records(), me=ME), random.Random(0).random)
+    core = RoundVerification(ALL, Judge(Records(), me=ME), random.Random(0).random)
     drawn = Counter[str]()
     for after in range(1000):
         for peer in [*list(peers)[:busy], author]:
@@ -61,7 +61,7 @@ def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
 
 def test_an_update_that_cannot_be_compared_counts_only_if_it_is_reproduced() -> None:
     records = Records()
-    core = CheckedRounds(SOME, Judge(records, me=ME), lambda: 0.0)
+    core = RoundVerification(SOME, Judge(records, me=ME), lambda: 0.0)
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
         core.made(made("z", b"1"), after, 10, PEERS)
         assert core.repeated(core.cases[0], made("a", result), PEERS) == Found("z", after, why)

@@ -17,7 +17,7 @@ from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim
 from p2pnet.log.replication.quorum import LOG_REPLICAS
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import Conductor
+from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.heartbeats import IDLE_AFTER_S, IDLE_HEARTBEAT_S
 from p2pnet.orchestrator.migrations import MORE_LOG_REPLICAS_S
@@ -54,7 +54,7 @@ class One:
 
     def __init__(self, hosts: Sequence[str] = (A, B), **fields: Any) -> None:
         self.manifest = manifest(**fields)
-        self.core = Conductor(KEYS[A], History(network_id_of(self.manifest)), self.manifest, GRAPH)
+        self.core = Controller(KEYS[A], History(network_id_of(self.manifest)), self.manifest, GRAPH)
         self.now = 0.0
         self.hosts = list(hosts)
         self.alive = list(NAMES.values())
@@ -82,7 +82,7 @@ class One:
     def answer(self, effect: m.Effect) -> m.Event | None:
         match effect:
             case m.ReadLog():
-                return m.LogRead(()) if self.log_answers else m.LogSilent("nobody answers")
+                return m.LogRead(()) if self.log_answers else m.LogReadFailed("nobody answers")
             case m.Append(entry):
                 return m.Appended(entry) if self.log_answers else m.NotAppended("no majority")
             case m.MakePlan(purpose, _, exclude):
@@ -91,29 +91,29 @@ class One:
                     return m.Planned(purpose, None, "no room", tuple(map(member, self.alive)))
                 copies = {v: (usable[at % len(usable)],) for at, v in enumerate(GRAPH.vnodes())}
                 return m.Planned(purpose, copies, "", tuple(map(member, self.alive)))
-            case m.AskHost():
+            case m.CallHost():
                 return self.host_answer(effect)
         return None
 
-    def host_answer(self, asked: m.AskHost) -> m.Event | None:
+    def host_answer(self, asked: m.CallHost) -> m.Event | None:
         host = asked.host
         match asked.request:
             case pnode_pb2.AllocateRequest() as request:
                 if host in self.refuses:
                     return m.HostFailed(asked, "no", self.refuses[host])
                 acceptances = self.agree(host, request)
-                return m.HostAnswered(asked, pnode_pb2.AllocateReply(acceptances=acceptances))
+                return m.HostReplied(asked, pnode_pb2.AllocateReply(acceptances=acceptances))
             case pnode_pb2.HeartbeatRequest():
                 placed = self.core.network.placement
                 rows = [pnode_pb2.HostedVNode(vnode=it) for it in placed if placed[it] == host]
-                return m.HostAnswered(asked, pnode_pb2.HeartbeatReply(vnodes=rows))
+                return m.HostReplied(asked, pnode_pb2.HeartbeatReply(vnodes=rows))
             case vnode_pb2.SaveRequest(step=step, vnodes=vnodes):
                 states = {
                     vnode: common_pb2.BlobRef(digest=f"{vnode}{step}".encode().ljust(32)[:32])
                     for vnode in vnodes
                 }
-                return m.HostAnswered(asked, vnode_pb2.SaveReply(states=states))
-        return m.HostAnswered(asked, None)
+                return m.HostReplied(asked, vnode_pb2.SaveReply(states=states))
+        return m.HostReplied(asked, None)
 
     def agree(self, host: str, request: Any) -> list[common_pb2.Signed]:
         return [
@@ -134,7 +134,7 @@ class One:
 
     def asked(self, kind: type) -> list[Any]:
         """What hosts were asked with a kind of request."""
-        return [it for it in self.said(m.AskHost) if isinstance(it.request, kind)]
+        return [it for it in self.said(m.CallHost) if isinstance(it.request, kind)]
 
 
 def ready(**fields: Any) -> One:
@@ -161,7 +161,7 @@ def test_a_dead_keeper_is_replaced_though_a_plan_still_counts_it_among_the_livin
     one.feed(m.MemberGone(B, "has failed"))  # one.alive, which plans are made of, lags behind
     assert one.core.network.phase is Phase.READY
     assert B not in one.entries()[-1].keepers
-    one.feed(m.MemberCame(B))
+    one.feed(m.MemberJoined(B))
     one.hosts = [C]
     one.feed(m.MemberGone(D, "has failed"))
     assert D not in one.entries()[-1].keepers
@@ -170,7 +170,7 @@ def test_a_dead_keeper_is_replaced_though_a_plan_still_counts_it_among_the_livin
 def test_what_the_owner_allows_is_kept_to_and_said() -> None:
     one = ready(limits=records_pb2.Limits(claims_max=1))
     one.hosts = [A, C]
-    one.feed(m.HostLeaves(7, B))
+    one.feed(m.HostLeaving(7, B))
     [answer] = one.said(m.Answer)
     assert "no more claims" in answer.refusal.detail
     assert one.core.network.phase is Phase.READY  # and it goes on where it is
@@ -187,7 +187,7 @@ def test_without_a_grant_nothing_is_claimed() -> None:
     body.orchestrators.append(B)
     one = One()
     one.manifest = owner.sign(MANIFEST, body.SerializeToString(deterministic=True))
-    one.core = Conductor(KEYS[A], History(network_id_of(one.manifest)), one.manifest, GRAPH)
+    one.core = Controller(KEYS[A], History(network_id_of(one.manifest)), one.manifest, GRAPH)
     one.feed(m.Begin("submitted"))
     [over] = one.said(m.Over)
     assert "does not let" in over.reason
@@ -213,7 +213,7 @@ def test_a_host_that_is_busy_again_is_done_without() -> None:
     one.feed(m.Begin("submitted"))
     one.run(60.0)
     assert one.core.network.phase is Phase.READY
-    assert one.core.network.hosts_now == (C,)
+    assert one.core.network.current_hosts == (C,)
 
 
 def test_who_agreed_in_vain_is_asked_what_room_it_has() -> None:
@@ -251,7 +251,7 @@ def test_a_keepers_majority_that_is_gone_is_waited_for() -> None:
     assert len(one.asked(HeartbeatRequest)) > 200
     one.log_answers = True
     one.alive.append(gone[0])
-    one.feed(m.MemberCame(gone[0]))
+    one.feed(m.MemberJoined(gone[0]))
     one.run(400.0)
     assert len(one.entries()) == 2
     assert not {*gone[1:]} & {*one.entries()[-1].keepers}
@@ -263,7 +263,7 @@ def test_the_log_of_an_idle_network_gets_more_keepers_once_there_are_peers() -> 
     one.feed(m.Begin("submitted"))
     for peer in list(NAMES.values())[3:]:
         one.alive.append(peer)
-        one.feed(m.MemberCame(peer, member(peer)))
+        one.feed(m.MemberJoined(peer, member(peer)))
     one.run(one.now + MORE_LOG_REPLICAS_S - 1)
     assert [len(it.keepers) for it in one.entries()] == [3]  # they may leave again
     one.run(one.now + 10 * MORE_LOG_REPLICAS_S)
@@ -273,7 +273,7 @@ def test_the_log_of_an_idle_network_gets_more_keepers_once_there_are_peers() -> 
 
 def test_each_host_has_others_keep_copies_of_its_states() -> None:
     one = ready(hosts=(A, B, C))
-    one.feed(m.HostLeaves(1, D), m.SnapshotRequested(2))
+    one.feed(m.HostLeaving(1, D), m.SnapshotRequested(2))
     copies = {it.host: tuple(it.request.copy_to) for it in one.asked(vnode_pb2.SaveRequest)}
     assert sorted(copies) == sorted((A, B, C))
     assert len({*copies.values()}) > 1
@@ -288,7 +288,7 @@ def test_an_idle_network_costs_few_heartbeats() -> None:
     assert before >= 2 * (IDLE_AFTER_S - 2)
     one.run(one.now + 100.0)
     assert len(one.asked(HeartbeatRequest)) - before <= 2 * (100 / IDLE_HEARTBEAT_S + 1)
-    one.feed(m.FeederCame(1, B))
+    one.feed(m.FeederConnected(1, B))
     one.run(one.now + IDLE_HEARTBEAT_S)
     before = len(one.asked(HeartbeatRequest))
     one.run(one.now + 10.0)
@@ -307,7 +307,7 @@ def test_every_ask_is_answered_when_it_is_over() -> None:
         one.feed(m.Appended(claim))
     assert one.core.network.phase is Phase.OVER
     assert {answer.ask for answer in one.said(m.Answer)} == {1, 2}
-    one.feed(m.SnapshotRequested(3), m.FeederCame(4, B))
+    one.feed(m.SnapshotRequested(3), m.FeederConnected(4, B))
     assert one.said(m.Answer)[-1].ask == 3
     assert one.said(m.Tell)[-1].event.HasField("refused")
 

@@ -19,7 +19,7 @@ from p2pnet.orchestrator.allocation import check_accepted
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.controller_shell import Planner
 from p2pnet.orchestrator.controller_state import by_host
-from p2pnet.orchestrator.host_health import SHUNNED_MAX_S, SHUNNED_S, HostHealth
+from p2pnet.orchestrator.host_health import EXCLUSION_MAX_S, EXCLUSION_S, HostHealth
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -30,8 +30,8 @@ NETWORK = "0" * 32
 def test_who_failed_us_is_left_alone_for_a_while() -> None:
     book = HostHealth()
     book.shun("a", 10.0)
-    assert not book.may_host("a", 10.0 + SHUNNED_S - 0.1)
-    assert book.may_host("a", 10.0 + SHUNNED_S)
+    assert not book.may_host("a", 10.0 + EXCLUSION_S - 0.1)
+    assert book.may_host("a", 10.0 + EXCLUSION_S)
     book.shun("a", 50.0)
     book.shun("b", 50.0)
     book.leaves("c")
@@ -76,7 +76,7 @@ def test_two_that_cannot_reach_each_other_are_no_neighbours_for_long() -> None:
     book.blame("a", "b", 2.0)  # and the fault is on the other side
     assert book.barred(2.0) == ("a", "b")
     book.forget_blames()
-    later = 2.0 + SHUNNED_S
+    later = 2.0 + EXCLUSION_S
     book.blame("a", "b", later)
     assert book.barred(later) == ()
 
@@ -87,13 +87,13 @@ def test_who_fails_again_and_again_is_left_alone_for_longer() -> None:
     for times in range(12):
         book.shun("a", now)
         book.shun("a", now)  # seen from two sides, it is one failure
-        length_s = min(SHUNNED_S * 2**times, SHUNNED_MAX_S)
+        length_s = min(EXCLUSION_S * 2**times, EXCLUSION_MAX_S)
         assert not book.may_host("a", now + length_s - 0.1)
         now += length_s
         assert book.may_host("a", now)
     book.answered("a")
     book.shun("a", now)
-    assert book.may_host("a", now + SHUNNED_S)
+    assert book.may_host("a", now + EXCLUSION_S)
 
 
 def test_the_vnodes_of_each_host() -> None:

@@ -18,7 +18,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.log.history import History
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import IMPROVE_S, Conductor
+from p2pnet.orchestrator.controller import IMPROVE_S, Controller
 from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.placement.cost_model import HostView
 from p2pnet.orchestrator.placement.planner import Planning
@@ -170,7 +170,7 @@ class Swarm(One):
         super().__init__(hosts, **fields)
         self.manifest = self._manifest(graph)
         history = History(network_id_of(self.manifest))
-        self.core = Conductor(KEYS[A], history, self.manifest, graph)
+        self.core = Controller(KEYS[A], history, self.manifest, graph)
         self.planning = Planning(graph, limits=records_pb2.Limits(hosts_min=2))
         self.vnodes = graph.vnodes()
         self.follows_not: dict[str, None] = {}
@@ -203,7 +203,7 @@ class Swarm(One):
                 return m.Appended(_said_otherwise(entry))
         return super().answer(effect)
 
-    def host_answer(self, asked: m.AskHost) -> m.Event | None:
+    def host_answer(self, asked: m.CallHost) -> m.Event | None:
         peer = asked.host
         match asked.request:
             case AllocateRequest() as request:
@@ -218,14 +218,14 @@ class Swarm(One):
                     for row in self.core.network.locations()
                     if row.host == peer and not (row.standby and peer in self.follows_not)
                 ]
-                return m.HostAnswered(asked, pnode_pb2.HeartbeatReply(vnodes=rows))
+                return m.HostReplied(asked, pnode_pb2.HeartbeatReply(vnodes=rows))
             case SaveRequest() if self.full:
                 code = common_pb2.REFUSAL_CODE_NO_MEMORY
                 return m.HostFailed(asked, "no room on its disk", code)
             case SaveRequest() if not self.stores:
                 return None
         answer = super().host_answer(asked)
-        if isinstance(answer, m.HostAnswered) and isinstance(answer.reply, SaveReply):
+        if isinstance(answer, m.HostReplied) and isinstance(answer.reply, SaveReply):
             for ref in answer.reply.states.values():
                 ref.holders.extend(self.holders)
         return answer
@@ -252,7 +252,7 @@ class Swarm(One):
     def begin(self) -> None:
         self.feed(m.Begin("submitted"))
         assert self.core.network.phase is Phase.READY
-        self.feed(m.FeederCame(FEEDER, D))
+        self.feed(m.FeederConnected(FEEDER, D))
 
     def report(self, step: int, *, but: str = "", attempt: int | None = None) -> None:
         """Every host reports the step, or all but one."""
@@ -263,7 +263,7 @@ class Swarm(One):
         for peer, vnodes in by.items():
             report = orchestrator_pb2.ReportRequest(vnode=VNODES[0], vnodes=vnodes)
             report.id.epoch, report.id.step = network.term, step
-            report.id.attempt = network.lineup.number if attempt is None else attempt
+            report.id.attempt = network.assignment.number if attempt is None else attempt
             report.held.squares.extend([0.25] * len(vnodes))
             report.held.samples = 4
             if peer != but:
@@ -327,14 +327,14 @@ def test_the_claim_says_who_follows_and_each_host_is_asked_for_it() -> None:
 def test_others_go_on_without_a_dead_host_in_the_same_step() -> None:
     swarm = trained(4)
     network, gone = swarm.core.network, primary(swarm)
-    before = network.lineup.copies
+    before = network.assignment.copies
     swarm.report(5, but=gone)
     swarm.dies(gone)
     assert (network.phase, network.term) == (Phase.READY, 1)
     for vnode in VNODES:
         first, second = before[vnode]
         assert network.placement[vnode] == (second if first == gone else first)
-        assert gone not in network.lineup.left[vnode]
+        assert gone not in network.assignment.left[vnode]
     [moved] = swarm.told("moved")
     assert (moved.number, moved.from_step, list(moved.gone)) == (1, 5, [gone])
     told = [it.host for it in swarm.asked(HeartbeatRequest) if it.request.moved.number == 1]
@@ -367,11 +367,11 @@ def test_a_copy_that_leaves_is_done_without_and_another_is_found_when_there_is_t
     assert network.term == 1
     swarm.hosts.append(D)
     swarm.alive.append(D)
-    swarm.feed(m.MemberCame(D))
+    swarm.feed(m.MemberJoined(D))
     swarm.run(swarm.now + IMPROVE_S + 5.0)
     assert network.term == 2
     assert network.committed_step == 4  # in good order: nothing is done again
-    assert {len(hosts) for hosts in network.lineup.left.values()} == {2}
+    assert {len(hosts) for hosts in network.assignment.left.values()} == {2}
 
 
 def test_a_copy_whose_host_does_not_agree_is_done_without() -> None:
@@ -382,14 +382,14 @@ def test_a_copy_whose_host_does_not_agree_is_done_without() -> None:
     assert C not in swarm.core.network.placement.values()
     assert C in swarm.last_allocated()
     assert swarm.core.network.term == 1
-    assert C not in swarm.core.network.hosts_now
+    assert C not in swarm.core.network.current_hosts
     swarm.steps(1, 2)
     assert swarm.told("decided")[-1].step == 2
 
 
 def test_another_orchestrator_goes_on_from_the_cut() -> None:
     swarm = trained(5)
-    other = Conductor(KEYS[B], swarm.core.network.history.copy(), swarm.manifest, GRAPH)
+    other = Controller(KEYS[B], swarm.core.network.history.copy(), swarm.manifest, GRAPH)
     gone = A
     swarm.core, swarm.done = other, []
     swarm.hosts.remove(gone)
@@ -432,10 +432,10 @@ def test_a_local_network_goes_back_to_its_last_cut_when_its_feeder_is_gone() -> 
     swarm = local()
     swarm.steps(1, 6)
     assert swarm.core.network.committed_step == 4
-    swarm.feed(m.FeederLeft(FEEDER))
+    swarm.feed(m.FeederDisconnected(FEEDER))
     assert swarm.core.network.phase is Phase.READY
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 4)
-    swarm.feed(m.FeederCame(2, D))
+    swarm.feed(m.FeederConnected(2, D))
     ready = swarm.told("ready")[-1]
     assert (ready.epoch, ready.step) == (2, 4)
     swarm.steps(5, 8)
@@ -446,7 +446,7 @@ def test_a_local_cut_that_is_on_its_way_is_waited_for() -> None:
     swarm = local()
     swarm.stores = False
     swarm.steps(1, 5)
-    swarm.feed(m.FeederLeft(FEEDER), m.FeederCame(2, D))
+    swarm.feed(m.FeederDisconnected(FEEDER), m.FeederConnected(2, D))
     assert len(swarm.told("ready")) == 1
     swarm.stores = True
     for store in swarm.asked(SaveRequest):
@@ -462,7 +462,7 @@ def test_a_local_network_moves_at_its_next_cut_and_not_before() -> None:
     swarm.steps(1, 5)
     leaver = primary(swarm)
     swarm.hosts.append(D)
-    swarm.feed(m.HostLeaves(7, leaver))
+    swarm.feed(m.HostLeaving(7, leaver))
     assert swarm.core.network.term == 1
     swarm.steps(6, 8)
     assert (swarm.core.network.term, swarm.core.network.committed_step) == (2, 8)

@@ -13,7 +13,7 @@ from memory_wire import keypair_of
 from small_network import submit, train
 
 from p2pnet.features.verification import host_records
-from p2pnet.features.verification.host_records import SAVE_EVERY_S, KeptRecords
+from p2pnet.features.verification.host_records import SAVE_EVERY_S, PersistentReputation
 from p2pnet.features.verification.reputation import CONTRADICTED_MAX
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -30,12 +30,12 @@ async def test_a_restarted_orchestrator_goes_on_with_the_records(tmp_path: Path)
         rates = {host: node.orchestrator._records.rate(host) for host in hosts}
         assert max(rates.values()) < 1
         await node.run(node.orchestrator.close())
-        again = KeptRecords(node.directory / "hosts")
+        again = PersistentReputation(node.directory / "hosts")
         assert {host: again.rate(host) for host in hosts} == rates
 
 
 async def test_every_kind_of_record_is_kept(tmp_path: Path) -> None:
-    first = KeptRecords(tmp_path / "hosts")
+    first = PersistentReputation(tmp_path / "hosts")
     for _ in range(4):
         first.valid(GOOD)
         first.valid(LIAR)
@@ -44,7 +44,7 @@ async def test_every_kind_of_record_is_kept(tmp_path: Path) -> None:
     for other in others[:-1]:
         first.contradicts(QUARRELSOME, other)
     await first.save()
-    again = KeptRecords(tmp_path / "hosts")
+    again = PersistentReputation(tmp_path / "hosts")
     assert [again.rate(host) for host in (GOOD, LIAR, NEW)] == [0.25, 1.0, 1.0]
     assert again.rate(NEW, registered=True) < again.rate(LIAR, registered=True) == 1.0
     assert again.contradicts(QUARRELSOME, others[-1]) == tuple(others)
@@ -54,14 +54,14 @@ async def test_it_is_written_now_and_then_and_within_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host_records, "HOSTS_MAX", 2)
-    first = KeptRecords(tmp_path / "hosts")
+    first = PersistentReputation(tmp_path / "hosts")
     for host in (GOOD, NEW):
         first.valid(host)
     first.invalid(LIAR)
     writing = asyncio.ensure_future(first.run())
     await asyncio.sleep(SAVE_EVERY_S + 1)
     writing.cancel()
-    again = KeptRecords(tmp_path / "hosts")  # the liar, and the last of the others
+    again = PersistentReputation(tmp_path / "hosts")  # the liar, and the last of the others
     assert [again.rate(host) < 1 for host in (GOOD, NEW)] == [False, True]
     assert again.rate(LIAR, registered=True) == 1.0
 
@@ -70,10 +70,10 @@ async def test_a_damaged_file_is_said_and_ignored(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = tmp_path / "hosts"
-    first = KeptRecords(file)
+    first = PersistentReputation(file)
     first.valid(GOOD)
     await first.save()
     file.write_bytes(file.read_bytes()[:-1] + b"?")
     with caplog.at_level(logging.WARNING):
-        assert KeptRecords(file).rate(GOOD) == 1.0
+        assert PersistentReputation(file).rate(GOOD) == 1.0
     assert "all hosts are checked anew: it is damaged" in caplog.text

@@ -54,7 +54,7 @@ def test_with_nothing_to_go_back_to_the_network_says_so_and_waits_for_a_holder()
     assert "fc1" in swarm.core.network.detail
     assert swarm.told("refused")
     assert len(swarm.entries()) < 6  # and it does not go on claiming
-    swarm.feed(m.FeederCame(2, D))
+    swarm.feed(m.FeederConnected(2, D))
     assert len(swarm.told("refused")) == 2
 
 
@@ -90,7 +90,7 @@ def a_morning(holders: Sequence[str]) -> Swarm:
 
 def comes_back(swarm: Swarm, peer: str) -> None:
     swarm.alive.append(peer)
-    swarm.feed(m.MemberCame(peer))
+    swarm.feed(m.MemberJoined(peer))
     swarm.run(swarm.now + 1.0)
 
 
@@ -123,7 +123,7 @@ def test_the_owner_may_return_to_an_earlier_commit_before_they_are_back() -> Non
     swarm.run(swarm.now + 3600.0)
     owner, network = keypair_of("owner"), swarm.core.network
     terms = new_access(owner, network.network_id, Access(), 1, revert_to=10)
-    swarm.feed(m.StatementAsked(9, "access", terms))
+    swarm.feed(m.StatementRequested(9, "access", terms))
     swarm.run(swarm.now + 1.0)
     assert (network.phase, network.committed_step) == (Phase.READY, 10)
     assert [answer.refusal for answer in swarm.said(m.Answer)] == [None]

@@ -10,7 +10,7 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
-from p2pnet.orchestrator.controller_events import AskHost, HostAnswered, HostFailed
+from p2pnet.orchestrator.controller_events import CallHost, HostFailed, HostReplied
 from p2pnet.orchestrator.leader_takeover import (
     ASK_EVERY_S,
     DENIED_MAX,
@@ -24,7 +24,7 @@ from p2pnet.orchestrator.leader_takeover import (
     Failed,
     Forget,
     Known,
-    Succession,
+    LeaderTakeover,
     TakeOver,
 )
 from p2pnet.records.keyspace import network_key, peer_position, position
@@ -39,18 +39,18 @@ PEERS = sorted(
 )
 OLD, HEIRS = PEERS[-1], PEERS[:-1]
 
-Answer = Callable[[AskHost], HostAnswered | HostFailed]
+Answer = Callable[[CallHost], HostReplied | HostFailed]
 
 
-def holds(asked: AskHost) -> HostAnswered:
-    return HostAnswered(asked, LeaseReply(epoch=3))
+def holds(asked: CallHost) -> HostReplied:
+    return HostReplied(asked, LeaseReply(epoch=3))
 
 
-def denies(asked: AskHost) -> HostFailed:
+def denies(asked: CallHost) -> HostFailed:
     return HostFailed(asked, "it has no such network", REFUSAL_CODE_UNKNOWN_NETWORK)
 
 
-def is_silent(asked: AskHost) -> HostFailed:
+def is_silent(asked: CallHost) -> HostFailed:
     return HostFailed(asked, "no answer in time")
 
 
@@ -72,7 +72,7 @@ class One:
     """The core of one peer, ticked as it wants to be."""
 
     def __init__(self, me: str, candidates: Sequence[str] = tuple(sorted(PEERS))) -> None:
-        self.core = Succession(me)
+        self.core = LeaderTakeover(me)
         self.now = 0.0
         self.done: list[tuple[float, Effect]] = []
         self.feed(Alive(tuple(PEERS)))
@@ -89,7 +89,7 @@ class One:
         while (due := self.core.deadline()) is not None and due <= until:
             self.now = max(self.now, due)
             for effect in self.feed(Tick()):
-                if isinstance(effect, AskHost):
+                if isinstance(effect, CallHost):
                     self.feed(answer(effect))
         self.now = until
 
@@ -102,7 +102,7 @@ def test_a_living_orchestrator_that_answers_is_left_alone() -> None:
         one = One(me)
         one.run(3600.0)
         assert one.taken_at() == []
-        asks = sum(isinstance(effect, AskHost) for _, effect in one.done)
+        asks = sum(isinstance(effect, CallHost) for _, effect in one.done)
         assert asks == (pytest.approx(1800, abs=2) if me in HEIRS[:3] else 0)
 
 
@@ -160,13 +160,13 @@ def test_an_orchestrator_that_comes_back_in_time_keeps_its_network() -> None:
 
 
 def test_whom_this_process_has_not_met_is_given_time() -> None:
-    core = Succession(HEIRS[0])
+    core = LeaderTakeover(HEIRS[0])
     core.handle(known(3, OLD, tuple(PEERS)), 0.0)
     assert core.deadline() == STRANGER_S
     assert core.handle(Tick(), STRANGER_S - 0.1) == []
     core.handle(Alive(tuple(PEERS)), STRANGER_S - 0.1)
     assert not any(isinstance(it, TakeOver) for it in core.handle(Tick(), STRANGER_S))
-    alone = Succession(HEIRS[0])
+    alone = LeaderTakeover(HEIRS[0])
     alone.handle(known(3, OLD, tuple(PEERS)), 0.0)
     assert any(isinstance(it, TakeOver) for it in alone.handle(Tick(), STRANGER_S))
 

@@ -16,7 +16,7 @@ from memory_wire import Letter, keypair_of
 from small_network import batch, plain, small_graph, submit, train
 
 from p2pnet.errors import ForgedError, MalformedError, P2PNetError, ResourceError, UnreachableError
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.refusals import refusal
 from p2pnet.hops.tensors import AUTO, RAW, ZSTD, decode
@@ -42,7 +42,7 @@ def net_at(term: int, swarm: MemorySwarm, **locations: str) -> HostedNetwork:
         claimant=keypair_of(BOSS).peer_id,
         base_step=0,
         state_url="",
-        lineup=Lineup(1, {}),
+        assignment=ReplicaAssignment(1, {}),
         locations={vnode: swarm[name].peer_id for vnode, name in locations.items()},
     )
 
@@ -348,7 +348,7 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
 
         answering(swarm, note)
         net = net_at(1, swarm, out="b")
-        net.lineup = Lineup(1, {"out": (swarm["b"].peer_id, swarm["c"].peer_id)})
+        net.assignment = ReplicaAssignment(1, {"out": (swarm["b"].peer_id, swarm["c"].peer_id)})
         courier = Courier(swarm["a"])
         await courier.send(net, forward(0), PAYLOAD, nowhere)
         await courier.send(net, forward(1), PAYLOAD, nowhere)

@@ -33,13 +33,13 @@ from p2pnet.vnode.hosting.tenancy import (
 from p2pnet.vnode.hosting.tenancy_events import (
     Asked,
     Begin,
-    ClaimShown,
+    ClaimPresented,
     Draining,
     Effect,
     End,
     Event,
     LogRead,
-    LogSilent,
+    LogReadFailed,
     NotPersisted,
     Persist,
     ReadLog,
@@ -376,7 +376,7 @@ def test_who_was_a_host_knows_the_network_after_a_restart() -> None:
     # and until a newer claim puts all of it elsewhere
     newer = log.claim("rival", AWAY)
     shown = rig.ask(
-        lambda ask: Asked(ask, keypair_of("rival").peer_id, ClaimShown(log.network_id, newer))
+        lambda ask: Asked(ask, keypair_of("rival").peer_id, ClaimPresented(log.network_id, newer))
     )
     assert rig.code(shown) == ""
     assert rig.core.claims() == []
@@ -444,7 +444,7 @@ def test_a_log_that_is_silent_or_lies() -> None:
     rig = Rig(log)
     claim = log.claim("boss", HERE)
     for event in (
-        LogSilent(log.network_id, "no majority"),
+        LogReadFailed(log.network_id, "no majority"),
         LogRead(log.network_id, (unsigned(claim),)),
         LogRead(log.network_id, (OTHER_CLAIM,)),
         LogRead(log.network_id, (log.proposal("boss", HERE),)),  # a gap
@@ -502,7 +502,7 @@ def test_a_log_that_comes_in_parts_is_known_when_all_is_there() -> None:
     # What was newest in a part of it is not believed.
     replayed = rig.allocate(log, old)
     shown = rig.ask(
-        lambda ask: Asked(ask, keypair_of("boss").peer_id, ClaimShown(log.network_id, old))
+        lambda ask: Asked(ask, keypair_of("boss").peer_id, ClaimPresented(log.network_id, old))
     )
     partly(rig, log, 10)
     assert not rig.replies
@@ -520,7 +520,7 @@ def test_a_replay_while_a_part_is_known_and_the_read_breaks_off() -> None:
     ask = rig.allocate(log, newest)
     partly(rig, log, 3)
     rig.reads.clear()
-    rig.do(LogSilent(log.network_id, "no majority"))
+    rig.do(LogReadFailed(log.network_id, "no majority"))
     assert rig.code(ask) == "BUSY"
     ask = rig.allocate(log, old)
     assert [read.from_slot for read in rig.reads] == [4], "it goes on from there"
@@ -582,7 +582,7 @@ def test_getting_ready_waits_for_the_log_but_does_not_depend_on_it(how: str) -> 
     assert not rig.replies
     if how == "silent":
         rig.reads.clear()
-        rig.do(LogSilent(log.network_id, "no majority"))
+        rig.do(LogReadFailed(log.network_id, "no majority"))
     elif how == "long":
         rig.now += READY_WAITS_S
         rig.do(Tick())
@@ -736,7 +736,7 @@ def test_a_host_that_hears_nothing_asks_the_log_whether_it_is_replaced() -> None
     rig.now += LOOK_AGAIN_S
     assert rig.do(Tick()) == [read]
     rig.reads.clear()
-    rig.do(LogSilent(log.network_id, "no majority"))
+    rig.do(LogReadFailed(log.network_id, "no majority"))
     assert called(rig, log, 1)[0] in ("", "LEASE_EXPIRED"), "who knows"
     rig.now += LOOK_AGAIN_S
     log.claim("rival", AWAY)
@@ -797,7 +797,7 @@ def test_who_says_that_he_orchestrates() -> None:
 
     def shown(by: str, claim: common_pb2.Signed) -> str:
         me = keypair_of(by).peer_id
-        return rig.code(rig.ask(lambda ask: Asked(ask, me, ClaimShown(log.network_id, claim))))
+        return rig.code(rig.ask(lambda ask: Asked(ask, me, ClaimPresented(log.network_id, claim))))
 
     assert shown("rival", new) == ""
     assert shown("boss", old) == "STALE_EPOCH"
@@ -885,7 +885,7 @@ def schedule(seed: int) -> Sequence[str]:
                     rig.do(LogRead(read.network_id, tuple(parts)))
         elif what == "silent":
             if rig.reads:
-                rig.do(LogSilent(rig.reads.pop(0).network_id, "no majority"))
+                rig.do(LogReadFailed(rig.reads.pop(0).network_id, "no majority"))
         elif what == "restart":
             rig.restart()
         elif what == "tick":

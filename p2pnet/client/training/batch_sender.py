@@ -122,7 +122,7 @@ class BatchSender:
     def _send_decision_to_all(self, decided: SendDecision) -> None:
         self._held = None
         for host in dict.fromkeys(
-            host for vnode in self._decision_vnodes for host in decided.lineup.living(vnode)
+            host for vnode in self._decision_vnodes for host in decided.assignment.living(vnode)
         ):
             if host not in self._unsent_decisions:
                 task = self._spawn(self._send_decisions_to(host))
@@ -168,7 +168,7 @@ class BatchSender:
         return task
 
     def _host(self, out: FeedStep, node: str, shard: int = 0) -> str:
-        return out.lineup.host(self._graph.home(node), shard)
+        return out.assignment.host(self._graph.home(node), shard)
 
     # Batches
 
@@ -195,7 +195,7 @@ class BatchSender:
                 tensor, payload = await self._encode(name, array)
                 for node, slot in self._graph.consumers(name):
                     request = vnode_pb2.TrainRequest(
-                        id=self._id(out, index, out.lineup.attempts[shard]),
+                        id=self._id(out, index, out.assignment.attempts[shard]),
                         vnode=node,
                         direction=vnode_pb2.DIRECTION_FORWARD,
                         source=name,

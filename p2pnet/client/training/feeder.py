@@ -26,7 +26,7 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.v1 import common_pb2, pnode_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 
@@ -112,7 +112,7 @@ class TrainingCore:
         self._norms: tuple[float, ...] = ()  # of the last decided steps
         self._norms_kept = 0
         self._usual_stall_s = self._stall_s = STALL_S
-        self._lineup = Lineup(1, {})
+        self._assignment = ReplicaAssignment(1, {})
         self._ending = False
         self._pausing_since: float | None = None  # waiting until all kept batches are committed
         self._pause_reported = False
@@ -191,7 +191,7 @@ class TrainingCore:
                 self._norms_kept = min(event.norms, NORMS_MAX)
                 self._keeps_more = event.keeps_more
                 self._usual_stall_s = self._stall_s = STALL_S + event.slow_step_s
-                self._lineup = Lineup(event.shards, self._lineup.copies)
+                self._assignment = ReplicaAssignment(event.shards, self._assignment.copies)
             case ev.BatchGiven():
                 assert self._started
                 assert not self.full
@@ -204,7 +204,7 @@ class TrainingCore:
                 if not self._ending:
                     self._ending = True
                     self._repeat_end()
-            case ev.FeedFailed() if event.host in self._lineup.gone:
+            case ev.FeedFailed() if event.host in self._assignment.gone:
                 pass  # others have its lanes
             case ev.FeedFailed() if event.term == link.term and self._is_out(event.step):
                 self._report_failure(event.step, event.host, event.reason)
@@ -288,7 +288,7 @@ class TrainingCore:
         copies: dict[str, tuple[str, ...]] = {}
         for location in sorted(ready.locations, key=lambda location: location.standby):
             copies[location.vnode] = (*copies.get(location.vnode, ()), location.host)
-        self._lineup = Lineup(self._lineup.shards, copies)
+        self._assignment = ReplicaAssignment(self._assignment.shards, copies)
         self._recovery_reported = False
         self._decided = self._out = self._sent_decision = step
         self._norms = tuple(ready.norms[-NORMS_MAX:])
@@ -397,22 +397,22 @@ class TrainingCore:
             self._emit(self._step(self._out))
         if self._sent_decision < decided:
             self._sent_decision = decided
-            self._emit(ev.SendDecision(term, decided, self._lineup, self._norms))
+            self._emit(ev.SendDecision(term, decided, self._assignment, self._norms))
 
     def _feed_moved(self, moved: pnode_pb2.LanesMoved) -> None:
         """Sends what undecided steps have of lanes that other hosts compute now."""
-        before = self._lineup
+        before = self._assignment
         if not self._link.ready or moved.number <= before.number:
             return
-        self._lineup = before.after(moved)
-        both = enumerate(zip(self._lineup.attempts, before.attempts, strict=True))
+        self._assignment = before.after(moved)
+        both = enumerate(zip(self._assignment.attempts, before.attempts, strict=True))
         shards = tuple(shard for shard, (attempt, earlier) in both if attempt != earlier)
         for step in range(self._decided + 1, self._out + 1):
             self._emit(self._step(step, shards))
 
     def _step(self, step: int, shards: tuple[int, ...] | None = None) -> ev.FeedStep:
         term, batch, decided = self._link.term, self._held[step], self._decided
-        return ev.FeedStep(term, step, batch, self._lineup, decided, self._norms, shards)
+        return ev.FeedStep(term, step, batch, self._assignment, decided, self._norms, shards)
 
     def _pause(self, now: float) -> None:
         """Ends the run at the orchestrator, which commits everything, before starting another."""

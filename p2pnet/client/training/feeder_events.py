@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
 from p2pnet.errors import P2PNetError
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.v1 import orchestrator_pb2
 
 
@@ -174,7 +174,7 @@ class FeedStep:
     term: int
     step: int
     batch: Batch
-    lineup: Lineup
+    assignment: ReplicaAssignment
     decided_step: int
     norms: tuple[float, ...] = ()
     shards: tuple[int, ...] | None = None
@@ -186,7 +186,7 @@ class SendDecision:
 
     term: int
     step: int
-    lineup: Lineup
+    assignment: ReplicaAssignment
     norms: tuple[float, ...] = ()
 
 

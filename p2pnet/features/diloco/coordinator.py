@@ -1,8 +1,8 @@
 """Has peers train a network in rounds, as long as its feeder wants more steps.
 
-A part of `Conductor`. Whoever has room takes part, from the next round on: it is asked again and
+A part of `Controller`. Whoever has room takes part, from the next round on: it is asked again and
 again, first to get ready, then for its part of the round, and at the end to make the next states of
-all updates that count. `Round` decides which these are, and `CheckedRounds` who repeats others'
+all updates that count. `Round` decides which these are, and `RoundVerification` who repeats others'
 work, which may go on while the next round is trained. See `p2pnet.features.diloco.rounds`.
 """
 
@@ -19,11 +19,11 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.participants import Trainer, Trainers
-from p2pnet.features.diloco.verified_rounds import CheckedRounds, Found, Made
+from p2pnet.features.diloco.verified_rounds import Found, Made, RoundVerification
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, by_host
+from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.snapshots import States
@@ -43,7 +43,7 @@ LOAD_TIMEOUT_S = 10.0
 SAID_MAX = 3  # peers, in a sentence
 
 
-class TrainingRounds:
+class DilocoTraining:
     """The rounds of a ready network, one after another.
 
     `decided` is told the result of each; `checks`: None if nobody is checked.
@@ -51,10 +51,10 @@ class TrainingRounds:
 
     def __init__(
         self,
-        network: ConductorState,
+        network: ControllerState,
         commits: Commits,
         decided: Callable[[Decide], None],
-        checks: CheckedRounds | None,
+        checks: RoundVerification | None,
     ) -> None:
         self._network = network
         self._commits = commits
@@ -185,7 +185,7 @@ class TrainingRounds:
             else:
                 it.at = now + IDLE_EVERY_S
 
-    def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+    def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """A peer says how far it is, or why it takes no part."""
         if isinstance(event.asked.request, vnode_pb2.LoadRequest):
             is_now = event.asked.request.epoch == self._network.term
@@ -207,7 +207,7 @@ class TrainingRounds:
                 if is_now:
                     self._tell(rounds.Failed(host, event.reason))
                 if error := self._trainers.final_error():
-                    self._network.tell_feeder(refused(BAD_REQUEST, error))
+                    self._network.send_to_feeder(refused(BAD_REQUEST, error))
             self.tick()
             return
         reply: pnode_pb2.RoundReply = event.reply
@@ -300,7 +300,7 @@ class TrainingRounds:
             repeat=None if case is None else case.made.signed,
         )
         it.asked, it.invited, it.at = True, not it.why, network.now + EVERY_S
-        network.out.append(m.AskHost(peer, request, ASK_TIMEOUT_S))
+        network.out.append(m.CallHost(peer, request, ASK_TIMEOUT_S))
 
     def _take(
         self, host: str, it: Trainer, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
@@ -433,7 +433,7 @@ class TrainingRounds:
     def committed(self) -> None:
         """Has the network's own hosts answer with the states after a round."""
         network = self._network
-        first = {vnode: hosts[:1] for vnode, hosts in network.lineup.left.items()}
+        first = {vnode: hosts[:1] for vnode, hosts in network.assignment.left.items()}
         for host, vnodes in by_host(first).items():
             request = vnode_pb2.LoadRequest(
                 network_id=network.network_id,
@@ -441,7 +441,7 @@ class TrainingRounds:
                 step=network.committed_step,
                 states={vnode: network.states[vnode] for vnode in vnodes},
             )
-            network.out.append(m.AskHost(host, request, LOAD_TIMEOUT_S))
+            network.out.append(m.CallHost(host, request, LOAD_TIMEOUT_S))
 
     def _over(self, why: str) -> None:
         """Notes how a round has ended."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from p2pnet.base.core import keep_latest
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.snapshots import States
 
@@ -41,7 +41,7 @@ class Trainers:
         speeds: in samples a second, also of peers that are away.
     """
 
-    def __init__(self, network: ConductorState) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self.by_peer: dict[str, Trainer] = {}
         self.speeds: dict[str, float] = {}
         self._network = network

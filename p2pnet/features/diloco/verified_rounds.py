@@ -42,7 +42,7 @@ class Case:
     """A peer's update after a step, which `by` is to make, too.
 
     Attributes:
-        by: "" if nobody can; see `CheckedRounds.without`.
+        by: "" if nobody can; see `RoundVerification.without`.
         said: what it and others have got.
         doubted: a peer that cannot refute the update has got another one.
         until: when somebody else is asked; infinity while `by` has not begun.
@@ -86,7 +86,7 @@ class Found:
     liars: Mapping[str, Sequence[common_pb2.Signed]] = field(default_factory=dict)
 
 
-class CheckedRounds:
+class RoundVerification:
     """The checks of one network.
 
     Args:

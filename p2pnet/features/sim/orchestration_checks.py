@@ -15,7 +15,7 @@ from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
-    from p2pnet.orchestrator.controller_state import ConductorState
+    from p2pnet.orchestrator.controller_state import ControllerState
 
 _LOOK_S = 0.2
 _NOTED = ("epoch", "slot", "step", "reason", "vnode", "host")
@@ -89,7 +89,7 @@ class Drill:
     def _noted(
         self,
         machine: Machine,
-        network: ConductorState,
+        network: ControllerState,
         event: str,
         fields: Mapping[str, object],
     ) -> None:

@@ -40,10 +40,10 @@ from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.log.replication.replica import LogReplica, Persist
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller import Conductor
-from p2pnet.orchestrator.controller_shell import ConductedNetwork
-from p2pnet.orchestrator.controller_state import ConductorState
-from p2pnet.orchestrator.leader_takeover import Succession
+from p2pnet.orchestrator.controller import Controller
+from p2pnet.orchestrator.controller_shell import ControllerShell
+from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.leader_takeover import LeaderTakeover
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.hosting.tenancy import Tenancy
@@ -52,10 +52,10 @@ from p2pnet.vnode.training.step import StepCore
 SUBMIT_TIMEOUT_S = 8.0
 GFLOPS = 10.0, 40.0
 _CODE = 100  # in the trace, and from there on one a kind of core
-_CORES: tuple[Any, ...] = (LogReplica, Tenancy, Succession, Conductor, StepCore, TrainingCore)
+_CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, TrainingCore)
 
 # (machine, network, event, fields): what an orchestrator notes
-NoteWatcher = Callable[[Machine, ConductorState, str, Mapping[str, object]], None]
+NoteWatcher = Callable[[Machine, ControllerState, str, Mapping[str, object]], None]
 # (network id, who, entry): who learned that an entry is decided
 DecidedWatcher = Callable[[str, str, common_pb2.Signed], None]
 # (machine, effect, whether it was carried out): how the orchestrator's process ends, if it does
@@ -128,14 +128,14 @@ class Orchestra:
         graphs: Any = CompiledGraph
         from_json = graphs.from_json
         handles = [kind.handle for kind in _CORES]
-        carry_out = ConductedNetwork._carry_out
+        carry_out = ControllerShell._carry_out
         log, listener = logging.getLogger("p2pnet"), _Listener(self.errors)
         log.addHandler(listener)
         log.propagate = False
         for number, kind in enumerate(_CORES):
             kind.handle = self._watched(kind.handle, _CODE + number)
         graphs.from_json = staticmethod(_parsed)
-        shell: Any = ConductedNetwork
+        shell: Any = ControllerShell
         shell._carry_out = self._mortal(carry_out)
         with clocks_of(self.world):
             try:
@@ -209,7 +209,7 @@ class Orchestra:
             return DhtRecords(self._peers[number].dht)
         return HintedRecords(machine, self._hints)
 
-    def conductors(self, job: Job) -> dict[Machine, ConductorState]:
+    def conductors(self, job: Job) -> dict[Machine, ControllerState]:
         """Who believes to orchestrate it, with what it knows of it."""
         found = {
             node.machine: node.orchestrator.conducted(job.network_id)
@@ -274,7 +274,7 @@ class Orchestra:
         """
         dying: dict[ProcessLoop, None] = {}
 
-        def carried_out(network: ConductedNetwork, effect: m.Effect) -> None:
+        def carried_out(network: ControllerShell, effect: m.Effect) -> None:
             loop, crash_point = current(), self.crash_point
             if loop is None or crash_point is None:
                 carry_out(network, effect)
@@ -307,7 +307,7 @@ class Orchestra:
                     job.results.append(effect.result)
                     heard = checker.Heard(who, effect.result.step, effect.result.loss)
                     job.recording.note(heard)
-        elif isinstance(core, Conductor):
+        elif isinstance(core, Controller):
             if isinstance(event, m.Appended) and event.entry.public_key == machine.key.public_key:
                 self.saw(core.network.network_id, checker.Acknowledged(who, event.entry))
             for effect in effects:
@@ -317,7 +317,7 @@ class Orchestra:
                     step = int(effect.event.committed.step)
                     self.saw(core.network.network_id, checker.ToldCommitted("the feeder", step))
 
-    def _noted(self, machine: Machine, network: ConductorState, note: m.Note) -> None:
+    def _noted(self, machine: Machine, network: ControllerState, note: m.Note) -> None:
         job = self.jobs[network.network_id]
         if note.event == "claimed":
             job.claims += 1

@@ -12,7 +12,7 @@ from p2pnet.base.keys import STEP, verify
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.graph.attestations import Named, norms_name, parse_name, unpack_norms
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.entries import STATEMENTS_MAX
 from p2pnet.v1 import common_pb2, orchestrator_pb2
@@ -57,9 +57,9 @@ def open_statement(
 
 @dataclass(slots=True)
 class Attempt:
-    """A step as it was computed once; `lineup` says by whom."""
+    """A step as it was computed once; `assignment` says by whom."""
 
-    lineup: Lineup
+    assignment: ReplicaAssignment
     statements: dict[str, Statement] = field(default_factory=dict)
 
     def values(self) -> dict[str, bytes]:
@@ -161,7 +161,7 @@ def agree(one: Attempt, other: Attempt) -> bool:
     return sums == known and not differ(one, other)
 
 
-def by_others(graph: CompiledGraph, one: Lineup, other: Lineup) -> bool:
+def by_others(graph: CompiledGraph, one: ReplicaAssignment, other: ReplicaAssignment) -> bool:
     """Whether no host has computed the same in both lineups."""
     return all(
         one.host(vnode, shard) != other.host(vnode, shard)

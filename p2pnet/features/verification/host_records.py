@@ -20,7 +20,7 @@ FILE_BYTES_MAX = 8 << 20
 _KIND, _VERSION = b"seen", 1
 
 
-class KeptRecords(Records):
+class PersistentReputation(Records):
     """`Records` in a file. Lives on the gRPC thread.
 
     They are worth no more than a few checks: if the file is damaged or the disk full, this says so

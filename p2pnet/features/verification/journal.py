@@ -38,7 +38,7 @@ class Journal:
         self._units[step] = units
 
     def stated(self, step: int, said: Statement, repeats: int) -> None:
-        """A host has signed what it did; `repeats`: see `Lineup`."""
+        """A host has signed what it did; `repeats`: see `ReplicaAssignment`."""
         if self._said_bytes < WAITING_BYTES_MAX:
             self._said.setdefault(step, {})[said.host, repeats] = said.signed
             self._said_bytes += said.signed.ByteSize()

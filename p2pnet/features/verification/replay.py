@@ -13,7 +13,7 @@ from p2pnet.base.units import CPU
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup, Span, halves
+from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
 from p2pnet.graph.draft import OFF, TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
@@ -76,8 +76,8 @@ class Replay:
             self._notes = self._runner.statements = Statements()
             self._runner.shards_separately = True
         if graph.is_rounded or graph.checked != OFF:  # as a host without other copies does
-            lineup = Lineup(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
-            self._exchange = exchange = Exchange(graph, _HERE, lineup)
+            assignment = ReplicaAssignment(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
+            self._exchange = exchange = Exchange(graph, _HERE, assignment)
             self._runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
             self._runner.on_sums = self._summed
 

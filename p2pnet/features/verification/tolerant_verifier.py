@@ -1,9 +1,10 @@
 """Checks steps of copies that round differently. Pure (DESIGN D14).
 
-Their digests differ, so hosts keep the tensors of a step until it is applied (`Lineup.keeps`). If a
-step is drawn, another copy of each VNode gets what its host got, computes the same, and compares
-the results within a tolerance (`p2pnet.features.verification.comparison`). What counts for all
-copies are the results of whoever computed a lane first, so copies never drift apart.
+Their digests differ, so hosts keep the tensors of a step until it is applied
+(`ReplicaAssignment.keeps`). If a step is drawn, another copy of each VNode gets what its host got,
+computes the same, and compares the results within a tolerance
+(`p2pnet.features.verification.comparison`). What counts for all copies are the results of whoever
+computed a lane first, so copies never drift apart.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import result_name, unpack_result
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class Open:
 
 
 def comparisons(
-    lineup: Lineup,
+    assignment: ReplicaAssignment,
     stated: Mapping[str, Mapping[str, bytes]],
     draw: Callable[[], float],
 ) -> tuple[Comparison, ...]:
@@ -59,27 +60,27 @@ def comparisons(
     `stated`: by host, what it got and made.
     """
     found: dict[tuple[str, str], dict[str, tuple[int, ...]]] = {}
-    for vnode in lineup.copies:
+    for vnode in assignment.copies:
         shards: dict[str, tuple[int, ...]] = {}
-        for shard in range(lineup.shards):
-            host = lineup.host(vnode, shard)
+        for shard in range(assignment.shards):
+            host = assignment.host(vnode, shard)
             shards[host] = (*shards.get(host, ()), shard)
         for host, mine in shards.items():
-            others = [it for it in lineup.living(vnode) if it != host]
+            others = [it for it in assignment.living(vnode) if it != host]
             if not others:
                 return ()
             by = others[int(draw() * len(others))]
             found.setdefault((by, host), {})[vnode] = mine
-    answers = _answers(lineup, stated)
+    answers = _answers(assignment, stated)
     return tuple(
         Comparison(by, host, vnodes, stated[host], answers) for (by, host), vnodes in found.items()
     )
 
 
-def _answers(lineup: Lineup, stated: Mapping[str, Mapping[str, bytes]]) -> int:
+def _answers(assignment: ReplicaAssignment, stated: Mapping[str, Mapping[str, bytes]]) -> int:
     total = 0
     for said in stated.values():
-        for shard in range(lineup.shards):
+        for shard in range(assignment.shards):
             if result_name(shard) in said:
                 try:
                     total += unpack_result(said[result_name(shard)])[2]

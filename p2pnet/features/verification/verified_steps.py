@@ -1,6 +1,6 @@
 """Has steps of a network that is checked computed again by others, and acts on what is found. Pure.
 
-A part of `Training`; `Checks` decides what is checked, and who has lied.
+A part of `Training`; `StepVerification` decides what is checked, and who has lied.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from p2pnet.features.verification.attempts import Proof, open_statement
 from p2pnet.features.verification.journal import Journal
 from p2pnet.features.verification.verifier import (
     Approve,
-    Checks,
     Compare,
     Disputed,
     Point,
     Repeat,
+    StepVerification,
     Unchecked,
 )
 from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
-from p2pnet.graph.data_parallel import Lineup, others
+from p2pnet.graph.data_parallel import ReplicaAssignment, others
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredSnapshot
 from p2pnet.orchestrator.training.step_ledger import Approved, Reported
 from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2
@@ -31,10 +31,12 @@ from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2
 COMPARE_TIMEOUT_S = 60.0
 
 
-class CheckedSteps:
+class VerifiedSteps:
     """The steps of one network, whose hosts sign what they did."""
 
-    def __init__(self, network: ConductorState, checks: Checks, journal: Journal) -> None:
+    def __init__(
+        self, network: ControllerState, checks: StepVerification, journal: Journal
+    ) -> None:
         self._network = network
         self._checks = checks
         self._journal = journal
@@ -46,17 +48,17 @@ class CheckedSteps:
         """Whether a third host is needed to settle a dispute."""
         return self._checks.disputed
 
-    def begin_epoch(self) -> None:
+    def begin_term(self) -> None:
         """The network starts from its last commit."""
         self._to_compare = None
-        self._checks.begin_epoch(self._network.committed_step)
+        self._checks.begin_term(self._network.committed_step)
 
     def reported(
         self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
     ) -> Reported | None:
         """A host has reported a step; None: that does not count."""
-        network, lineup, step = self._network, self._network.lineup, int(report.id.step)
-        if report.id.attempt != lineup.number:
+        network, assignment, step = self._network, self._network.assignment, int(report.id.step)
+        if report.id.attempt != assignment.number:
             return None
         try:
             said = open_statement(
@@ -64,30 +66,32 @@ class CheckedSteps:
             )
             results = [
                 (shard, *unpack_result(said.made[name]))
-                for shard in range(lineup.shards)
+                for shard in range(assignment.shards)
                 if (name := result_name(shard)) in said.made
             ]
             squares = [
                 square
-                for vnode in lineup.copies
-                if lineup.living(vnode)[:1] == (host,)  # the first copy answers for its norm
+                for vnode in assignment.copies
+                if assignment.living(vnode)[:1] == (host,)  # the first copy answers for its norm
                 for square in unpack_norms(said.made.get(norms_name(vnode), b""))
             ]
         except RemoteError as error:
             network.hosts.shun(host, network.now)
             network.trouble(f"peer {short(host)} reported step {step} wrongly: {error}", host)
             return None
-        self._checks.stated(said, step, lineup)
-        self._journal.stated(step, said, lineup.repeats)
+        self._checks.stated(said, step, assignment)
+        self._journal.stated(step, said, assignment.repeats)
         return Reported(
             vnodes, network.term, step,
-            squares=tuple(squares), results=tuple(results), attempt=lineup.number,
+            squares=tuple(squares), results=tuple(results), attempt=assignment.number,
         )  # fmt: skip
 
-    def complete(self, step: int, saved: int, *, is_last: bool) -> Approved | Lineup | None:
+    def complete(
+        self, step: int, saved: int, *, is_last: bool
+    ) -> Approved | ReplicaAssignment | None:
         """All hosts have reported a step: it counts, or others compute it again in a lineup.
 
-        None: that is found out later. `saved`, `is_last`: see `Checks.complete`.
+        None: that is found out later. `saved`, `is_last`: see `StepVerification.complete`.
         """
         network = self._network
         match self._checks.complete(self._point(step), saved, is_last=is_last):
@@ -96,15 +100,15 @@ class CheckedSteps:
                 self._judge(step, found.verdicts, found.proofs)
                 if not self._returns(found.verdicts):
                     return Approved(step)
-            case Repeat(lineup):
+            case Repeat(assignment):
                 network.note("repeated", step=step, epoch=network.term)
-                return lineup
+                return assignment
             case Compare() as found:
                 network.note("repeated", step=step, epoch=network.term, within_rounding=True)
                 if network.feeder.begin.says_fed:
                     self._to_compare = step, found
                     which = orchestrator_pb2.WhichBatch(epoch=network.term, step=step)
-                    network.tell_feeder(orchestrator_pb2.TrainEvent(which=which))
+                    network.send_to_feeder(orchestrator_pb2.TrainEvent(which=which))
                 else:
                     self._compare(step, found)
             case Unchecked(without):
@@ -112,7 +116,7 @@ class CheckedSteps:
                     network.hosts.shun(host, network.now)
                 network.trouble(f"no other copy can check step {step}", "")
             case Disputed(suspects):
-                network.one_has_lied(step, suspects)
+                network.dispute(step, suspects)
         return None
 
     # Copies that round differently
@@ -133,7 +137,7 @@ class CheckedSteps:
             if it.stated.get(name, digest) != digest
         }
         if wrong:  # or the feeder has lied: so they are only kept away for a while
-            network.one_has_lied(step, tuple(wrong))
+            network.dispute(step, tuple(wrong))
         else:
             self._compare(step, found, fed.answers)
 
@@ -157,10 +161,10 @@ class CheckedSteps:
                 stated=it.stated,
                 answers=answers or it.answers,
             )
-            network.out.append(m.AskHost(it.by, request, COMPARE_TIMEOUT_S))
+            network.out.append(m.CallHost(it.by, request, COMPARE_TIMEOUT_S))
 
     def compared(
-        self, asked: vnode_pb2.CompareRequest, event: m.HostAnswered | m.HostFailed
+        self, asked: vnode_pb2.CompareRequest, event: m.HostReplied | m.HostFailed
     ) -> Approved | None:
         """A copy has repeated what another host has computed; returns whether the step counts."""
         network, by, step = self._network, event.asked.host, int(asked.step)
@@ -183,7 +187,7 @@ class CheckedSteps:
 
     def states_agree(self, snapshot: StoredSnapshot) -> None:
         """All copies have the same states after a step."""
-        point, copies = self._point(snapshot.step), self._network.lineup.copies
+        point, copies = self._point(snapshot.step), self._network.assignment.copies
         self._judge(snapshot.step, self._checks.states_agree(point, snapshot.states, copies))
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
@@ -197,13 +201,13 @@ class CheckedSteps:
         An honest host says itself if it gets NaN, and sends none.
         """
         network, sender, step = self._network, report.trouble.host, int(report.id.step)
-        if sender not in network.hosts_now:
+        if sender not in network.current_hosts:
             self._invalid.setdefault(step, {})[host] = None
-            if len(self._invalid[step]) > 1 or not any(others(network.lineup.left).values()):
+            if len(self._invalid[step]) > 1 or not any(others(network.assignment.left).values()):
                 return False
         else:
             self._judge(step, self._checks.refused(host, sender))
-        network.one_has_lied(step, tuple(filter(None, dict.fromkeys((host, sender)))))
+        network.dispute(step, tuple(filter(None, dict.fromkeys((host, sender)))))
         return True
 
     def _point(self, step: int) -> Point:
@@ -215,7 +219,7 @@ class CheckedSteps:
         """Goes on without whoever is condemned, or without all suspects if nobody is."""
         self._judge(step, verdicts)
         if not verdicts or not self._returns(verdicts):
-            self._network.one_has_lied(step, tuple(verdicts) or suspects)
+            self._network.dispute(step, tuple(verdicts) or suspects)
 
     def _judge(
         self, step: int, verdicts: Mapping[str, bool], proofs: Mapping[str, Proof] | None = None
@@ -240,7 +244,7 @@ class CheckedSteps:
         step = network.committed_step
         for host, has_lied in verdicts.items():
             if has_lied and self._checks.taints(host, step):
-                network.last_commit_has_lies(
+                network.roll_back_commit(
                     f"peer {short(host)} has lied, maybe before step {step}, too"
                 )
                 return True

@@ -44,7 +44,7 @@ from p2pnet.features.verification.reputation import Judge
 from p2pnet.features.verification.tolerant_verifier import Comparison, Open, comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import ALL
 from p2pnet.v1 import common_pb2
 
@@ -103,12 +103,14 @@ class Approve:
 class Repeat:
     """Others compute it again, in this lineup."""
 
-    lineup: Lineup
+    assignment: ReplicaAssignment
 
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """Others repeat parts of it, and compare: see `Checks.compared`. `repeats`: the lineup's."""
+    """Others repeat parts of it, and compare: see `StepVerification.compared`. `repeats`: the
+    lineup's.
+    """
 
     comparisons: tuple[Comparison, ...]
     repeats: int
@@ -131,7 +133,7 @@ class Unchecked:
     without: tuple[str, ...] = ()
 
 
-class Checks:
+class StepVerification:
     """The checks of one network, in all epochs of its orchestrator.
 
     Args:
@@ -163,7 +165,7 @@ class Checks:
         """Whether the last commit has work of a host that nobody has checked."""
         return self._unsure.get(host, math.inf) <= committed
 
-    def begin_epoch(self, committed: int) -> None:
+    def begin_term(self, committed: int) -> None:
         """The network starts from its last commit."""
         self._unsure = {host: step for host, step in self._unsure.items() if step <= committed}
         self._now.clear()
@@ -172,11 +174,11 @@ class Checks:
         self._first = self._comparing = None
         self._interval = _Interval(-1, 0)
 
-    def stated(self, said: Statement, step: int, lineup: Lineup) -> None:
+    def stated(self, said: Statement, step: int, assignment: ReplicaAssignment) -> None:
         """A host has reported a step."""
         attempt = self._now.get(step)
-        if attempt is None or attempt.lineup.number != lineup.number:
-            attempt = self._now[step] = Attempt(lineup)
+        if attempt is None or attempt.assignment.number != assignment.number:
+            attempt = self._now[step] = Attempt(assignment)
         attempt.statements[said.host] = said
 
     def complete(
@@ -199,15 +201,15 @@ class Checks:
         earlier = [] if first is None else [first]
         earlier += (one for known in self._open(point) for one in known.attempts)
         for one in earlier:
-            if by_others(self._graph, one.lineup, attempt.lineup) and agree(one, attempt):
+            if by_others(self._graph, one.assignment, attempt.assignment) and agree(one, attempt):
                 found = self._settle(point, one, attempt, must_condemn=one is not first)
                 if found is not None:
                     return found
         if first is not None and differ(first, attempt):
             return self._open_dispute(point, (first, attempt), self._suspects(first, attempt))
         must = self._graph.checked == ALL or any(differ(one, attempt) for one in earlier)
-        if must or self._is_due(point.step, saved, is_last, attempt.lineup):
-            again = attempt.lineup.repeated(point.step)
+        if must or self._is_due(point.step, saved, is_last, attempt.assignment):
+            again = attempt.assignment.repeated(point.step)
             if again is not None:
                 self._first = attempt
                 return Repeat(again)
@@ -227,7 +229,7 @@ class Checks:
         self, point: Point, attempt: Attempt, saved: int, *, is_last: bool
     ) -> Approve | Repeat | Compare | Disputed | Unchecked:
         """Like `complete`, for hosts that round differently."""
-        lineup, must = attempt.lineup, self._graph.checked == ALL
+        assignment, must = attempt.assignment, self._graph.checked == ALL
         self._first = None
         if not may_compare(attempt.fingerprints):
             # By now they have said how they round, and are not placed together again; unless one
@@ -236,17 +238,17 @@ class Checks:
             return Unchecked(
                 tuple(it for it, times in self._strange.items() if times >= STRANGE_MAX)
             )
-        if not lineup.keeps:
-            return Repeat(lineup.keeping(point.step))
+        if not assignment.keeps:
+            return Repeat(assignment.keeping(point.step))
         if pair := attempt.contradiction():
             return self._open_dispute(point, (), pair)
-        if must or self._is_due(point.step, saved, is_last, lineup):
+        if must or self._is_due(point.step, saved, is_last, assignment):
             stated = {it.host: {**it.got, **it.made} for it in attempt.statements.values()}
-            wanted = comparisons(lineup, stated, self._draw)
+            wanted = comparisons(assignment, stated, self._draw)
             if wanted:
                 asked = dict.fromkeys((it.by, it.host) for it in wanted)
                 self._comparing = Open(point.step, asked), attempt
-                return Compare(wanted, lineup.repeats)
+                return Compare(wanted, assignment.repeats)
             if must:
                 return Unchecked()
         return self._approve(point, attempt)
@@ -324,13 +326,13 @@ class Checks:
         self._judge.record(verdicts)
         return verdicts
 
-    def _is_due(self, step: int, saved: int, is_last: bool, lineup: Lineup) -> bool:
+    def _is_due(self, step: int, saved: int, is_last: bool, assignment: ReplicaAssignment) -> bool:
         if self._interval.after != saved:
             within = int(self._draw() * self._graph.cut_every)
             spares = self._draw() >= REGISTERED_SHARE
             self._interval = _Interval(saved, saved + 1 + within, spares)
-        shards = range(lineup.shards)
-        hosts = {lineup.host(vnode, shard) for vnode in lineup.copies for shard in shards}
+        shards = range(assignment.shards)
+        hosts = {assignment.host(vnode, shard) for vnode in assignment.copies for shard in shards}
         known = {host: self._judge.registered(host) for host in hosts}
         always = not (self._interval.spares and all(known.values()))
         rate = max(self._judge.rate(host) for host in hosts)
@@ -397,7 +399,7 @@ class Checks:
         liars = {it.host: it for it in said if self._order.lied(it, values)}
         witnesses = [*one.statements.values(), *other.statements.values()]
         against = {host: contradicting(it, witnesses) for host, it in liars.items()}
-        copies = other.lineup.copies
+        copies = other.assignment.copies
         unsure = [host for host in liars if not self._can_condemn(host, against[host], copies)]
         if unsure and must_condemn:
             return None
@@ -458,6 +460,6 @@ class Checks:
             found[said.host] = None
             for vnode in self._graph.vnodes():
                 for shard in range(self._graph.lanes):
-                    if first.lineup.host(vnode, shard) == said.host:
-                        found[again.lineup.host(vnode, shard)] = None
+                    if first.assignment.host(vnode, shard) == said.host:
+                        found[again.assignment.host(vnode, shard)] = None
         return tuple(found) or tuple({**first.statements, **again.statements})

@@ -1,6 +1,6 @@
 """Brings cuts into the log: hosts store the states of all VNodes, then a commit names them. Pure.
 
-A part of `Conductor`.
+A part of `Controller`.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from p2pnet.base.keys import sha256
 from p2pnet.errors import RemoteError
 from p2pnet.features.verification.journal import HOLDERS, Journal, reference
-from p2pnet.features.verification.verified_steps import CheckedSteps
+from p2pnet.features.verification.verified_steps import VerifiedSteps
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState
+from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.training.snapshots import (
     Snapshots,
     States,
@@ -43,7 +43,7 @@ class Commits:
     """
 
     def __init__(
-        self, network: ConductorState, journal: Journal, checked: CheckedSteps | None
+        self, network: ControllerState, journal: Journal, checked: VerifiedSteps | None
     ) -> None:
         self.going_to: tuple[str, ...] = ()
         self.retry_at: float | None = None
@@ -59,7 +59,7 @@ class Commits:
         """Whether a cut is on its way into the log."""
         return self._snapshots.busy
 
-    def begin_epoch(self) -> None:
+    def begin_term(self) -> None:
         """The network starts from its last commit."""
         self._network.uncommitted = ""
         self.going_to, self.retry_at = (), None
@@ -95,7 +95,7 @@ class Commits:
         self._snapshots.stored = StoredSnapshot(
             network.term, result.step, dict(sorted(states.items())), result, network.trainer
         )
-        network.log_is_free()
+        network.flush_log()
 
     def store_again(self) -> bool:
         """Asks others after a host has failed; returns whether a cut is being stored."""
@@ -108,7 +108,7 @@ class Commits:
         """VNode -> the host of another copy, if the network is checked."""
         if self._checked is None:
             return {}
-        copies = self._network.lineup.left
+        copies = self._network.assignment.left
         return {vnode: hosts[1] for vnode, hosts in copies.items() if hosts[1:]}
 
     def _ask(self, vnodes_of: Mapping[str, tuple[str, ...]]) -> None:
@@ -125,7 +125,7 @@ class Commits:
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
             timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # which is computed first
             timeout_s += size_bytes * (1 + copies_of(size_bytes)) / BYTES_A_SECOND
-            network.out.append(m.AskHost(host, request, timeout_s))
+            network.out.append(m.CallHost(host, request, timeout_s))
 
     def _copy_to(self, host: str, vnodes: Sequence[str]) -> list[str]:
         """The peers that get copies of a host's states: different ones for each host."""
@@ -146,7 +146,7 @@ class Commits:
         return sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
 
     def host_replied(
-        self, asked: vnode_pb2.SaveRequest, event: m.HostAnswered | m.HostFailed
+        self, asked: vnode_pb2.SaveRequest, event: m.HostReplied | m.HostFailed
     ) -> Saved | Unsaved | None:
         """A host has stored its part of a cut, or not; returns what has become of the cut."""
         host, step = event.asked.host, int(asked.step)
@@ -161,7 +161,7 @@ class Commits:
         except StatesDiffer as error:
             self._snapshots.forget_storing()
             if self._checked is None:
-                self._network.one_has_lied(step, tuple(error.digests))
+                self._network.dispute(step, tuple(error.digests))
             else:
                 self._checked.states_differ(step, error)
             return None
@@ -237,7 +237,7 @@ class Commits:
         self._keep_journal()
         self._retain(before)
         committed = orchestrator_pb2.Committed(step=step)
-        network.tell_feeder(orchestrator_pb2.TrainEvent(committed=committed))
+        network.send_to_feeder(orchestrator_pb2.TrainEvent(committed=committed))
         slot = network.history.next_slot - 1
         network.note("committed", step=step, epoch=network.term, slot=slot)
 
@@ -264,7 +264,7 @@ class Commits:
                 step=network.committed_step, reason=network.uncommitted
             )
             event = orchestrator_pb2.TrainEvent(uncommitted=uncommitted)
-            network.tell_feeder(event)
+            network.send_to_feeder(event)
 
     # What others keep
 
@@ -290,14 +290,14 @@ class Commits:
         request = vnode_pb2.RetainRequest(
             network_id=network.network_id, digests=digests, spare=unneeded, claim=claim
         )
-        network.out += [m.AskHost(peer, request, RETAIN_TIMEOUT_S) for peer in told]
+        network.out += [m.CallHost(peer, request, RETAIN_TIMEOUT_S) for peer in told]
 
     def _keep_journal(self) -> None:
         """Has peers keep what hosts have signed up to the last commit."""
         history, signed = self._network.history, self._signed
         journal = None if history.commit is None else history.commit.journal
         if journal is not None and signed and journal.digest == sha256(signed):
-            self._network.out.append(m.KeepJournal(tuple(journal.holders), signed))
+            self._network.out.append(m.StoreJournal(tuple(journal.holders), signed))
         self._signed = b""
         self._journal.forget(self._network.committed_step)
 

@@ -43,7 +43,7 @@ class Feeder:
         """Whether batches come in."""
         return self.here and not self.waits
 
-    def came(self, came: m.FeederCame) -> None:
+    def came(self, came: m.FeederConnected) -> None:
         """A feeder has connected."""
         self.stream, self.peer_id, self.allowed = came.feeder, came.peer_id, came.allowed
         begin = self.begin = came.begin

@@ -18,7 +18,7 @@ class _Step:
 
 
 @dataclass(slots=True)
-class JobFigures:
+class JobMetrics:
     """Totals by epoch, since this orchestrator took the network.
 
     Steps that a failure undoes do not count: they are decided again.

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from itertools import pairwise
 from statistics import median
 
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 
 STEPS = 16  # decided steps between two looks; doubled after as many moves as there are lanes
 DOUBLED_MAX = 10
@@ -50,12 +50,12 @@ class Pace:
 class ShardBalance:
     """The lateness of a network's copies under its present lineup."""
 
-    def __init__(self, lineup: Lineup) -> None:
-        self._lineup = lineup
+    def __init__(self, assignment: ReplicaAssignment) -> None:
+        self._assignment = assignment
         self._row_of = {
-            host: row for hosts in lineup.copies.values() for row, host in enumerate(hosts)
+            host: row for hosts in assignment.copies.values() for row, host in enumerate(hosts)
         }
-        self._steps = STEPS << min(lineup.number // lineup.shards, DOUBLED_MAX)
+        self._steps = STEPS << min(assignment.number // assignment.shards, DOUBLED_MAX)
         self._late: dict[tuple[int, int], list[float]] = {}  # by who waited and for whom
         self._decided = 0
         self._since: float | None = None
@@ -85,7 +85,7 @@ class ShardBalance:
         return rows
 
     def _moved(self, step_s: float) -> tuple[int, ...] | None:
-        rows = list(self._lineup.rows)
+        rows = list(self._assignment.rows)
         able = {
             pair: median(found)
             for pair, found in self._late.items()

@@ -1,7 +1,7 @@
 """Training of a ready network in steps: what is decided, when it is stored, and the feeder. Pure.
 
-A part of `Conductor`, which is told of problems through `ConductorState.trouble`. `StepLedger`
-decides steps, `Commits` brings cuts into the log, `CheckedSteps` finds out who lies.
+A part of `Controller`, which is told of problems through `ControllerState.trouble`. `StepLedger`
+decides steps, `Commits` brings cuts into the log, `VerifiedSteps` finds out who lies.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pnet.base.core import Tick
-from p2pnet.features.diloco.coordinator import TrainingRounds
-from p2pnet.features.diloco.verified_rounds import CheckedRounds
+from p2pnet.features.diloco.coordinator import DilocoTraining
+from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.verification.journal import Journal
-from p2pnet.features.verification.verified_steps import CheckedSteps
-from p2pnet.features.verification.verifier import Checks
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.features.verification.verified_steps import VerifiedSteps
+from p2pnet.features.verification.verifier import StepVerification
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, REASON_CHARS_MAX
 from p2pnet.orchestrator import controller_events as m
-from p2pnet.orchestrator.controller_state import ConductorState, Phase
+from p2pnet.orchestrator.controller_state import ControllerState, Phase
 from p2pnet.orchestrator.training import step_ledger
 from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import decided, refused, why_busy
-from p2pnet.orchestrator.training.job_metrics import JobFigures
+from p2pnet.orchestrator.training.job_metrics import JobMetrics
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.shard_balancing import Pace, ShardBalance
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
@@ -34,7 +34,7 @@ TrainEvent = orchestrator_pb2.TrainEvent
 SNAPSHOT_RETRY_S = 5.0  # after a host could not store its states
 
 
-Event = m.ReportArrived | m.FeederCame | m.FeederLeft | m.FeederSays | m.JobWaits
+Event = m.ReportArrived | m.FeederConnected | m.FeederDisconnected | m.FeederCommand | m.JobBlocked
 
 
 class Training:
@@ -48,46 +48,48 @@ class Training:
         pace: of steps with the present hosts.
     """
 
-    def __init__(self, network: ConductorState, checks: Checks | CheckedRounds | None) -> None:
+    def __init__(
+        self, network: ControllerState, checks: StepVerification | RoundVerification | None
+    ) -> None:
         self.feeder = network.feeder
         self.steps_decided = 0
         self.step_bytes = 0
         self._network = network
         self._journal = Journal()
         self._checked = None
-        if isinstance(checks, Checks):
-            self._checked = CheckedSteps(network, checks, self._journal)
+        if isinstance(checks, StepVerification):
+            self._checked = VerifiedSteps(network, checks, self._journal)
         self.commits = Commits(network, self._journal, self._checked)
         self.pace = Pace()
-        self._balance = ShardBalance(network.lineup)
+        self._balance = ShardBalance(network.assignment)
         self._ledger = self._new_ledger()
         self._finishing: int | None = None  # the step after which the feeder is done
         self._goes_back = False  # return to the last cut once no cut is on its way
         self._snapshot_again_at: float | None = None
-        self._figures = JobFigures()
+        self._figures = JobMetrics()
         self._failures = RepeatedFailures()
         self._job_waits = ""
-        self.rounds: TrainingRounds | None = None
+        self.rounds: DilocoTraining | None = None
         if network.graph.rounds:
-            checked = checks if isinstance(checks, CheckedRounds) else None
-            self.rounds = TrainingRounds(network, self.commits, self._round_decided, checked)
+            checked = checks if isinstance(checks, RoundVerification) else None
+            self.rounds = DilocoTraining(network, self.commits, self._round_decided, checked)
 
     def handle(self, event: Event) -> None:
         """Handles an event from a host or feeder."""
         match event:
             case m.ReportArrived():
                 self._reported(event)
-            case m.FeederCame():
+            case m.FeederConnected():
                 self._feeder_came(event)
-            case m.FeederLeft():
+            case m.FeederDisconnected():
                 self._feeder_left(event.feeder)
-            case m.FeederSays():
+            case m.FeederCommand():
                 if event.feeder == self.feeder.stream:
                     self._feeder_says(event.command)
-            case m.JobWaits():
+            case m.JobBlocked():
                 self._job_waits = event.reason[:REASON_CHARS_MAX]
 
-    def host_replied(self, event: m.HostAnswered | m.HostFailed) -> None:
+    def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """A host has stored or compared what it was asked to, or has failed."""
         match event.asked.request:
             case vnode_pb2.SaveRequest() as asked:
@@ -95,7 +97,7 @@ class Training:
                 if found is not None:
                     self._feed(found)
                 if isinstance(found, step_ledger.Saved):
-                    self._network.log_is_free()
+                    self._network.flush_log()
                 elif isinstance(found, step_ledger.Unsaved):
                     self._snapshot_again_at = self._network.now + SNAPSHOT_RETRY_S
                     if self._goes_back:
@@ -114,7 +116,7 @@ class Training:
             self._feed(Tick())
         if self.commits.retry_at is not None and now >= self.commits.retry_at:
             self.commits.retry_at = None
-            self._network.log_is_free()
+            self._network.flush_log()
         if self._snapshot_again_at is not None and now >= self._snapshot_again_at:
             self._snapshot_again_at = None
             self._feed(step_ledger.SnapshotWanted())
@@ -161,7 +163,7 @@ class Training:
         )
 
     @property
-    def undecided_work(self) -> bool:
+    def has_uncommitted_work(self) -> bool:
         """Whether a decided step or a cut is not in the log yet."""
         return self._ledger.decided > self._network.committed_step or self.commits.busy
 
@@ -177,16 +179,16 @@ class Training:
 
     # Called by the conductor
 
-    def begin_epoch(self) -> None:
+    def begin_term(self) -> None:
         """All hosts agreed: start from the last commit."""
         self.feeder.dirty = self._goes_back = False
         self._finishing = self._snapshot_again_at = None
         self._ledger = self._new_ledger()
         self._figures.undone()
-        self._balance, self.pace = ShardBalance(self._network.lineup), Pace()
+        self._balance, self.pace = ShardBalance(self._network.assignment), Pace()
         if self._checked is not None:
-            self._checked.begin_epoch()
-        self.commits.begin_epoch()
+            self._checked.begin_term()
+        self.commits.begin_term()
         if self.feeder.here:
             self._feeder_may_begin()
 
@@ -194,25 +196,25 @@ class Training:
         """The epoch ends."""
         self.commits.interrupt()
         recovering = orchestrator_pb2.Recovering(reason=reason)
-        self._network.tell_feeder(TrainEvent(recovering=recovering))
+        self._network.send_to_feeder(TrainEvent(recovering=recovering))
 
     def end(self, code: common_pb2.RefusalCode, reason: str) -> None:
         """This orchestrator has finished with the network."""
-        self._network.tell_feeder(refused(code, reason))
+        self._network.send_to_feeder(refused(code, reason))
         self.feeder.leaves()
 
     def terms_changed(self) -> None:
         """The owner's terms are others, which hosts learn with a new epoch: before the next run."""
         self.feeder.dirty = True
 
-    def go_without(self, host: str, reason: str) -> bool:
+    def fail_over(self, host: str, reason: str) -> bool:
         """Lets other copies do the work of a host that has failed, in the same step.
 
         Returns False, and changes nothing, if a VNode has no other copy.
         """
         network = self._network
-        mine = [vnode for vnode, peers in network.lineup.copies.items() if host in peers]
-        after = network.lineup.without(host, self._ledger.decided + 1)
+        mine = [vnode for vnode, peers in network.assignment.copies.items() if host in peers]
+        after = network.assignment.without(host, self._ledger.decided + 1)
         if not mine or not all(map(after.living, mine)):
             return False
         network.hosts.shun(host, network.now)
@@ -225,12 +227,12 @@ class Training:
         )
         return True
 
-    def _move_shards(self, after: Lineup) -> None:
+    def _move_shards(self, after: ReplicaAssignment) -> None:
         """Tells the feeder who computes what; the conductor tells hosts."""
-        self._network.lineup = after
+        self._network.assignment = after
         self._balance, self.pace = ShardBalance(after), Pace()
         self._ledger.lineup_changed(self._reporters(), after.number, self._network.now)
-        self._network.tell_feeder(TrainEvent(moved=after.to_proto()))
+        self._network.send_to_feeder(TrainEvent(moved=after.to_proto()))
 
     def last_snapshot(self, going_to: tuple[str, ...] = ()) -> None:
         """Cuts at once, and decides nothing afterwards; hosts in `going_to` get copies."""
@@ -261,7 +263,7 @@ class Training:
         self._finish()
         if network.ready and self._goes_back and not self.commits.busy:
             self._go_back()
-        if network.ready and self.feeder.waits and not self.undecided_work:
+        if network.ready and self.feeder.waits and not self.has_uncommitted_work:
             self._feeder_may_begin()
 
     # Steps
@@ -277,7 +279,7 @@ class Training:
             local=graph.learning == LOCAL,
             clips=graph.clip_norm > 0,
             norms_kept=graph.staleness + 1,
-            attempt=network.lineup.number,
+            attempt=network.assignment.number,
             checked=self._checked is not None,
             patience_s=step_ledger.STALL_S + graph.slow_step_s,
         )
@@ -301,8 +303,8 @@ class Training:
             self._finish()
 
     def _reporters(self) -> tuple[str, ...]:
-        graph, lineup = self._network.graph, self._network.lineup
-        return lineup.workers(graph.held_values) if lineup.copied else tuple(graph.vnodes())
+        graph, assignment = self._network.graph, self._network.assignment
+        return assignment.workers(graph.held_values) if assignment.copied else tuple(graph.vnodes())
 
     def _feed(self, event: step_ledger.Event) -> None:
         for effect in self._ledger.handle(event, self._network.now):
@@ -338,7 +340,7 @@ class Training:
         self.steps_decided += 1
         self._figure(step)
         network.lost.forget()  # so every VNode has its state
-        network.tell_feeder(decided(network.term, step))
+        network.send_to_feeder(decided(network.term, step))
         told: dict[str, object] = {"step": step.step, "epoch": network.term}
         if math.isfinite(step.loss):
             told["loss"] = step.loss
@@ -348,7 +350,7 @@ class Training:
         self.pace.decided(network.now, step.samples)
         rows = self._balance.decided(network.now) if network.graph.lanes > 1 else None
         if rows is not None:
-            after = network.lineup.with_rows(rows, self._ledger.decided + 1)
+            after = network.assignment.with_rows(rows, self._ledger.decided + 1)
             network.note("lanes_moved", rows=list(rows), epoch=network.term, step=after.from_step)
             self._move_shards(after)
 
@@ -367,7 +369,7 @@ class Training:
         vnodes = tuple(report.vnodes) or (report.vnode,)
         if not network.computes(host, vnodes):
             return  # a host that lost the VNode meanwhile, or a peer that never had it
-        if network.lineup.copied:
+        if network.assignment.copied:
             vnodes = (host,)
         if not report.HasField("held"):
             self._failed(host, report)
@@ -381,7 +383,7 @@ class Training:
     ) -> None:
         """A host holds the gradients of a step."""
         network, held = self._network, report.held
-        if held.late and report.id.attempt == network.lineup.number:
+        if held.late and report.id.attempt == network.assignment.number:
             self._balance.late_reported(host, {it.host: it.seconds for it in held.late})
         self._feed(
             step_ledger.Reported(
@@ -444,15 +446,15 @@ class Training:
         """Ends the run, as a retry would not help."""
         self._failures.forget()
         self.feeder.dirty = True
-        self._network.tell_feeder(refused(BAD_REQUEST, reason))
+        self._network.send_to_feeder(refused(BAD_REQUEST, reason))
 
     # The feeder
 
-    def _feeder_came(self, event: m.FeederCame) -> None:
+    def _feeder_came(self, event: m.FeederConnected) -> None:
         network, feeder = self._network, self.feeder
         if feeder.here and event.peer_id == feeder.peer_id:
             # It has reconnected before its old connection was noticed to be gone.
-            network.tell_feeder(refused(BUSY, "the feeder has come back"))
+            network.send_to_feeder(refused(BUSY, "the feeder has come back"))
             self._feeder_left(feeder.stream)
         if network.phase is Phase.LOST:
             network.out.append(m.Tell(event.feeder, refused(FAILED, network.detail)))
@@ -464,7 +466,7 @@ class Training:
         self.commits.tell_uncommitted()
         # Otherwise it is told after the recovery, or after the last cut of the feeder
         # before, from which it continues.
-        if network.ready and not self.undecided_work:
+        if network.ready and not self.has_uncommitted_work:
             self._feeder_may_begin()
 
     def _feeder_says(self, command: orchestrator_pb2.TrainCommand) -> None:
@@ -501,16 +503,16 @@ class Training:
             graph=network.graph.to_json(),
             norms=self._ledger.norms,
         )
-        network.tell_feeder(TrainEvent(ready=ready))
-        if network.lineup.number:
-            network.tell_feeder(TrainEvent(moved=network.lineup.to_proto()))
+        network.send_to_feeder(TrainEvent(ready=ready))
+        if network.assignment.number:
+            network.send_to_feeder(TrainEvent(moved=network.assignment.to_proto()))
         commit = network.history.commit
         if commit is not None and commit.samples:
             # The feeder may have been cut off before it heard of this step.
             last = step_ledger.Decide(
                 int(commit.step), commit.loss, int(commit.correct), int(commit.samples)
             )
-            network.tell_feeder(decided(network.term, last))
+            network.send_to_feeder(decided(network.term, last))
         self._data_ends(feeder.last_step)
 
     def _feeder_left(self, stream: int | None) -> None:
@@ -541,7 +543,7 @@ class Training:
         if self._finishing is None or network.committed_step < self._finishing:
             return
         done = orchestrator_pb2.TrainDone(step=self._finishing, states=network.states)
-        network.tell_feeder(TrainEvent(done=done))
+        network.send_to_feeder(TrainEvent(done=done))
         self._finishing = None
         self.feeder.dirty = False
         self.feeder.leaves()

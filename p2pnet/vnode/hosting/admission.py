@@ -14,7 +14,7 @@ from p2pnet.base.units import format_size
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Copies, Lineup, copies_of
+from p2pnet.graph.data_parallel import Copies, ReplicaAssignment, copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
@@ -69,7 +69,7 @@ class Offer:
 
     def network(self, base_step: int) -> HostedNetwork:
         """The network while it is hosted, from the state after a step on."""
-        lineup = Lineup(self.graph.lanes, self.copies)
+        assignment = ReplicaAssignment(self.graph.lanes, self.copies)
         return HostedNetwork(
             network_id=self.network_id,
             graph=self.graph,
@@ -78,8 +78,8 @@ class Offer:
             claimant=self.claimant,
             base_step=base_step,
             state_url=self.opened.state_url,
-            lineup=lineup,
-            locations=dict(lineup.placement),
+            assignment=assignment,
+            locations=dict(assignment.placement),
             terms=self.terms,
         )
 

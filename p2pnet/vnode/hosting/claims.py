@@ -157,7 +157,7 @@ class Call:
     def claim(self) -> common_pb2.Signed | None:
         """The claim that came with the call."""
         request = self.asked.request
-        if isinstance(request, pnode_pb2.AllocateRequest | m.ClaimShown):
+        if isinstance(request, pnode_pb2.AllocateRequest | m.ClaimPresented):
             return request.claim
         return None
 
@@ -386,7 +386,7 @@ def check_capacity(free_bytes: int, others: Iterable[Known], offer: Offer) -> No
         )
 
 
-def cannot_go_on(live_step: int, offer: Offer) -> RefusedError:
+def cannot_resume(live_step: int, offer: Offer) -> RefusedError:
     """The refusal to continue from a step in memory, which earlier versions did after a failure."""
     return RefusedError(
         f"this peer cannot continue from step {live_step} of {offer.opened.name}, only from a cut",

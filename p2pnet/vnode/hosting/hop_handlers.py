@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from p2pnet.vnode.training.step_shell import TrainingVNodes
 
 
-class HopAnswers:
+class HopHandlers:
     """The hops of all networks on this host. Lives on the gRPC thread.
 
     Args:

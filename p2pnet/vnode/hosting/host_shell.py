@@ -28,7 +28,7 @@ from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.claims import leaving
-from p2pnet.vnode.hosting.hop_handlers import HopAnswers
+from p2pnet.vnode.hosting.hop_handlers import HopHandlers
 from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
 from p2pnet.vnode.hosting.reservations import Use
@@ -53,7 +53,7 @@ class Host:
     """Every VNode on this PNode. Lives on the gRPC thread.
 
     Attributes:
-        hop: handles a request that came over a stream; see `HopAnswers`.
+        hop: handles a request that came over a stream; see `HopHandlers`.
         claims, drain, drop_all, forget_locations: see `Hosting`.
     """
 
@@ -112,7 +112,7 @@ class Host:
 
         self._make_trainer = make_trainer
         self._trainer: Trainer | None = None  # once it trains in rounds
-        answers = HopAnswers(self._hosted, self._serving, compute, self._tensors)
+        answers = HopHandlers(self._hosted, self._serving, compute, self._tensors)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(answers.hop, answers.bytes_max)
         blobs.check_claimant, blobs.frozen_states = hosted.check_claimant, hosted.frozen_states
@@ -268,7 +268,7 @@ class Host:
             role="primary",
             lease_s=lease_s,
             manifest=net.manifest,
-            standbys=net.lineup.copies[vnode][1:],
+            standbys=net.assignment.copies[vnode][1:],
         )
         return me.sign(ACCEPTANCE, allocation.SerializeToString(deterministic=True))
 

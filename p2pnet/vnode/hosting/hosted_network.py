@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.refusals import NO_ACCESS, NOT_GRANTED
 from p2pnet.log.entries import open_access
@@ -23,7 +23,7 @@ SERVED_TERM = 0  # of inference requests to peers that serve a whole network; cl
 class HostedNetwork:
     """One network in one epoch.
 
-    `lineup` says which copy computes what, `access` who may use the network.
+    `assignment` says which copy computes what, `access` who may use the network.
     `locations` caches where VNodes were last found; it may be emptied at any time, since the DHT
     knows.
     """
@@ -35,7 +35,7 @@ class HostedNetwork:
     claimant: str  # the orchestrator's peer id
     base_step: int  # the cut that the epoch starts from
     state_url: str
-    lineup: Lineup
+    assignment: ReplicaAssignment
     locations: dict[str, str] = field(default_factory=dict)
     terms: TrainingTerms = NO_TERMS
     access: Access = field(init=False)
@@ -59,10 +59,10 @@ class HostedNetwork:
         """The manifest, if not everybody may have the network's states."""
         return None if self.access.export == ANYONE else self.manifest
 
-    def lineup_changed(self, lineup: Lineup) -> None:
+    def lineup_changed(self, assignment: ReplicaAssignment) -> None:
         """Hosts have failed since the claim."""
-        self.lineup = lineup
-        self.locations.update(lineup.placement)
+        self.assignment = assignment
+        self.locations.update(assignment.placement)
 
     def shard(self, micro_batch: int) -> int:
         """The lane of a micro-batch."""
@@ -108,7 +108,7 @@ class HostedNetwork:
             home = self.graph.home(source)
         except KeyError:
             return
-        if caller not in self.lineup.copies.get(home, (caller,)):
+        if caller not in self.assignment.copies.get(home, (caller,)):
             raise RefusedError(f"the sender does not host {source} by this claim", code=NOT_GRANTED)
 
 

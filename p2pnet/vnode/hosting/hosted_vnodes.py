@@ -92,7 +92,7 @@ class Hosting:
 
     async def check_claimant(self, network_id: str, caller: str, claim: common_pb2.Signed) -> None:
         """Whether a caller orchestrates a network by its log, hosted here or not."""
-        await self.ask(m.ClaimShown(network_id, claim), caller)
+        await self.ask(m.ClaimPresented(network_id, claim), caller)
 
     def drain(self) -> None:
         """Accepts no new VNodes from now on."""
@@ -276,7 +276,7 @@ def _rows_of(network_id: str, crew: TrainingVNodes, me: str) -> list[pnode_pb2.H
             step=crew.step,
             instantiated=crew.hosted is not None,
             error=crew.errors.get(vnode, ""),
-            standby=net.lineup.living(vnode)[:1] != (me,),
+            standby=net.assignment.living(vnode)[:1] != (me,),
         )
         for vnode in sorted(crew.vnodes)
     ]

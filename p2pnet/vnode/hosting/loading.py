@@ -182,10 +182,10 @@ class Reporter:
         """Reports that all VNodes here hold a step's gradients, and how late other copies were."""
         step, graph = effect.step, self._net.graph
         held, vnodes = orchestrator_pb2.Held(keeps_states=self._keeps_states), self._vnodes
-        if self._net.lineup.copied:
+        if self._net.assignment.copied:
             # Every copy holds all of it; the first of each VNode answers for its norm.
-            lineup, me = self._net.lineup, self._swarm.keypair.peer_id
-            vnodes = tuple(vnode for vnode in vnodes if lineup.living(vnode)[:1] == (me,))
+            assignment, me = self._net.assignment, self._swarm.keypair.peer_id
+            vnodes = tuple(vnode for vnode in vnodes if assignment.living(vnode)[:1] == (me,))
         if graph.lanes > 1:
             held.late.extend(
                 orchestrator_pb2.Lateness(host=host, seconds=seconds)
@@ -213,7 +213,7 @@ class Reporter:
 
     async def _signed_statement(self, statements: Statements, effect: Report) -> common_pb2.Signed:
         """The signed statement of a step, which others may check."""
-        net, step, repeats = self._net, effect.step, self._net.lineup.repeats
+        net, step, repeats = self._net, effect.step, self._net.assignment.repeats
         got, made = await asyncio.to_thread(statements.of, repeats, step)
         if net.graph.clip_norm:
             for vnode in self._vnodes:

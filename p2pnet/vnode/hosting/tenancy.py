@@ -37,7 +37,7 @@ from p2pnet.vnode.hosting.claims import (
     LogFollower,
     LogPosition,
     busy,
-    cannot_go_on,
+    cannot_resume,
     check_call,
     check_caller,
     check_capacity,
@@ -87,7 +87,7 @@ class Tenancy:
                 return self._asked(event, now)
             case m.LogRead():
                 return self._read(event, now)
-            case m.LogSilent():
+            case m.LogReadFailed():
                 return self._read_ended(event.network_id, event.reason, now)
             case m.NotPersisted():
                 return self._not_persisted(event.network_id)
@@ -233,7 +233,7 @@ class Tenancy:
                     return self._allocate(call, request, now, final)
                 case DropRequest() as request:
                     return self._drop(call, request, final)
-                case m.ClaimShown() as request:
+                case m.ClaimPresented() as request:
                     return self._check_claimant(call, request, final)
                 case _:
                     return self._prepare(call, final)
@@ -261,7 +261,7 @@ class Tenancy:
             net.look_at = now + QUIET_S
             return [m.Reply(ask)]
         if request.live_step:
-            raise cannot_go_on(request.live_step, offer)
+            raise cannot_resume(request.live_step, offer)
         self._set_tenant(net, offer)
         net.lease_until = now + request.lease_s
         net.look_at = now + QUIET_S
@@ -314,7 +314,7 @@ class Tenancy:
             raise net.log.stale()
         return self._ask_log(call, request.network_id, net.tenant.manifest, final)
 
-    def _check_claimant(self, call: Call, event: m.ClaimShown, final: bool) -> list[m.Effect]:
+    def _check_claimant(self, call: Call, event: m.ClaimPresented, final: bool) -> list[m.Effect]:
         ask, caller = call.asked.ask, call.asked.caller
         net = self._networks.get(event.network_id)
         if net is not None and net.log.is_behind:

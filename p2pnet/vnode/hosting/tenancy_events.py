@@ -14,7 +14,7 @@ from p2pnet.vnode.hosting.admission import Offer
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimShown:
+class ClaimPresented:
     """The claim by which a caller says that it orchestrates a network, hosted here or not."""
 
     network_id: str
@@ -23,7 +23,7 @@ class ClaimShown:
 
 Request = (
     pnode_pb2.AllocateRequest | pnode_pb2.ReadyRequest | pnode_pb2.HeartbeatRequest
-    | pnode_pb2.DropRequest | ClaimShown
+    | pnode_pb2.DropRequest | ClaimPresented
 )  # fmt: skip
 
 
@@ -54,7 +54,7 @@ class LogRead:
 
 
 @dataclass(frozen=True, slots=True)
-class LogSilent:
+class LogReadFailed:
     """The log could not be read."""
 
     network_id: str
@@ -80,7 +80,7 @@ class DropAll:
     """This host drops all VNodes now, whether they have another host or not."""
 
 
-Event = Asked | LogRead | LogSilent | NotPersisted | Draining | DropAll | Tick
+Event = Asked | LogRead | LogReadFailed | NotPersisted | Draining | DropAll | Tick
 
 
 # Effects, to be carried out in order
@@ -88,7 +88,7 @@ Event = Asked | LogRead | LogSilent | NotPersisted | Draining | DropAll | Tick
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read a network's log from a slot on; the result is a `LogRead` or `LogSilent`.
+    """Read a network's log from a slot on; the result is a `LogRead` or `LogReadFailed`.
 
     There is one read per network at a time. `keepers` are those of that slot; empty for a log that
     is not on peers. `claim` may be so new that keepers do not know yet that it is decided: then

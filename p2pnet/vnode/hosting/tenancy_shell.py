@@ -223,10 +223,10 @@ class TenancyShell:
         try:
             entries = await self._logs.read(effect)
         except P2PNetError as error:
-            self.feed(m.LogSilent(network_id, str(error)))
+            self.feed(m.LogReadFailed(network_id, str(error)))
         except Exception:
             logger.exception("cannot read the log of network %s", network_id)
-            self.feed(m.LogSilent(network_id, "an internal error occurred while reading it"))
+            self.feed(m.LogReadFailed(network_id, "an internal error occurred while reading it"))
         else:
             for at in range(PART_ENTRIES, len(entries), PART_ENTRIES):
                 part = tuple(entries[at - PART_ENTRIES : at])

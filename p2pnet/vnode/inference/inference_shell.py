@@ -229,11 +229,11 @@ class Inference:
 
     def _stages(self, net: HostedNetwork, crew: LoadedVNodes, replica: int) -> Sequence[Stage]:
         """The stages here, of VNodes whose copy number `replica` this is."""
-        if not net.lineup.copied:
+        if not net.assignment.copied:
             return crew.inference_stages
-        key = (net.network_id, net.term, net.lineup.number, replica)
+        key = (net.network_id, net.term, net.assignment.number, replica)
         if key not in self._standing_in:
-            here = [v for v in crew.vnodes if net.lineup.copy(v, replica) == self._me]
+            here = [v for v in crew.vnodes if net.assignment.copy(v, replica) == self._me]
             found = inference_stages_of(net.graph, here)
             keep_latest(self._standing_in, key, found, NETWORKS_MAX)
         return self._standing_in[key]
@@ -362,7 +362,7 @@ class Inference:
         ] = {}  # by tensor and host, or receiver
         for edge in done.stage.outputs:
             home = net.graph.home(edge.consumer)
-            host = net.lineup.copy(home, replica) if replica else net.locations.get(home)
+            host = net.assignment.copy(home, replica) if replica else net.locations.get(home)
             where = edge.node, host or edge.consumer
             if where in hops:
                 hops[where].also.add(vnode=edge.consumer, slot=edge.slot)

@@ -27,7 +27,7 @@ import numpy as np
 
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import Lineup, Span, covers, fold, is_sum
+from p2pnet.graph.data_parallel import ReplicaAssignment, Span, covers, fold, is_sum
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.tensors import BLOCK, RAW, Array, codec_of, through
 from p2pnet.v1 import common_pb2
@@ -99,17 +99,17 @@ def rounded(
 class Exchange:
     """The gradients of a network's VNodes that have a copy here and elsewhere, in one epoch."""
 
-    def __init__(self, graph: CompiledGraph, me: str, lineup: Lineup) -> None:
+    def __init__(self, graph: CompiledGraph, me: str, assignment: ReplicaAssignment) -> None:
         self.vnodes = tuple(
             vnode
             for vnode in graph.vnodes()
-            if me in lineup.copies[vnode]
-            and (len(lineup.copies[vnode]) > 1 or graph.is_rounded or graph.checked != OFF)
+            if me in assignment.copies[vnode]
+            and (len(assignment.copies[vnode]) > 1 or graph.is_rounded or graph.checked != OFF)
             and graph.held_values(vnode)
         )
         self._me = me
         self._shards = graph.lanes
-        self._lineup = lineup
+        self._assignment = assignment
         self._graph = graph
         self._all_add = graph.checked != OFF
         self._sizes = {vnode: graph.held_values(vnode) for vnode in self.vnodes}
@@ -159,13 +159,13 @@ class Exchange:
         if (state := self._steps.get(send.step)) is not None:
             state.undelivered.pop((send.vnode, send.part, send.span, send.to), None)
 
-    def lineup_changed(self, lineup: Lineup) -> list[Send]:
+    def lineup_changed(self, assignment: ReplicaAssignment) -> list[Send]:
         """Hosts have failed. Sends what their successors may lack."""
-        before, self._lineup = self._lineup, lineup
+        before, self._assignment = self._assignment, assignment
         sends: list[Send] = []
         for step, state in self._steps.items():
             state.taken = False
-            for place in [place for place in state.undelivered if place[3] in lineup.gone]:
+            for place in [place for place in state.undelivered if place[3] in assignment.gone]:
                 del state.undelivered[place]
             for vnode in () if self._all_add else self.vnodes:
                 for part in range(len(self._cuts[vnode]) - 1):
@@ -177,10 +177,10 @@ class Exchange:
                         sends += self._send_total(step, vnode, part)
         return sends
 
-    def repeat(self, lineup: Lineup) -> None:
+    def repeat(self, assignment: ReplicaAssignment) -> None:
         """Other copies compute steps again, to check them."""
-        self._lineup = lineup
-        for step in [step for step in self._steps if step >= lineup.from_step]:
+        self._assignment = assignment
+        for step in [step for step in self._steps if step >= assignment.from_step]:
             del self._steps[step]
 
     def gathered(self) -> list[int]:
@@ -218,7 +218,7 @@ class Exchange:
 
     def _cut(self, vnode: str) -> tuple[int, ...]:
         """Cuts gradients into as many parts for each copy, or into one; statistics are another."""
-        size, copies = self._gradients[vnode], len(self._lineup.copies[vnode])
+        size, copies = self._gradients[vnode], len(self._assignment.copies[vnode])
         copies = 1 if self._all_add else copies
         parts = copies * -(-size // (copies * PART_VALUES_MAX))
         if size < copies * PART_VALUES_MIN:
@@ -226,9 +226,9 @@ class Exchange:
         cuts = [size * part // parts // BLOCK * BLOCK for part in range(parts)]
         return tuple(dict.fromkeys((*cuts, size, self._sizes[vnode])))
 
-    def _owner(self, vnode: str, part: int, lineup: Lineup | None = None) -> str:
+    def _owner(self, vnode: str, part: int, assignment: ReplicaAssignment | None = None) -> str:
         number = self._first[vnode] + part
-        return (lineup or self._lineup).in_charge(vnode, number, number)
+        return (assignment or self._assignment).in_charge(vnode, number, number)
 
     def _step(self, step: int) -> _Step:
         if step not in self._steps:
@@ -243,7 +243,7 @@ class Exchange:
     ) -> list[Send]:
         """Gives own sums of a part to its owner."""
         begin, end = self.range(vnode, part)
-        adds = self._lineup.living(vnode) if self._all_add else (self._owner(vnode, part),)
+        adds = self._assignment.living(vnode) if self._all_add else (self._owner(vnode, part),)
         sends: list[Send] = []
         for span, values in sums.items():
             for peer in adds:
@@ -286,7 +286,9 @@ class Exchange:
     def _send_total(self, step: int, vnode: str, part: int) -> list[Send]:
         """Gives a total to the other copies, or to its owner, who does that."""
         owner, state = self._owner(vnode, part), self._steps[step]
-        others: Iterable[str] = (peer for peer in self._lineup.living(vnode) if peer != self._me)
+        others: Iterable[str] = (
+            peer for peer in self._assignment.living(vnode) if peer != self._me
+        )
         if owner != self._me:
             others = [owner]
         begin, end = self.range(vnode, part)

@@ -43,7 +43,7 @@ class ExchangeShell:
         statements: Statements | None,
     ) -> None:
         self._me = around.swarm.keypair.peer_id
-        self._core = Exchange(net.graph, self._me, net.lineup)
+        self._core = Exchange(net.graph, self._me, net.assignment)
         self._net = net
         self._now = around.swarm.now
         self._courier = around.courier
@@ -51,7 +51,7 @@ class ExchangeShell:
         self._gathered = gathered
         self._trouble = trouble
         self._statements = statements
-        self._repeats = net.lineup.repeats
+        self._repeats = net.assignment.repeats
         self._came_at: dict[int, dict[str, float]] = {}  # the last own sum of a host, by step
         self._tasks = TaskSet(f"gradients of network {net.graph.name}")
 
@@ -107,12 +107,12 @@ class ExchangeShell:
 
     def lineup_changed(self) -> None:
         """The network's lineup has changed."""
-        lineup = self._net.lineup
-        if lineup.repeats == self._repeats:
-            self._carry_out(self._core.lineup_changed(lineup))
+        assignment = self._net.assignment
+        if assignment.repeats == self._repeats:
+            self._carry_out(self._core.lineup_changed(assignment))
             return
-        self._repeats = lineup.repeats
-        self._core.repeat(lineup)
+        self._repeats = assignment.repeats
+        self._core.repeat(assignment)
 
     def applied(self, step: int) -> None:
         """See `Exchange`."""
@@ -126,7 +126,7 @@ class ExchangeShell:
 
     def _report_gathered(self) -> None:
         for step in self._core.gathered():
-            self._gathered(step, self._net.lineup.number, self._core.totals(step))
+            self._gathered(step, self._net.assignment.number, self._core.totals(step))
 
     async def _send(self, send: Send) -> None:
         decided, norms = self._decision()
@@ -150,7 +150,7 @@ class ExchangeShell:
         except EpochOver:
             return
         except HopFailed as error:
-            if send.to not in self._net.lineup.gone:
+            if send.to not in self._net.assignment.gone:
                 why = f"its copy cannot be reached: {error}"
                 await self._trouble(send.step, send.vnode, why, error.host)
             return

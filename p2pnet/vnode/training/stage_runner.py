@@ -57,7 +57,7 @@ class StageRunner(InferenceRunner):
         # Takes note of what crosses hosts, if the network is checked; and of everything in a step
         # that is computed again.
         self.statements: Statements | None = None
-        self.repeats = 0  # see `Lineup`
+        self.repeats = 0  # see `ReplicaAssignment`
         self.shards_separately = False  # give `on_sums` the sum of each lane by itself
         self.terms = NO_TERMS  # by which steps are applied
         self._again = 0  # the last step that was computed again

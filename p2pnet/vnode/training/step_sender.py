@@ -86,7 +86,7 @@ class StepSender:
         """The host that computes a node for a micro-batch; "" if it must be looked up."""
         net, home = self._net, self._net.graph.home(node)
         if self._in_shards:
-            return net.lineup.host(home, net.shard(micro_batch))
+            return net.assignment.host(home, net.shard(micro_batch))
         return self._me if home in self._here else net.locations.get(home, "")
 
     async def _hop(self, events: Sequence[m.Arrival], ref: str, place: Place | None) -> bool:
@@ -116,7 +116,8 @@ class StepSender:
         except EpochOver:
             return False
         except HopFailed as error:
-            if not (error.host and error.host in net.lineup.gone):  # else its lane began elsewhere
+            # else its lane began elsewhere
+            if not (error.host and error.host in net.assignment.gone):
                 why = f"{to}: {error}"
                 await self._on_failed(event.step, sender, why, error.host, error.repeatable)
             return False

@@ -61,7 +61,7 @@ class TrainingVNodes(LoadedVNodes):
         self._exchange: ExchangeShell | None = None
         self._statements = Statements() if net.graph.checked != OFF else None
         self._hosted.statements = self._statements
-        if net.lineup.copied or net.graph.is_rounded or net.graph.checked != OFF:
+        if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
             self._exchange = ExchangeShell(
                 net,
                 around,
@@ -263,7 +263,7 @@ class TrainingVNodes(LoadedVNodes):
             raise RefusedError(detail, code=BAD_REQUEST)
         self.decided(request.decided_step, request.norms)
         self._core.check_step(request.id.step)
-        repeats = self.net.lineup.repeats
+        repeats = self.net.assignment.repeats
         if request.id.attempt > repeats:
             detail = "that step is computed again, which this peer has not heard yet"
             raise RefusedError(detail, code=BUSY, epoch=self.net.term)
@@ -276,7 +276,7 @@ class TrainingVNodes(LoadedVNodes):
         Raises:
             MalformedError: it has other lanes.
         """
-        before = self.net.lineup
+        before = self.net.assignment
         if moved.number <= before.number or self._exchange is None or self._closed:
             return
         after = before.after(moved)
@@ -317,14 +317,14 @@ class TrainingVNodes(LoadedVNodes):
     def _stages_in(self, shard: int) -> Sequence[int]:
         if self._exchange is None:
             return range(len(self._hosted.stages))
-        return self._hosted.open(self.net.lineup.here(self._me, shard))
+        return self._hosted.open(self.net.assignment.here(self._me, shard))
 
     def _shards_here(self) -> dict[str, tuple[int, ...]]:
         """The lanes that this host computes, by VNode whose gradients are exchanged."""
         assert self._exchange is not None
-        lineup, shards = self.net.lineup, range(self.net.graph.lanes)
+        assignment, shards = self.net.assignment, range(self.net.graph.lanes)
         return {
-            vnode: tuple(shard for shard in shards if lineup.host(vnode, shard) == self._me)
+            vnode: tuple(shard for shard in shards if assignment.host(vnode, shard) == self._me)
             for vnode in self._exchange.vnodes
         }
 
@@ -402,7 +402,7 @@ class TrainingVNodes(LoadedVNodes):
                 await self._reach_backward(hosted.stages[stage].nodes, step)
                 self.feed(m.BackwardDone(stage, step, micro_batch, found, attempt))
             case m.RunRestart(shards, from_step):
-                repeats = self.net.lineup.repeats
+                repeats = self.net.assignment.repeats
                 await run(hosted.do_restart, shards, from_step, self._shards_here(), repeats)
             case HoldSums(step, number, totals):
                 await run(hosted.do_hold, step, totals)
@@ -439,7 +439,7 @@ class TrainingVNodes(LoadedVNodes):
             shards = range(shard := net.shard(effect.micro_batch), shard + 1)
         nodes = dict.fromkeys((*(node.id for node in net.graph.nodes), net.graph.loss.id))
         hosts = (
-            net.lineup.host(net.graph.home(ref), shard)
+            net.assignment.host(net.graph.home(ref), shard)
             for ref in refs
             if ref in nodes
             for shard in shards

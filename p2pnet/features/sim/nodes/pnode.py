@@ -29,8 +29,8 @@ from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.node.draining import Draining
-from p2pnet.orchestrator.controller_state import ConductorState
-from p2pnet.orchestrator.leader_takeover import sightings_of
+from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.leader_takeover import known_networks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.records.manifest import network_id_of
@@ -280,7 +280,7 @@ class ShellNode(Process):
         self.orchestrator = _Orchestrator(
             self,
             self._state_url,
-            sightings=lambda: sightings_of(self.log_replica, self.host),
+            sightings=lambda: known_networks(self.log_replica, self.host),
             draw=machine.world.rng_of("checks", machine.number, machine.boots).random,
             records=disk.hosts,
         )
@@ -331,7 +331,7 @@ class _Host(Host):
 
 
 class _Orchestrator(Orchestrator):
-    def conducted(self, network_id: str) -> ConductorState | None:
+    def conducted(self, network_id: str) -> ControllerState | None:
         """What it knows of a network that it orchestrates."""
         network = self._networks.get(network_id)
         return None if network is None else network.state

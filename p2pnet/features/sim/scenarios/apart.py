@@ -4,8 +4,8 @@ Each home has a speed of its own, now and then its owner needs the machine, and 
 word. The shipped `Round` and `divided` decide who computes how much, and what counts.
 
 Some may lie: they train what they should until others have found them honest, and then send
-something else. The shipped `CheckedRounds` has others repeat it, and one home, the orchestrator,
-stays and finds out who of two is right.
+something else. The shipped `RoundVerification` has others repeat it, and one home, the
+orchestrator, stays and finds out who of two is right.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pnet.features.diloco.rounds import (
     Round,
     Working,
 )
-from p2pnet.features.diloco.verified_rounds import Case, CheckedRounds, Found, Made
+from p2pnet.features.diloco.verified_rounds import Case, Found, Made, RoundVerification
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 from p2pnet.features.verification.reputation import Judge, Records
@@ -75,7 +75,7 @@ class _Swarm:
         self.repeated = self.updates = 0.0  # samples, and updates that counted
         self.false: dict[tuple[int, str], bool] = {}  # by round and home: whether that counted
         self.condemned: dict[str, None] = {}
-        self.checks: CheckedRounds | None = None
+        self.checks: RoundVerification | None = None
         rng = self.world.rng_of("homes")
         for number in range(nodes):
             name = self.world.machine().peer_id
@@ -83,7 +83,7 @@ class _Swarm:
             home.lies = 0 < number <= nodes * options["liars"]
             if options["liars"] and not number:
                 judge = Judge(Records(), me=name)
-                self.checks = CheckedRounds(SOME, judge, self.world.rng_of("checks").random)
+                self.checks = RoundVerification(SOME, judge, self.world.rng_of("checks").random)
                 continue
             self.world.after(rng.expovariate(1 / options["session_s"]), self._leave, name)
         self.usual_s = options["steps"] * options["batch"] / nodes  # at speed 1

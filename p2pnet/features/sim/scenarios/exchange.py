@@ -16,7 +16,7 @@ import numpy as np
 from p2pnet.features.sim.environment.machine import Machine
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.graph.data_parallel import Lineup
+from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.all_reduce import Exchange, Send
@@ -98,8 +98,8 @@ class _Step:
         graph = dataclasses.replace(load_spec(spec), lanes=nodes, micro_batches=nodes)
         self._size = graph.gradient_values(_VNODE)
         self._scale = options["mbytes"] * 1e6 / self._size  # bytes a number stands for
-        lineup = Lineup(nodes, {_VNODE: hosts, "loss": hosts})
-        self.cores = {host: Exchange(graph, host, lineup) for host in hosts}
+        assignment = ReplicaAssignment(nodes, {_VNODE: hosts, "loss": hosts})
+        self.cores = {host: Exchange(graph, host, assignment) for host in hosts}
         bytes_s = options["mbit_s"] * 1e6 / 8
         self._links = {
             machine.peer_id: _Link(self.world, machine, bytes_s, self._receiver(machine))
