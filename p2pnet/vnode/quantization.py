@@ -25,7 +25,7 @@ GROUP = 32  # columns with the same scale
 ROWS = 16  # of which a matrix in int4 has a multiple
 
 
-def pack(array: Array, kind: str) -> dict[str, Array]:
+def quantize(array: Array, kind: str) -> dict[str, Array]:
     """A float32 matrix in fewer bits, by the suffixes of its tensors."""
     if kind == BFLOAT16:
         bits = np.ascontiguousarray(array, np.float32).view(np.uint32)
@@ -53,13 +53,13 @@ def split(pairs: Array) -> Array:
     return np.stack([pairs & 15, pairs >> 4], axis=2).reshape(len(pairs), -1)
 
 
-def can_pack(shape: tuple[int, ...], kind: str) -> bool:
+def can_quantize(shape: tuple[int, ...], kind: str) -> bool:
     """Whether a matrix of that shape can have that form."""
     return len(shape) == 2 and (kind != INT4 or not (shape[0] % ROWS or shape[1] % GROUP))
 
 
 def unpack(parts: Mapping[str, Array]) -> Array:
-    """The float32 matrix that `pack` was given, nearly."""
+    """The float32 matrix that `quantize` was given, nearly."""
     if BFLOAT16 in parts:
         return (parts[BFLOAT16].astype(np.uint32) << 16).view(np.float32)
     scales = parts[SCALES].astype(np.float32)
@@ -71,7 +71,9 @@ def unpack(parts: Mapping[str, Array]) -> Array:
     return whole.reshape(len(values), -1)
 
 
-def parts_of(name: str, tensors: Mapping[str, Array], shape: tuple[int, ...]) -> dict[str, Array]:
+def quantized_parts(
+    name: str, tensors: Mapping[str, Array], shape: tuple[int, ...]
+) -> dict[str, Array]:
     """The packed form of a parameter in a state; empty if it is not packed.
 
     Raises:
@@ -95,7 +97,7 @@ def parts_of(name: str, tensors: Mapping[str, Array], shape: tuple[int, ...]) ->
         },
     }.get(kind)
     found = {suffix: (array.dtype.name, array.shape) for suffix, array in parts.items()}
-    if found != wanted or not can_pack(shape, kind):
+    if found != wanted or not can_quantize(shape, kind):
         raise MalformedError(f"a state's {name} is packed in an unknown way: {found}")
     return parts
 

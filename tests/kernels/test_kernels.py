@@ -17,7 +17,7 @@ from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
 from p2pnet.graph.catalogue.sequences import BLOCK
-from p2pnet.vnode.quantization import joined, pack, unpack
+from p2pnet.vnode.quantization import joined, quantize, unpack
 
 FMA = ("+avx", "+fma", "+f16c")
 CPUS = {
@@ -41,7 +41,7 @@ def numbers(*shape: int, seed: int = 0) -> Any:
 
 
 def packed(kind: str, matrix: Any) -> dict[str, Any]:
-    parts = pack(matrix, "int4" if kind == "Q4_0" else kind)
+    parts = quantize(matrix, "int4" if kind == "Q4_0" else kind)
     if kind == "Q4_0":
         parts["scales"][..., 1] = -8 * parts["scales"][..., 0]
     return parts
@@ -115,7 +115,7 @@ def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
     """A row like an output's weights has them, whether it is even or has one large value."""
     even = np.linspace(1, 2, 200, dtype=np.float32)[:, None] * np.ones(32, np.float32)
     matrix = np.concatenate([even, -even, even * np.eye(32, dtype=np.float32)[0]]) * size
-    parts = pack(matrix, "bfloat16")
+    parts = quantize(matrix, "bfloat16")
     wanted = matrix.astype(float) @ unpack(parts).T
     np.testing.assert_allclose(Product(parts)(matrix), wanted, rtol=2e-4)
 
@@ -125,11 +125,11 @@ def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
 def test_rounding_hides_nothing_that_is_no_number(kind: str, bad: float) -> None:
     matrix, x = numbers(16, 64), numbers(3, 64)
     x[1, 40], x[2] = bad, 0
-    found = Product(pack(matrix, kind))(x)
+    found = Product(quantize(matrix, kind))(x)
     assert np.isfinite(found).any(axis=1).tolist() == [True, False, True]
     assert not found[2].any()
     matrix[5, 3] = bad
-    found = Product(pack(matrix, "bfloat16"))(x[0])
+    found = Product(quantize(matrix, "bfloat16"))(x[0])
     assert np.flatnonzero(~np.isfinite(found)).tolist() == [5]
 
 
@@ -184,7 +184,7 @@ def test_attention_is_right_and_the_same_in_any_parts(heads: Heads) -> None:
 def test_what_a_kernel_would_misread_is_refused() -> None:
     x = numbers(2, 32)
     for call in (
-        lambda: Product(pack(x, "int8"))(x[:, :31]),
+        lambda: Product(quantize(x, "int8"))(x[:, :31]),
         lambda: PlainProduct(x)(x.astype(np.int64)),
         lambda: Norm(0.1, x[0])(x[:0]),
         lambda: Gate("silu", 32)(x),

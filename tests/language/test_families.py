@@ -15,7 +15,7 @@ from scale import first
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
-from p2pnet.features.language.layers.kv_cache import Caches
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.features.language.models.architecture import Source, whole_tensors
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.incremental_decoding import looks_around
@@ -171,7 +171,9 @@ def test_logits_are_those_of_transformers(name: str, tmp_path: Path) -> None:
     lm = runner(tmp_path)
     np.testing.assert_allclose(outputs(lm, TOKENS), wanted, atol=1e-4)
 
-    caches = {node: Caches([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()}
+    caches = {
+        node: KVCacheBatch([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()
+    }
     parts = [outputs(lm, part, caches, last=True) for part in TOKENS.split([6, 1, 3, 1, 2], dim=1)]
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted[:, [5, 6, 9, 10, 12]], atol=1e-4)
 
@@ -282,8 +284,8 @@ def test_sequences_of_different_lengths_in_one_batch(tmp_path: Path) -> None:
     lm = runner(tmp_path)
     begun = [lm.do_cache(lm.graph.vnodes()[:-1]) for _ in range(3)]
     for length, each in zip((3, 8, 11), begun, strict=True):
-        outputs(lm, TOKENS[:, :length], {node: Caches([it]) for node, it in each.items()})
-    together = {node: Caches([each[node] for each in begun]) for node in begun[0]}
+        outputs(lm, TOKENS[:, :length], {node: KVCacheBatch([it]) for node, it in each.items()})
+    together = {node: KVCacheBatch([each[node] for each in begun]) for node in begun[0]}
     found = outputs(lm, torch.stack([TOKENS[0, [at]] for at in (3, 8, 11)]), together)
     with torch.no_grad():
         wanted = model(TOKENS).logits[0, [3, 8, 11]].numpy()
@@ -391,7 +393,9 @@ def test_longrope_within_and_past_the_original_context(
     assert lm.graph.context_tokens == (context or 16)
     assert ("LongRoPE" in caplog.text) == (context > 16)
     np.testing.assert_allclose(outputs(lm, text), wanted, atol=1e-4)
-    caches = {node: Caches([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()}
+    caches = {
+        node: KVCacheBatch([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()
+    }
     parts = [outputs(lm, part, caches) for part in text.split([tokens - 3, 1, 1, 1], dim=1)]
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=1e-4)
 

@@ -14,7 +14,7 @@ from test_families import MODELS, TOKENS, outputs, saved
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.language.layers import quantized
-from p2pnet.features.language.layers.kv_cache import Caches
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.vnode.quantization import KINDS, plain
 from p2pnet.vnode.state import decode_state, encode_state
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -36,7 +36,7 @@ def loaded(path: Path, device: str, weights: str, *, dequantized: bool = False) 
 def logits(lm: StageRunner) -> list[Any]:
     """Of a whole text, and of two texts in parts."""
     kept = [lm.do_cache([node.id for node in lm.graph.nodes]) for _ in range(2)]
-    caches = {node: Caches([each[node] for each in kept]) for node in kept[0]}
+    caches = {node: KVCacheBatch([each[node] for each in kept]) for node in kept[0]}
     parts = TOKENS.repeat(2, 1).split([6, 1, 1, 1, 4], dim=1)
     return [outputs(lm, TOKENS), *(outputs(lm, part, caches, last=True) for part in parts)]
 

@@ -12,9 +12,9 @@ import torch
 from test_families import MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.language.inference.graph_capture import Tape, just_do
+from p2pnet.features.language.inference.graph_capture import CapturedGraph, run_eagerly
 from p2pnet.features.language.kernels import launch
-from p2pnet.features.language.layers.kv_cache import Cache, Caches
+from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.vnode.layers import components
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -22,12 +22,12 @@ NODE = "layers.0.self_attn"
 NAMES = [pytest.param(name, marks=[pytest.mark.more] * ("26B" in name)) for name in MODELS]
 
 
-def session(lm: StageRunner) -> dict[str, Cache]:
+def session(lm: StageRunner) -> dict[str, KVCache]:
     return lm.do_cache(lm.graph.vnodes()[:-1])
 
 
-def together(*sessions: dict[str, Cache]) -> dict[str, Caches]:
-    return {node: Caches([it[node] for it in sessions]) for node in sessions[0]}
+def together(*sessions: dict[str, KVCache]) -> dict[str, KVCacheBatch]:
+    return {node: KVCacheBatch([it[node] for it in sessions]) for node in sessions[0]}
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -120,8 +120,8 @@ def test_a_tape_repeats_a_token_to_the_bit(
 ) -> None:
     """Two texts take turns on it, then go on together."""
     saved(tmp_path, *MODELS[name])
-    lm, played, play = runner(tmp_path, "int4"), [], Tape.play
-    monkeypatch.setattr(Tape, "play", lambda *given: played.append(1) or play(*given))
+    lm, played, play = runner(tmp_path, "int4"), [], CapturedGraph.play
+    monkeypatch.setattr(CapturedGraph, "play", lambda *given: played.append(1) or play(*given))
     texts = torch.randint(96, (2, 24), generator=torch.Generator().manual_seed(1))
 
     def read() -> list[Any]:
@@ -135,7 +135,7 @@ def test_a_tape_repeats_a_token_to_the_bit(
 
     taped = read()
     assert len(played) > 18
-    monkeypatch.setattr(lm, "_next_token", partial(lm._compute, just_do))
+    monkeypatch.setattr(lm, "_next_token", partial(lm._compute, run_eagerly))
     for found, wanted in zip(taped, read(), strict=True):
         np.testing.assert_array_equal(found, wanted)
 

@@ -9,7 +9,14 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.vnode.inference import batching
-from p2pnet.vnode.inference.batching import Dropped, Freed, Gathering, GiveUp, InputArrived, Run
+from p2pnet.vnode.inference.batching import (
+    BatchDone,
+    BatchScheduler,
+    InputArrived,
+    Reject,
+    RunBatch,
+    VNodesDropped,
+)
 
 
 def arrived(request: str, stage: str = "s", place: int = 0, **changes: Any) -> InputArrived:
@@ -28,104 +35,106 @@ def arrived(request: str, stage: str = "s", place: int = 0, **changes: Any) -> I
 
 
 def names(effect: Any) -> list[str]:
-    assert isinstance(effect, Run)
+    assert isinstance(effect, RunBatch)
     return [part.request.decode() for part in effect.parts]
 
 
 def test_what_comes_alone_runs_at_once_and_what_comes_meanwhile_together() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     assert [names(it) for it in core.handle(arrived("a"), 0)] == [["a"]]
     for name in "bcd":
         assert core.handle(arrived(name), 0) == []
-    assert [names(it) for it in core.handle(Freed(), 0)] == [["b", "c", "d"]]
-    assert core.handle(Freed(), 0) == []
+    assert [names(it) for it in core.handle(BatchDone(), 0)] == [["b", "c", "d"]]
+    assert core.handle(BatchDone(), 0) == []
 
 
 def test_stages_take_turns_and_the_longest_complete_goes_first() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, stage in (("a", "s"), ("b", "t"), ("c", "s"), ("d", "t")):
         core.handle(arrived(name, stage), 0)
-    assert names(core.handle(Freed(), 0)[0]) == ["a", "c"]
-    assert names(core.handle(Freed(), 0)[0]) == ["b", "d"]
+    assert names(core.handle(BatchDone(), 0)[0]) == ["a", "c"]
+    assert names(core.handle(BatchDone(), 0)[0]) == ["b", "d"]
 
 
 def test_no_more_samples_go_together_than_the_largest_batch_has() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, samples in (("a", 5), ("b", 4), ("c", 3), ("d", 1)):
         core.handle(arrived(name, samples=samples), 0)
-    assert names(core.handle(Freed(), 0)[0]) == ["a", "c"]  # "b" would make it nine
-    assert names(core.handle(Freed(), 0)[0]) == ["b", "d"]
+    assert names(core.handle(BatchDone(), 0)[0]) == ["a", "c"]  # "b" would make it nine
+    assert names(core.handle(BatchDone(), 0)[0]) == ["b", "d"]
 
 
 def test_who_lacks_an_input_is_told_at_once_when_the_vnode_moves() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     core.handle(arrived("half", places=2, crew=1), 0)
     core.handle(arrived("whole", crew=1), 0)
     core.handle(arrived("newer", places=2, crew=2), 0)
-    assert [it.request for it in core.handle(Dropped(1), 1) if isinstance(it, GiveUp)] == [b"half"]
-    assert names(core.handle(Freed(), 1)[0]) == ["whole"]  # nothing else will come for it
+    assert [it.request for it in core.handle(VNodesDropped(1), 1) if isinstance(it, Reject)] == [
+        b"half"
+    ]
+    assert names(core.handle(BatchDone(), 1)[0]) == ["whole"]  # nothing else will come for it
     assert core.deadline() is not None  # of the newer
 
 
 def test_a_pass_waits_for_all_inputs_and_gets_them_in_order() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     assert core.handle(arrived("a", place=1, places=2), 0) == []
     assert core.handle(arrived("a", place=1, places=2, tensor="copy"), 0) == []
     (run,) = core.handle(arrived("a", place=0, places=2), 0)
-    assert isinstance(run, Run)
+    assert isinstance(run, RunBatch)
     assert run.parts[0].tensors == ("a0", "a1")
 
 
 def test_parts_of_sessions_go_alone() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name, session in (("a", b""), ("b", b"one"), ("c", b""), ("d", b"two")):
         core.handle(arrived(name, session=session), 0)
-    runs = [names(core.handle(Freed(), 0)[0]) for _ in range(3)]
+    runs = [names(core.handle(BatchDone(), 0)[0]) for _ in range(3)]
     assert runs == [["a", "c"], ["b"], ["d"]]
 
 
 def test_the_oldest_incomplete_gives_way(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "REQUESTS_MAX", 3)
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     core.handle(arrived("complete"), 0)
     assert core.handle(arrived("half", places=2), 1) == []
     assert core.handle(arrived("x", places=2), 1) == []
     (gone,) = core.handle(arrived("y", places=2), 2)
-    assert isinstance(gone, GiveUp)
+    assert isinstance(gone, Reject)
     assert gone.request == b"half"
     core.check()
 
 
 def test_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "INPUT_BYTES_MAX", 100)
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     gone = [core.handle(arrived(str(i), size_bytes=40), i) for i in range(4)]
-    assert [[it.request for it in them if isinstance(it, GiveUp)] for them in gone] == [
+    assert [[it.request for it in them if isinstance(it, Reject)] for them in gone] == [
         [], [], [b"0"], [b"1"],
     ]  # fmt: skip
     core.check()
 
 
 def test_what_waits_for_too_long_is_given_up_in_time() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("half", places=2), 5)
     assert core.deadline() == 5 + batching.WAIT_MAX_S
     assert core.handle(Tick(), 64.9) == []
     (gone,) = core.handle(Tick(), 65)
-    assert isinstance(gone, GiveUp)
+    assert isinstance(gone, Reject)
     assert core.deadline() is None
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_every_complete_pass_runs_exactly_once(seed: int) -> None:
     rng = random.Random(seed)
-    core, ran, busy = Gathering(), [], False
+    core, ran, busy = BatchScheduler(), [], False
     edges = [(f"r{i}", rng.choice("st"), place) for i in range(40) for place in range(2)]
     stage_of = {name: stage for name, stage, _ in edges}
     edges = [(name, stage_of[name], place) for name, _, place in edges]
@@ -135,10 +144,10 @@ def test_every_complete_pass_runs_exactly_once(seed: int) -> None:
         for name, stage, place in edges
     ]
     while events or busy:
-        event = events.pop() if events and (not busy or rng.random() < 0.7) else Freed()
-        busy = busy and not isinstance(event, Freed)
+        event = events.pop() if events and (not busy or rng.random() < 0.7) else BatchDone()
+        busy = busy and not isinstance(event, BatchDone)
         for effect in core.handle(event, 0):
-            assert isinstance(effect, Run)
+            assert isinstance(effect, RunBatch)
             assert not busy, "two at a time"
             assert sum(part.samples for part in effect.parts) <= 8
             assert {stage_of[name] for name in names(effect)} == {effect.stage}
@@ -153,12 +162,12 @@ def shared(request: str, stage: str = "s") -> InputArrived:
 
 
 def test_texts_written_together_stay_together() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "abc":
         core.handle(shared(name), 0)
-    assert names(core.handle(Freed(), 1)[0]) == ["a", "b", "c"]
-    core.handle(Freed(), 1.01)
+    assert names(core.handle(BatchDone(), 1)[0]) == ["a", "b", "c"]
+    core.handle(BatchDone(), 1.01)
     assert core.handle(shared("b"), 1.011) == []
     assert core.handle(shared("c"), 1.012) == []
     assert core.deadline() == pytest.approx(1.017), "half as long again as the last run took"
@@ -166,27 +175,27 @@ def test_texts_written_together_stay_together() -> None:
 
 
 def test_who_waits_for_others_texts_waits_only_a_moment_and_holds_up_nobody() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "ab":
         core.handle(shared(name), 0)
-    core.handle(Freed(), 1)
-    core.handle(Freed(), 2)
+    core.handle(BatchDone(), 1)
+    core.handle(BatchDone(), 2)
     assert core.handle(shared("b"), 2.001) == []
     assert names(core.handle(arrived("other", "t"), 2.002)[0]) == ["other"]
-    assert core.handle(Freed(), 2.003) == []
-    assert core.deadline() == pytest.approx(2.001 + batching.TOGETHER_S)
+    assert core.handle(BatchDone(), 2.003) == []
+    assert core.deadline() == pytest.approx(2.001 + batching.BATCH_WAIT_S)
     assert names(core.handle(Tick(), 2.11)[0]) == ["b"]
-    core.handle(Freed(), 3)
+    core.handle(BatchDone(), 3)
     assert names(core.handle(shared("b"), 3.001)[0]) == ["b"], "who is alone never waits"
 
 
 def test_a_text_that_ended_is_waited_for_half_a_token_however_many_were_written() -> None:
-    core = Gathering()
+    core = BatchScheduler()
     core.handle(arrived("busy"), 0)
     for name in "ab":
         core.handle(shared(name), 0)
-    core.handle(Freed(), 1)
-    core.handle(Freed(times=10), 1.2)
+    core.handle(BatchDone(), 1)
+    core.handle(BatchDone(times=10), 1.2)
     assert core.handle(shared("b"), 1.201) == []
     assert core.deadline() == pytest.approx(1.211)

@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError, ResourceError, SpecError
-from p2pnet.features.language.layers.kv_cache import Caches
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES, Shape
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
@@ -550,7 +550,7 @@ def test_a_sequence_in_parts_is_the_whole_sequence(type: str) -> None:
     cache = component.new_cache()
     assert cache is not None
     parts = [
-        component.infer([tensor[:, low:high] for tensor in inputs], caches=Caches([cache]))
+        component.infer([tensor[:, low:high] for tensor in inputs], caches=KVCacheBatch([cache]))
         for low, high in ((0, 4), (4, 5), (5, 8), (8, 9))
     ]
     assert torch.allclose(torch.cat(parts, dim=1), whole, atol=1e-6)
@@ -572,7 +572,7 @@ def test_places_go_on_in_the_next_part_until_there_are_none() -> None:
     x = torch.randn(1, 9, 6)
     cache = component.new_cache()
     assert cache is not None
-    caches = Caches([cache])
+    caches = KVCacheBatch([cache])
     parts = [component.infer([x[:, low : low + 3]], caches=caches) for low in (0, 3, 6)]
     assert torch.equal(torch.cat(parts, dim=1), component.infer([x]))
     with pytest.raises(MalformedError, match="v supports 9 tokens, but the sequence now has 10"):

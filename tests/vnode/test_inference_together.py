@@ -10,13 +10,19 @@ from small_network import plain_output, small_graph
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
-from p2pnet.features.language.layers.kv_cache import Cache
+from p2pnet.features.language.layers.kv_cache import KVCache
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.batch_runner import Answer, No, Turn, do_continue, do_run
-from p2pnet.vnode.inference.batching import Choice, Part, Session, largest
+from p2pnet.vnode.inference.batch_runner import (
+    Failure,
+    HostGeneration,
+    SessionChunk,
+    do_continue,
+    run_batch,
+)
+from p2pnet.vnode.inference.batching import BatchItem, Session, TopLogits, top_k_indices
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 
@@ -29,9 +35,9 @@ def hosted_all(graph: CompiledGraph) -> tuple[StageRunner, Stage]:
     return hosted, stage
 
 
-def part(stage: Stage, *arrays: Array) -> Part:
+def part(stage: Stage, *arrays: Array) -> BatchItem:
     given = arrays if len(arrays) == len(stage.inputs) else arrays * len(stage.inputs)
-    return Part(b"id", len(arrays[0]), given, None, b"")
+    return BatchItem(b"id", len(arrays[0]), given, None, b"")
 
 
 def rows(count: int, seed: int = 1) -> Array:
@@ -41,9 +47,9 @@ def rows(count: int, seed: int = 1) -> Array:
 def test_each_request_gets_its_own_rows() -> None:
     hosted, stage = hosted_all(small_graph())
     given = [rows(count, seed=count) for count in (1, 4, 2)]
-    results = do_run(hosted, stage, ("out",), [part(stage, x) for x in given])
+    results = run_batch(hosted, stage, ("out",), [part(stage, x) for x in given])
     for x, result in zip(given, results, strict=True):
-        assert not isinstance(result, No)
+        assert not isinstance(result, Failure)
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
 
 
@@ -57,7 +63,7 @@ def test_requests_are_computed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         return real(nodes, inputs, *rest, **more)
 
     monkeypatch.setattr(hosted, "do_infer", counted)
-    do_run(hosted, stage, ("out",), [part(stage, rows(2)) for _ in range(8)])
+    run_batch(hosted, stage, ("out",), [part(stage, rows(2)) for _ in range(8)])
     assert calls == [16]
 
 
@@ -65,14 +71,14 @@ def test_a_bad_input_costs_nobody_else() -> None:
     hosted, stage = hosted_all(small_graph())
     bad = rows(2)
     bad[1, 3] = np.nan
-    good, refused, other = do_run(
+    good, refused, other = run_batch(
         hosted, stage, ("out",), [part(stage, x) for x in (rows(1), bad, rows(3))]
     )
-    assert isinstance(refused, No)
+    assert isinstance(refused, Failure)
     assert refused.bad_input
     assert "fc1" in refused.reason  # the first VNode that gives it
     for x, result in ((rows(1), good), (rows(3), other)):
-        assert not isinstance(result, No)
+        assert not isinstance(result, Failure)
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
 
 
@@ -83,8 +89,8 @@ def test_a_sequence_in_parts_is_the_whole_sequence(cuts: tuple[int, ...]) -> Non
     session, found, at = Session(), [], 0
     for cut in cuts:
         piece = part(stage, tokens[None, at : at + cut])
-        (result,) = do_continue(hosted, stage, ("out",), [Turn(piece, session, at)])
-        assert not isinstance(result, No), result
+        (result,) = do_continue(hosted, stage, ("out",), [SessionChunk(piece, session, at)])
+        assert not isinstance(result, Failure), result
         found.append(result["out"][0])
         at += cut
         assert session.size_bytes == 2 * 2 * 64 * 8 * 4, "keys and values of two attentions"
@@ -95,10 +101,13 @@ def test_only_the_largest_values_are_sent_if_asked_for() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, (2, 3))
     pieces = [part(stage, row[None]) for row in tokens]
-    turns = [Turn(pieces[0], Session(), 0, Choice(5)), Turn(pieces[1], Session(), 0)]
+    turns = [
+        SessionChunk(pieces[0], Session(), 0, TopLogits(5)),
+        SessionChunk(pieces[1], Session(), 0),
+    ]
     found = do_continue(hosted, stage, ("out",), turns, last=True)
     for row, result, count in zip(tokens, found, (5, 256), strict=True):
-        assert not isinstance(result, No)
+        assert not isinstance(result, Failure)
         expected = plain_logits(row)[-1]
         best = np.argsort(-expected)[:count]
         np.testing.assert_allclose(result["out"][0, -1, best], expected[best], rtol=1e-4, atol=1e-5)
@@ -109,9 +118,11 @@ def test_a_text_is_scored_where_its_scores_are() -> None:
     hosted, stage = hosted_all(language_graph())
     tokens = np.random.default_rng(7).integers(0, 256, 6)
     following = (*tokens[1:].tolist(), 0)
-    turn = Turn(part(stage, tokens[None]), Session(), 0, Choice(likeliest=2, next=following))
+    turn = SessionChunk(
+        part(stage, tokens[None]), Session(), 0, TopLogits(likeliest=2, next=following)
+    )
     (result,) = do_continue(hosted, stage, ("out",), [turn])
-    assert not isinstance(result, No)
+    assert not isinstance(result, Failure)
     logits = plain_logits(tokens).astype(np.float64)
     shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
     for found, expected, after in zip(result["out"][0], shares, following, strict=True):
@@ -128,7 +139,9 @@ def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
     def written(*answers: Any, **more: Any) -> list[Any]:
         greedy = Sampler(Sampling(temperature=0))
         turns = [
-            Turn(part(stage, text[None]), Session(), 0, answer=it and Answer(greedy, *it))
+            SessionChunk(
+                part(stage, text[None]), Session(), 0, answer=it and HostGeneration(greedy, *it)
+            )
             for text, it in zip(texts, answers, strict=True)
         ]
         results: Any = do_continue(hosted, stage, ("out",), turns, last=True, **more)
@@ -154,10 +167,12 @@ def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def read(*who: int, length: int = 1) -> None:
         pieces = [part(stage, texts[it][None, at[it] : at[it] + length]) for it in who]
-        turns = [Turn(piece, sessions[it], at[it]) for it, piece in zip(who, pieces, strict=True)]
+        turns = [
+            SessionChunk(piece, sessions[it], at[it]) for it, piece in zip(who, pieces, strict=True)
+        ]
         results = do_continue(hosted, stage, ("out",), turns)
         for it, result in zip(who, results, strict=True):
-            assert not isinstance(result, No), result
+            assert not isinstance(result, Failure), result
             at[it] += length
             wanted = plain_logits(texts[it][: at[it]])[-length:]
             np.testing.assert_allclose(result["out"][0], wanted, rtol=1e-4, atol=1e-5)
@@ -186,7 +201,7 @@ def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_largest_values_are_found_wherever_they_are(size: int, count: int) -> None:
     rising = np.arange(size, dtype=np.float32)
     for values in (rising, -rising, np.random.default_rng(size).permutation(rising), rising % 4):
-        places = largest(values, count)
+        places = top_k_indices(values, count)
         assert len(set(places)) == count
         assert sorted(values[places]) == sorted(values)[-count:]
 
@@ -198,7 +213,7 @@ def test_captured_graphs_stay_within_their_limit() -> None:
         """The logits after the fourth token, by when a graph is captured if there is room."""
         sessions, given = [Session() for _ in range(texts)], part(stage, np.array([[7]]))
         for position in range(4):
-            turns = [Turn(given, session, position) for session in sessions]
+            turns = [SessionChunk(given, session, position) for session in sessions]
             results = do_continue(hosted, stage, ("out",), turns, last=True)
         return [result["out"] for result in results if isinstance(result, dict)]
 
@@ -218,7 +233,7 @@ def test_captured_graphs_stay_within_their_limit() -> None:
 
 
 def test_a_cache_does_not_grow_beyond_the_context() -> None:
-    cache, token = Cache(tokens_max=3 * BLOCK), (1, 1, 1, 1)
+    cache, token = KVCache(tokens_max=3 * BLOCK), (1, 1, 1, 1)
     for _ in range(3 * BLOCK):
         keys, _ = cache.grow(token, token)
     assert keys.shape[-2] == 3 * BLOCK

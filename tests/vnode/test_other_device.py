@@ -13,7 +13,7 @@ from test_components import SAMPLE, SAMPLES, a_component
 from torch import Tensor
 
 from p2pnet.errors import MalformedError, ResourceError
-from p2pnet.features.language.layers.kv_cache import Caches
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
@@ -99,7 +99,7 @@ def test_grouped_attention_to_a_cache() -> None:
         cache = component.new_cache()
         assert cache is not None
         parts = zip(*(tensor.split([2, 2, 1], dim=2) for tensor in inputs), strict=True)
-        return [component.infer(part, caches=Caches([cache])) for part in parts]
+        return [component.infer(part, caches=KVCacheBatch([cache])) for part in parts]
 
     check_same(in_parts)
 

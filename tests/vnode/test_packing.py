@@ -16,10 +16,10 @@ from p2pnet.vnode.layers.components import Component
 from p2pnet.vnode.quantization import (
     INT4,
     KINDS,
-    can_pack,
-    pack,
-    parts_of,
+    can_quantize,
     plain,
+    quantize,
+    quantized_parts,
     unpack,
 )
 from p2pnet.vnode.state import encode_state
@@ -31,7 +31,7 @@ NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the l
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_matrix_is_nearly_itself(kind: str) -> None:
-    packed = pack(MATRIX, kind)
+    packed = quantize(MATRIX, kind)
     found = unpack(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
     state = {f"param.weight:{suffix}": array for suffix, array in packed.items()}
@@ -41,19 +41,19 @@ def test_a_matrix_is_nearly_itself(kind: str) -> None:
 def test_bfloat16_is_torchs() -> None:
     values = np.concatenate([MATRIX, -MATRIX, np.float32([[0.0, 1e-40, 3.4e38] * 32])])
     wanted = torch.from_numpy(values).bfloat16().float().numpy()
-    assert np.array_equal(unpack(pack(values, "bfloat16")), wanted)
+    assert np.array_equal(unpack(quantize(values, "bfloat16")), wanted)
 
 
 def test_what_does_not_fit_is_named() -> None:
-    state = {f"w:{suffix}": array for suffix, array in pack(MATRIX, INT4).items()}
-    assert parts_of("w", state, (64, 96)).keys() == {"int4", "scales"}
-    assert parts_of("other", state, (64, 96)) == {}
+    state = {f"w:{suffix}": array for suffix, array in quantize(MATRIX, INT4).items()}
+    assert quantized_parts("w", state, (64, 96)).keys() == {"int4", "scales"}
+    assert quantized_parts("other", state, (64, 96)) == {}
     for wrong in ({"w:int4": state["w:int4"]}, state | {"w:scales": state["w:scales"][:1]}):
         with pytest.raises(MalformedError, match="w is packed in an unknown way"):
-            parts_of("w", wrong, (64, 96))
+            quantized_parts("w", wrong, (64, 96))
     with pytest.raises(MalformedError, match="unknown way"):
-        parts_of("w", state, (96, 64))
-    assert not can_pack((60, 96), INT4)
+        quantized_parts("w", state, (96, 64))
+    assert not can_quantize((60, 96), INT4)
 
 
 @pytest.mark.parametrize("fast", [True, False])
@@ -80,14 +80,14 @@ def test_a_host_computes_with_packed_weights(
     )  # fmt: skip
     words, matrix, bias = MATRIX.T.copy(), MATRIX[:, :64], MATRIX[0, :64]
     runner = StageRunner(graph, graph.vnodes())
-    packed = {f"param.weight:{suffix}": array for suffix, array in pack(words, kind).items()}
+    packed = {f"param.weight:{suffix}": array for suffix, array in quantize(words, kind).items()}
     runner.do_make("words", encode_state(packed, 0))
-    packed = {f"param.weight:{suffix}": array for suffix, array in pack(matrix, kind).items()}
+    packed = {f"param.weight:{suffix}": array for suffix, array in quantize(matrix, kind).items()}
     runner.do_make("fc", encode_state(packed | {"param.bias": bias}, 0))
     tokens = np.array([[4, 95, 0]])
     found = runner.do_infer(["words", "fc", "out"], {("words", 0): tokens}, ["out"])[0]
-    embedded = unpack(pack(words, kind))
-    hidden = embedded[tokens] @ unpack(pack(matrix, kind)).T + bias
+    embedded = unpack(quantize(words, kind))
+    hidden = embedded[tokens] @ unpack(quantize(matrix, kind)).T + bias
     wanted = hidden @ embedded.T
     assert np.linalg.norm(found - wanted) < (0.02 if fast else 1e-5) * np.linalg.norm(wanted)
 
@@ -110,7 +110,7 @@ def test_layers_with_the_same_input_become_one(
     type: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = Component("layer", type, LAYERS[type], seed=1, frozen=True).state()
-    each = {name: pack(array, kind) for name, array in state.items() if array.ndim == 2}
+    each = {name: quantize(array, kind) for name, array in state.items() if array.ndim == 2}
     packed = {f"{name}:{it}": part for name, parts in each.items() for it, part in parts.items()}
     packed |= {name: array for name, array in state.items() if name not in each}
     x, found = torch.randn(1, 5, 64), []
@@ -126,10 +126,10 @@ def test_layers_with_the_same_input_become_one(
 def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -> None:
     """A wide layer's inner outputs do not: that takes twice as long."""
     monkeypatch.setattr(quantized_kernels, "_VOCABULARY", 64)
-    parts, x = pack(MATRIX, INT4), torch.randn(5, 96)
+    parts, x = quantize(MATRIX, INT4), torch.randn(5, 96)
     wanted = x @ torch.from_numpy(unpack(parts)).T
     for scores in (True, False):
-        found = quantized_kernels.PackedLinear(parts, None, scores=scores)(x)
+        found = quantized_kernels.KernelLinear(parts, None, scores=scores)(x)
         assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores
 
 

@@ -20,8 +20,8 @@ from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.inference.batch_runner import No, Result
-from p2pnet.vnode.inference.batching import Part
+from p2pnet.vnode.inference.batch_runner import Failure, Result
+from p2pnet.vnode.inference.batching import BatchItem
 
 # How long a call is retried: less than an orchestrator waits for a step (its STALL_S), so that it
 # learns why the step failed.
@@ -85,18 +85,18 @@ class RemoteStages:
         seen = await self._compute.run(do_see, found, self._graph.codec_of(source), what)
         return (seen,) * len(shape.gives_back)
 
-    async def infer(self, stage: Stage, parts: Sequence[Part]) -> list[Result]:
+    async def infer(self, stage: Stage, parts: Sequence[BatchItem]) -> list[Result]:
         """Runs a batch of requests in one call; raises the same errors as `forward`."""
         node = stage.nodes[0]
         if parts[0].session:
             why = f"{node} is a remote expert, which does not support sequences in parts"
-            return [No(why, bad_input=True)] * len(parts)
+            return [Failure(why, bad_input=True)] * len(parts)
         given = [part.tensors[0] for part in parts]
         try:
             output = await self._forward(stage, await self._compute.run(do_join, given), "")
         except MalformedError as error:
             if len(parts) == 1:
-                return [No(str(error), bad_input=True)]
+                return [Failure(str(error), bad_input=True)]
             return [(await self.infer(stage, (part,)))[0] for part in parts]
         ends = np.cumsum([part.samples for part in parts])
         return [{node: one} for one in np.split(output, ends[:-1])]

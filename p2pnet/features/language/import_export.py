@@ -31,7 +31,7 @@ from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import packed_as
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.quantization import can_pack, pack
+from p2pnet.vnode.quantization import can_quantize, quantize
 from p2pnet.vnode.state import PARAM, encode_state
 
 logger = logging.getLogger(__name__)
@@ -87,11 +87,11 @@ class States(Mapping[str, bytes]):
             if kind != "float32" and self._as_they_are:
                 kind = self._checkpoint.kept_as(source.tensor, kind)
             shape = self._shapes[vnode][name]
-            if kind != "float32" and can_pack(shape, kind):
+            if kind != "float32" and can_quantize(shape, kind):
                 if parts := self._checkpoint.packed(source, kind):
                     parts = {key: source.taken(part, shape[0]) for key, part in parts.items()}
                 else:
-                    parts = pack(self._read(source, shape[0]), kind)
+                    parts = quantize(self._read(source, shape[0]), kind)
                 tensors |= {f"{PARAM}{name}:{suffix}": part for suffix, part in parts.items()}
             else:
                 tensors[PARAM + name] = self._read(source, shape[0])

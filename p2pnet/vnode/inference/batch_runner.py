@@ -20,28 +20,28 @@ from p2pnet.errors import MalformedError
 from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.batching import ALL, EVICTED, Choice, Part, Session
+from p2pnet.vnode.inference.batching import ALL_LOGITS, EVICTED, BatchItem, Session, TopLogits
 
 if TYPE_CHECKING:
     from p2pnet.vnode.training.stage_runner import StageRunner
 
 
 @dataclass(frozen=True, slots=True)
-class No:
+class Failure:
     """Why a request failed; `bad_input`: a retry would fail too."""
 
     reason: str
     bad_input: bool = False
 
 
-Result = dict[str, Array] | No  # outputs by node
+Result = dict[str, Array] | Failure  # outputs by node
 
 
-def do_run(
+def run_batch(
     hosted: StageRunner,
     stage: Stage,
     wanted: Sequence[str],
-    parts: Sequence[Part],
+    parts: Sequence[BatchItem],
     caches: Mapping[str, Any] | None = None,
     *,
     last: bool = False,
@@ -61,9 +61,9 @@ def do_run(
         if caches is not None and len(parts) > 1:
             raise
         if len(parts) == 1:
-            return [No(str(error), bad_input=True)]
+            return [Failure(str(error), bad_input=True)]
         # Run them one by one, so that only the request with the invalid input fails.
-        return [do_run(hosted, stage, wanted, (part,))[0] for part in parts]
+        return [run_batch(hosted, stage, wanted, (part,))[0] for part in parts]
     results: list[Result] = []
     start = 0
     for part in parts:
@@ -74,7 +74,7 @@ def do_run(
 
 
 @dataclass(slots=True)
-class Answer:
+class HostGeneration:
     """The tokens that a host chooses for its caller: up to `count`, and none after an end."""
 
     sampler: Sampler
@@ -89,7 +89,7 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
+class SessionChunk:
     """The next part of a session, from its position.
 
     Attributes:
@@ -97,33 +97,33 @@ class Turn:
         answer: its tokens are wanted instead of these; only of a stage that is the whole network.
     """
 
-    part: Part
+    part: BatchItem
     session: Session
     position: int
-    choice: Choice = ALL
-    answer: Answer | None = None
+    choice: TopLogits = ALL_LOGITS
+    answer: HostGeneration | None = None
 
 
 def do_continue(
     hosted: StageRunner,
     stage: Stage,
     wanted: Sequence[str],
-    turns: Sequence[Turn],
+    turns: Sequence[SessionChunk],
     last: bool = False,
     hidden: bool = False,
     has_time: Callable[[], bool] = lambda: True,
 ) -> list[Result]:
-    """Like `do_run`, for sessions. Answers go on while all of them can, and it `has_time`."""
-    from p2pnet.features.language.layers.kv_cache import Caches
+    """Like `run_batch`, for sessions. Answers go on while all of them can, and it `has_time`."""
+    from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 
     each = [turn.session.caches or hosted.do_cache(stage.nodes) for turn in turns]
     for turn, caches in zip(turns, each, strict=True):
         for cache in caches.values():
             cache.tokens = turn.position
-    joined = {node: Caches([caches[node] for caches in each]) for node in each[0]}
+    joined = {node: KVCacheBatch([caches[node] for caches in each]) for node in each[0]}
     parts = [turn.part for turn in turns]
     try:
-        results = do_run(hosted, stage, wanted, parts, joined, last=last, hidden=hidden)
+        results = run_batch(hosted, stage, wanted, parts, joined, last=last, hidden=hidden)
     except MalformedError:  # one by one, so that only the part with the invalid input fails
         return [
             do_continue(hosted, stage, wanted, (turn,), last, hidden, has_time)[0]
@@ -147,7 +147,7 @@ def do_continue(
 def _write(
     hosted: StageRunner,
     stage: Stage,
-    turns: Sequence[Turn],
+    turns: Sequence[SessionChunk],
     outputs: Sequence[Array],
     caches: Mapping[str, Any],
     has_time: Callable[[], bool],
@@ -182,8 +182,8 @@ def _earliest(caches: Mapping[str, Any]) -> int:
     return max((cache.earliest for cache in caches.values()), default=0)
 
 
-def evicted(stage: Stage, position: int) -> No:
-    return No(f"{stage.nodes[0]}: {EVICTED} before token {position}: resend all tokens")
+def evicted(stage: Stage, position: int) -> Failure:
+    return Failure(f"{stage.nodes[0]}: {EVICTED} before token {position}: resend all tokens")
 
 
 def _joined(arrays: Sequence[Any]) -> Array:

@@ -25,7 +25,7 @@ from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 REQUESTS_MAX = 1024  # waiting
 INPUT_BYTES_MAX = 256 << 20  # of the waiting requests
-TOGETHER_S = 0.1  # the longest wait for another's next token
+BATCH_WAIT_S = 0.1  # the longest wait for another's next token
 WAIT_MAX_S = 60.0  # for the inputs, and for the compute thread
 
 
@@ -40,7 +40,7 @@ class InputArrived:
         together_max: the largest batch, in samples.
         session: the session's id, or empty.
         shared: the length of the session's part, if it may run with others of that length.
-        crew: whose stage it is, see `Dropped`.
+        crew: whose stage it is, see `VNodesDropped`.
     """
 
     stage: Hashable
@@ -58,24 +58,24 @@ class InputArrived:
 
 
 @dataclass(frozen=True, slots=True)
-class Dropped:
+class VNodesDropped:
     """The VNodes of a crew are gone: further inputs for them arrive elsewhere."""
 
     crew: Hashable
 
 
 @dataclass(frozen=True, slots=True)
-class Freed:
-    """The compute thread has finished a `Run`, in which it computed the stage so many `times`."""
+class BatchDone:
+    """The compute thread has finished a `RunBatch`, in which it computed the stage so many `times`."""
 
     times: int = 1
 
 
-Event = InputArrived | Dropped | Freed | Tick
+Event = InputArrived | VNodesDropped | BatchDone | Tick
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class BatchItem:
     """One request in a batch; `tensors` are ordered by place."""
 
     request: bytes
@@ -86,15 +86,15 @@ class Part:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
-    """Run a stage on all parts as one batch, then send `Freed`."""
+class RunBatch:
+    """Run a stage on all parts as one batch, then send `BatchDone`."""
 
     stage: Hashable
-    parts: tuple[Part, ...]
+    parts: tuple[BatchItem, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class GiveUp:
+class Reject:
     """A request was dropped: too many are waiting, or it timed out."""
 
     request: bytes
@@ -102,7 +102,7 @@ class GiveUp:
     reason: str
 
 
-Effect = Run | GiveUp
+Effect = RunBatch | Reject
 
 
 @dataclass(slots=True)
@@ -126,7 +126,7 @@ class _Expected:
     until: float
 
 
-class Gathering:
+class BatchScheduler:
     """The waiting inference requests of one host."""
 
     def __init__(self) -> None:
@@ -143,11 +143,11 @@ class Gathering:
         match event:
             case InputArrived():
                 effects += self._arrived(event, now)
-            case Dropped(crew):
+            case VNodesDropped(crew):
                 cut = [key for key, it in self._waiting.items() if it.first.crew == crew]
                 why = "its VNode has moved: ask again"
                 effects += [self._give_up(key, why) for key in cut if key not in self._complete]
-            case Freed(times):
+            case BatchDone(times):
                 self._busy = False
                 self._expect_again(now, times)
             case Tick():
@@ -212,8 +212,8 @@ class Gathering:
         late = [key for key, one in self._waiting.items() if one.since + WAIT_MAX_S <= now]
         return [self._give_up(key, f"it timed out after {WAIT_MAX_S:g} s") for key in late]
 
-    def _give_up(self, key: tuple[Hashable, bytes], reason: str) -> GiveUp:
-        return GiveUp(key[1], self._remove(key).first.where, reason)
+    def _give_up(self, key: tuple[Hashable, bytes], reason: str) -> Reject:
+        return Reject(key[1], self._remove(key).first.where, reason)
 
     def _first(self, now: float) -> tuple[Hashable, bytes] | None:
         """The request that has been complete longest, and does not wait for others."""
@@ -239,12 +239,12 @@ class Gathering:
         stage, shared, since = self._running
         waiting = self._shared(stage)
         if shared and shared + waiting > 1:
-            patience_s = min(TOGETHER_S, (now - since) / times / 2)
+            patience_s = min(BATCH_WAIT_S, (now - since) / times / 2)
             # While nobody waits, it costs nothing to expect them for longer.
-            until = now + (patience_s if waiting else TOGETHER_S)
+            until = now + (patience_s if waiting else BATCH_WAIT_S)
             self._expected[stage] = _Expected(shared + waiting, patience_s, until)
 
-    def _next(self, first: tuple[Hashable, bytes], now: float) -> Run:
+    def _next(self, first: tuple[Hashable, bytes], now: float) -> RunBatch:
         self._busy = True
         self._expected.pop(first[0], None)
         oldest = self._waiting[first].first
@@ -260,13 +260,13 @@ class Gathering:
                     chosen.append(key)
                     samples += waiting.samples
         self._running = first[0], len(chosen) if oldest.shared else 0, now
-        return Run(first[0], tuple(self._part(key) for key in chosen))
+        return RunBatch(first[0], tuple(self._part(key) for key in chosen))
 
-    def _part(self, key: tuple[Hashable, bytes]) -> Part:
+    def _part(self, key: tuple[Hashable, bytes]) -> BatchItem:
         waiting = self._remove(key)
         first = waiting.first
         tensors = tuple(waiting.tensors[place] for place in range(first.places))
-        return Part(key[1], first.samples, tensors, first.where, first.session)
+        return BatchItem(key[1], first.samples, tensors, first.where, first.session)
 
     def _remove(self, key: tuple[Hashable, bytes]) -> _Waiting:
         waiting = self._waiting.pop(key)
@@ -406,11 +406,11 @@ class Sessions:
 
 # What a session's part wants of the network's output
 
-LEFT_OUT = -1e9  # instead of values that were not wanted
+MASKED_LOGIT = -1e9  # instead of values that were not wanted
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class TopLogits:
     """Which of the output's values are wanted; the others need no room on the wire.
 
     Attributes:
@@ -426,25 +426,27 @@ class Choice:
     def of(self, values: Array) -> Array:
         """These, for an output [samples, tokens, values] or [samples, values]."""
         if self.likeliest:
-            values = log_shares(values)
+            values = log_softmax(values)
         count = self.likeliest or self.best
         if not 0 < count < values.shape[-1]:
             return values
         rows = values.reshape(-1, values.shape[-1])
-        places = np.stack([largest(row, count) for row in rows]).reshape(*values.shape[:-1], -1)
+        places = np.stack([top_k_indices(row, count) for row in rows]).reshape(
+            *values.shape[:-1], -1
+        )
         if self.next and len(self.next) == values.shape[-2]:
             following = np.clip(np.array(self.next), 0, values.shape[-1] - 1)
             following = np.broadcast_to(following[:, None], (*values.shape[:-1], 1))
             places = np.concatenate([places, following], -1)
-        found = np.full_like(values, LEFT_OUT)
+        found = np.full_like(values, MASKED_LOGIT)
         np.put_along_axis(found, places, np.take_along_axis(values, places, -1), -1)
         return found
 
 
-ALL = Choice()
+ALL_LOGITS = TopLogits()
 
 
-def largest(values: Array, count: int) -> Array:
+def top_k_indices(values: Array, count: int) -> Array:
     """The places of so many largest values, in no order.
 
     To look at all of a vocabulary takes several times as long as at those above a bound: that so
@@ -459,10 +461,10 @@ def largest(values: Array, count: int) -> Array:
     return found
 
 
-def log_shares(values: Array) -> Array:
+def log_softmax(values: Array) -> Array:
     """The logarithms of softmax of the last dimension; unchanged, if they are chosen from these."""
     top = values.max(-1, keepdims=True)
     total = np.exp(values - top).sum(-1, keepdims=True, dtype=np.float64)
-    chosen = (values <= LEFT_OUT).any(-1, keepdims=True)
+    chosen = (values <= MASKED_LOGIT).any(-1, keepdims=True)
     found: Array = np.where(chosen, values, values - top - np.log(total)).astype(np.float32)
     return found

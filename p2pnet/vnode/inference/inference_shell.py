@@ -1,7 +1,7 @@
 """Inference on a host: runs batched forward passes and keeps outputs for callers.
 
-`Gathering` (`batching.py`) decides what runs when. This module runs it and sends the outputs to
-the next hosts. The network's output waits for its caller. If a pass fails, the host of the
+`BatchScheduler` (`batching.py`) decides what runs when. This module runs it and sends the outputs
+to the next hosts. The network's output waits for its caller. If a pass fails, the host of the
 output is told why, and tells the caller.
 """
 
@@ -31,31 +31,36 @@ from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.batch_runner import (
-    Answer,
-    No,
+    Failure,
+    HostGeneration,
     Result,
-    Turn,
+    SessionChunk,
     do_continue,
-    do_run,
     evicted,
+    run_batch,
 )
 from p2pnet.vnode.inference.batching import (
     NETWORKS_MAX,
     SESSIONS_MAX,
-    Choice,
-    Dropped,
+    BatchDone,
+    BatchItem,
+    BatchScheduler,
     Effect,
     Event,
-    Freed,
-    Gathering,
-    GiveUp,
     InputArrived,
-    Part,
-    Run,
+    Reject,
+    RunBatch,
     Sessions,
+    TopLogits,
+    VNodesDropped,
 )
 from p2pnet.vnode.inference.outputs import Outputs
-from p2pnet.vnode.inference.request_validation import answering, head_of, is_whole, wanted
+from p2pnet.vnode.inference.request_validation import (
+    computes_output,
+    is_whole_network,
+    validate_request,
+    wanted,
+)
 from p2pnet.vnode.router import Courier, EpochOver, HopFailed
 
 if TYPE_CHECKING:
@@ -67,7 +72,7 @@ logger = logging.getLogger(__name__)
 
 LOADING_MAX = 16  # runs that wait for VNodes to be loaded
 ASKING_MAX = 16  # runs that wait for another system, while others compute here
-WRITING_S = 1.0  # after which tokens that this host has chosen are sent at the latest
+GENERATION_S = 1.0  # after which tokens that this host has chosen are sent at the latest
 REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the output is late
 
 Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
@@ -82,8 +87,8 @@ class _Pass:
     stage: Stage
     asked: vnode_pb2.ForwardRequest  # what is asked of all stages: see `_ONE_HOP`
     tokens: int  # in this part of a session; 0: no session
-    choice: Choice
-    answer: Answer | None
+    choice: TopLogits
+    answer: HostGeneration | None
 
 
 # What a request says to one stage alone.
@@ -110,7 +115,7 @@ class Inference:
         self._compute = compute
         self._courier = courier
         self._deliver = deliver
-        self._gathering = Gathering()
+        self._gathering = BatchScheduler()
         self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
         self._sessions = Sessions(memory)
         self._sessions_alarm = Alarm(self._expire_sessions)
@@ -141,14 +146,14 @@ class Inference:
         """
         if no := self.take(net, crew, request, payload):
             return answer(no), None
-        if request.collect and answering(net.graph, crew.inference_stages):
+        if request.collect and computes_output(net.graph, crew.inference_stages):
             return await self.collect(net, request.request_id, timeout_s)
         return answer(), None
 
     def dropped(self, net: HostedNetwork) -> None:
         """Fails requests of which only some inputs had reached VNodes that are gone."""
         self._sessions.drop_all_of((net.network_id, net.term))
-        self._driver.feed(Dropped((net.network_id, net.term)))
+        self._driver.feed(VNodesDropped((net.network_id, net.term)))
 
     def output_moved(self, network_id: str) -> None:
         """Fails the calls that wait here for a network's outputs: its last VNode has moved."""
@@ -193,7 +198,7 @@ class Inference:
                 kind = MalformedError if request.bad_input else ResourceError
                 self._outputs.fail(key, kind(clip(request.failed)))
             return None
-        head = head_of(net.graph, self._stages(net, crew, request.replica), request)
+        head = validate_request(net.graph, self._stages(net, crew, request.replica), request)
         if isinstance(head, common_pb2.Refusal):
             return head
         tensor = tensors.decode(request.tensor, payload, bytes_max=head.bytes_max)
@@ -201,9 +206,9 @@ class Inference:
         asked.CopyFrom(request)
         for field in _ONE_HOP:
             asked.ClearField(field)
-        choice = Choice(request.best, request.likeliest, tuple(request.next))
+        choice = TopLogits(request.best, request.likeliest, tuple(request.next))
         alone = len(tensor) > 1 or not request.together or request.hidden
-        whole = len(tensor) == 1 and is_whole(net.graph, head.places[0][0])
+        whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
         try:
             written = _answer(net.graph, request, head.tokens) if whole else None
         except UsageError as error:
@@ -240,35 +245,35 @@ class Inference:
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
-            case GiveUp():
+            case Reject():
                 at = _pass_of(effect)
-                self._fail(at, No(f"{at.stage.nodes[0]}: {effect.reason}"))
-            case Run():
+                self._fail(at, Failure(f"{at.stage.nodes[0]}: {effect.reason}"))
+            case RunBatch():
                 self._tasks.spawn(self._run(effect))
 
     # Running
 
-    async def _run(self, run: Run) -> None:
+    async def _run(self, run: RunBatch) -> None:
         first, began_ns = _pass_of(run.parts[0]), time.time_ns()
         try:
             if first.crew.hosted is None:
                 await self._load(first.crew)
             results = await self._compute_all(run, first)
         except P2PNetError as error:
-            results = [No(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
+            results = [Failure(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
         except Exception as error:
             logger.exception("%s of network %s failed", first.stage.nodes[0], first.net.graph.name)
-            results = [No(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
+            results = [Failure(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
         finally:
             written = len(first.answer.tokens) if first.answer else 0
-            self._driver.feed(Freed(max(1, written)))
+            self._driver.feed(BatchDone(max(1, written)))
         for part, result in zip(run.parts, results, strict=True):
             if (place := _place(_pass_of(part))) is not None:
-                problem = result.reason if isinstance(result, No) else ""
+                problem = result.reason if isinstance(result, Failure) else ""
                 name = named("forward", first.stage.nodes)
                 fields: Fields = {"network": first.net.graph.name, "requests": len(run.parts)}
                 place.ended(name, began_ns, fields, peer=self._me, failed=problem)
-            if isinstance(result, No):
+            if isinstance(result, Failure):
                 self._fail(_pass_of(part), result)
             else:
                 self._pass_on(_pass_of(part), result)
@@ -281,12 +286,12 @@ class Inference:
             )
         self._loading += 1
         try:
-            self._driver.feed(Freed())
+            self._driver.feed(BatchDone())
             await crew.ready()
         finally:
             self._loading -= 1
 
-    async def _compute_all(self, run: Run, first: _Pass) -> list[Result]:
+    async def _compute_all(self, run: RunBatch, first: _Pass) -> list[Result]:
         self._compute.refuse_if_paused()
         hosted, nodes = first.crew.hosted, wanted(first.net.graph, first.stage)
         if hosted is None:
@@ -294,13 +299,15 @@ class Inference:
         if first.stage.elsewhere:
             return await self._ask(run, first)
         if not first.asked.session:
-            return await self._compute.run(do_run, hosted, first.stage, nodes, run.parts)
+            return await self._compute.run(run_batch, hosted, first.stage, nodes, run.parts)
         return await self._continue(run, hosted, nodes)
 
-    async def _continue(self, run: Run, hosted: StageRunner, nodes: Sequence[str]) -> list[Result]:
+    async def _continue(
+        self, run: RunBatch, hosted: StageRunner, nodes: Sequence[str]
+    ) -> list[Result]:
         """Computes the next parts of sessions, each with its cache."""
         results: dict[bytes, Result] = {}
-        taken: list[Turn] = []
+        taken: list[SessionChunk] = []
         # Caches are together in the same order each time.
         for part in sorted(run.parts, key=lambda it: it.session):
             here = _pass_of(part)
@@ -311,12 +318,12 @@ class Inference:
             else:
                 session.id, session.owner = part.session, (here.net.network_id, here.net.term)
                 session.reserved_bytes = here.crew.session_bytes
-                taken.append(Turn(part, session, position, here.choice, here.answer))
+                taken.append(SessionChunk(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
         if taken:
             last = all(_pass_of(it.part).asked.last for it in taken)
             now = asyncio.get_running_loop().time  # the compute thread has no loop
-            until = now() + WRITING_S
+            until = now() + GENERATION_S
 
             def has_time() -> bool:
                 others = self._gathering.is_wanted or self._compute.is_wanted
@@ -340,10 +347,10 @@ class Inference:
         deadline = self._sessions.deadline()
         return math.inf if deadline is None else deadline
 
-    async def _ask(self, run: Run, first: _Pass) -> list[Result]:
+    async def _ask(self, run: RunBatch, first: _Pass) -> list[Result]:
         """Asks another system while others compute; beyond ASKING_MAX, later runs wait."""
         if self._asking < ASKING_MAX:
-            self._driver.feed(Freed())
+            self._driver.feed(BatchDone())
         self._asking += 1
         try:
             return await first.crew.elsewhere.infer(first.stage, run.parts)
@@ -374,7 +381,7 @@ class Inference:
         for hop in hops.values():
             self._tasks.spawn(self._hop(done, hop, outputs[hop.source]))
 
-    def _fail(self, done: _Pass, no: No) -> None:
+    def _fail(self, done: _Pass, no: Failure) -> None:
         """Tells the host of the output, and so the caller, that a request failed."""
         graph = done.net.graph
         hop = vnode_pb2.ForwardRequest(
@@ -406,10 +413,12 @@ class Inference:
         except (HopFailed, P2PNetError) as error:
             logger.info("an inference request of network %s failed: %s", net.graph.name, error)
             if not hop.failed:
-                self._fail(done, No(f"{hop.vnode} cannot be reached: {error}"))
+                self._fail(done, Failure(f"{hop.vnode} cannot be reached: {error}"))
 
 
-def _answer(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int) -> Answer | None:
+def _answer(
+    graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int
+) -> HostGeneration | None:
     """What the whole network shall write after a part of so many tokens; raises UsageError."""
     if not request.HasField("writing"):
         return None
@@ -418,7 +427,9 @@ def _answer(graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int
         raise UsageError("only a language model writes, in a session")
     room = graph.context_tokens - request.position - tokens + 1
     told = request.writing
-    return Answer(Sampler.of(told, output[-1]), min(told.tokens, room), frozenset(told.ends))
+    return HostGeneration(
+        Sampler.of(told, output[-1]), min(told.tokens, room), frozenset(told.ends)
+    )
 
 
 def _place(done: _Pass) -> Place | None:
@@ -429,6 +440,6 @@ def _place(done: _Pass) -> Place | None:
     return None if answer is None else answer.below("forward", done.stage.nodes[0])
 
 
-def _pass_of(item: Part | GiveUp) -> _Pass:
+def _pass_of(item: BatchItem | Reject) -> _Pass:
     assert isinstance(item.where, _Pass)
     return item.where

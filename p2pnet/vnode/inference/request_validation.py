@@ -17,7 +17,7 @@ BAD_REQUEST = common_pb2.REFUSAL_CODE_BAD_REQUEST
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class ValidRequest:
     """Which inputs of which stages a request is for, and what is known of its tensor."""
 
     places: tuple[tuple[Stage, int], ...]
@@ -25,9 +25,9 @@ class Head:
     bytes_max: int  # of its tensor
 
 
-def head_of(
+def validate_request(
     graph: CompiledGraph, stages: Sequence[Stage], request: vnode_pb2.ForwardRequest
-) -> Head | common_pb2.Refusal:
+) -> ValidRequest | common_pb2.Refusal:
     """Finds the stage inputs that a request is for; returns a refusal if it is invalid."""
     if max(len(request.request_id), len(request.session)) > ID_BYTES_MAX:
         return refusal(BAD_REQUEST, f"a request or session id is longer than {ID_BYTES_MAX} bytes")
@@ -51,15 +51,15 @@ def head_of(
     if no := misfit(graph, request.source, request.vnode, request.tensor):
         return no
     bytes_max = graph.batch_max * graph.tensor(request.source).size_bytes
-    return Head(tuple(found), tokens, bytes_max)
+    return ValidRequest(tuple(found), tokens, bytes_max)
 
 
-def answering(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
+def computes_output(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
     """Whether one of these stages computes the network's output."""
     return any(graph.output in stage.nodes for stage in stages)
 
 
-def is_whole(graph: CompiledGraph, stage: Stage) -> bool:
+def is_whole_network(graph: CompiledGraph, stage: Stage) -> bool:
     """Whether a stage makes the network's output of its inputs, and needs no other for that."""
     alone = all(edge.source in graph.inputs for edge in stage.inputs) and not stage.outputs
     return alone and graph.output in stage.nodes

@@ -15,7 +15,12 @@ import numpy as np
 
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
-from p2pnet.features.language.inference.graph_capture import Do, Recorder, Tape, just_do
+from p2pnet.features.language.inference.graph_capture import (
+    CapturedGraph,
+    Dispatch,
+    GraphRecorder,
+    run_eagerly,
+)
 from p2pnet.graph.compiled import BY_TOKEN, CompiledGraph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, through
@@ -25,7 +30,7 @@ from p2pnet.vnode.state import to_array, to_tensor
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from p2pnet.features.language.layers.kv_cache import Cache, Caches
+    from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
     from p2pnet.graph.compiled import GraphPart
     from p2pnet.vnode.layers.components import Component
 
@@ -64,7 +69,7 @@ class InferenceRunner:
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}
         # By what was asked: its captured graph, or else the bytes that one needs (0: unknown).
-        self._tapes: dict[object, Tape | int] = {}
+        self._tapes: dict[object, CapturedGraph | int] = {}
         self.kernels = True
         self.captured_bytes = 0
         self.captured_bytes_max = sys.maxsize
@@ -74,7 +79,7 @@ class InferenceRunner:
         nodes: Sequence[str],
         inputs: Mapping[tuple[str, int], Array],
         outputs: Sequence[str],
-        caches: Mapping[str, Caches] | None = None,
+        caches: Mapping[str, KVCacheBatch] | None = None,
         *,
         last: bool = False,
         hidden: bool = False,
@@ -95,29 +100,31 @@ class InferenceRunner:
         with torch.no_grad(), np.errstate(all="ignore"):
             if caches is not None and not self.graph.trainable and arrays[0].shape[1:2] == (1,):
                 return self._next_token(asked, arrays, caches)
-            return self._compute(just_do, asked, arrays, caches or {})
+            return self._compute(run_eagerly, asked, arrays, caches or {})
 
     def _next_token(
-        self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
+        self, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]
     ) -> list[Array]:
         """Captures a graph when it is asked the same a second time, and then replays that."""
         form = asked, tuple((it.shape, it.dtype) for it in inputs)
         tapes, room_bytes = self._tapes, self.captured_bytes_max - self.captured_bytes
         known = tapes.get(form)
-        if isinstance(known, Tape):
+        if isinstance(known, CapturedGraph):
             outputs = known.play(inputs, caches)
             found = _numbers(dict(zip(asked.outputs, outputs, strict=True)), asked)
         elif known is not None and known <= room_bytes:
             inputs = [it.view() for it in inputs]  # which may be one array now, and not later
-            recorder = Recorder(inputs, caches)
+            recorder = GraphRecorder(inputs, caches)
             found = self._compute(recorder, asked, inputs, caches)
             tape = recorder.tape(found)
             known = tape if tape.size_bytes <= room_bytes else tape.size_bytes
         else:
-            found = self._compute(just_do, asked, inputs, caches)
+            found = self._compute(run_eagerly, asked, inputs, caches)
         keep_latest(tapes, form, known or 0, _TAPES_KEPT * len(self.stages))
         kept = self._tapes.values()
-        self.captured_bytes = sum(tape.size_bytes for tape in kept if isinstance(tape, Tape))
+        self.captured_bytes = sum(
+            tape.size_bytes for tape in kept if isinstance(tape, CapturedGraph)
+        )
         return found
 
     def drop_captured(self) -> None:
@@ -125,7 +132,11 @@ class InferenceRunner:
         self._tapes, self.captured_bytes = {}, 0
 
     def _compute(
-        self, do: Do, asked: _Asked, inputs: Sequence[Array], caches: Mapping[str, Caches]
+        self,
+        do: Dispatch,
+        asked: _Asked,
+        inputs: Sequence[Array],
+        caches: Mapping[str, KVCacheBatch],
     ) -> list[Array]:
         sources = (self._op_of[node].sources[slot] for node, slot in asked.inputs)
         values = dict(zip(sources, inputs, strict=True))
@@ -157,7 +168,7 @@ class InferenceRunner:
             keep_latest(self._done, (nodes, outputs), found, _STAGES_KEPT)
         return self._done[nodes, outputs]
 
-    def do_cache(self, nodes: Sequence[str]) -> dict[str, Cache]:
+    def do_cache(self, nodes: Sequence[str]) -> dict[str, KVCache]:
         """New session caches for the nodes that need one."""
         made = {node: self._components[self._op_of[node].vnode].new_cache() for node in nodes}
         for cache in filter(None, made.values()):
@@ -221,7 +232,7 @@ def _numbers(values: Mapping[str, Array], asked: _Asked) -> list[Array]:
     return [values[node] for node in asked.outputs]
 
 
-def _of_last_token(do: Do, array: Array) -> Array:
+def _of_last_token(do: Dispatch, array: Array) -> Array:
     return array if array.shape[1] == 1 else do(lambda it: np.ascontiguousarray(it[:, -1:]), array)
 
 

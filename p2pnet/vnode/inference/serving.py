@@ -208,8 +208,8 @@ class Serving:
             )
 
     def _note(self) -> None:
-        answering = (it for it, served in self._served.items() if served.running is not None)
-        self.networks = tuple(sorted(answering))
+        computes_output = (it for it, served in self._served.items() if served.running is not None)
+        self.networks = tuple(sorted(computes_output))
 
     # The last commit
 

@@ -10,8 +10,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.features.language.layers.kv_cache import Caches, causal, product
-from p2pnet.vnode.layers.lora import Joinable, Pair, adapted, pairs
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch, causal, product
+from p2pnet.vnode.layers.lora import Fusable, Pair, adapted, pairs
 
 _FAR = 128  # tokens, from which all distances are alike
 
@@ -24,7 +24,7 @@ class PositionalEmbedding(nn.Embedding):
     def __init__(self, num_embeddings: int, embedding_dim: int, kept_as: str) -> None:
         super().__init__(num_embeddings, embedding_dim)
 
-    def forward(self, x: Tensor, caches: Caches | None = None) -> Tensor:
+    def forward(self, x: Tensor, caches: KVCacheBatch | None = None) -> Tensor:
         if caches is None:
             return x + super().forward(torch.arange(x.shape[1], device=x.device))
         places = _places(caches.begin, x.shape[1]).to(x.device)
@@ -48,7 +48,7 @@ class MultiheadAttention(nn.MultiheadAttention):
         self.causal, self.need_weights = causal, need_weights
 
     def forward(  # type: ignore[override]
-        self, x: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
+        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
     ) -> Tensor:
         width = self.embed_dim
         into, out = pairs(adapter, [(width, 3 * width), (width, width)])
@@ -73,7 +73,7 @@ class MultiheadAttention(nn.MultiheadAttention):
         """Queries, keys and values, side by side."""
         return F.linear(x, self.in_proj_weight, self.in_proj_bias)
 
-    def _next(self, x: Tensor, into: Pair | None, out: Pair | None, caches: Caches) -> Tensor:
+    def _next(self, x: Tensor, into: Pair | None, out: Pair | None, caches: KVCacheBatch) -> Tensor:
         samples, tokens, width = x.shape
         heads = (samples, tokens, self.num_heads, width // self.num_heads)
         projected = adapted(self.projected, x, into).chunk(3, dim=-1)
@@ -119,7 +119,7 @@ class ScaledDotProductAttention(nn.Module):
         key: Tensor,
         value: Tensor,
         mask: Tensor | None = None,
-        caches: Caches | None = None,
+        caches: KVCacheBatch | None = None,
     ) -> Tensor:
         if caches is not None and mask is None:
             return caches.attend(query, key, value, scale=self.scale)
@@ -131,7 +131,7 @@ class ScaledDotProductAttention(nn.Module):
         )
 
 
-class RotaryAttention(Joinable):
+class RotaryAttention(Fusable):
     """The self-attention of Llama, Mistral and Qwen; causal unless tokens see `ahead`.
 
     Positions turn queries and keys (Su et al., "RoFormer", 2021), or the first `turned` values of
@@ -179,7 +179,7 @@ class RotaryAttention(Joinable):
         self.rope: Rope | None = None if rope == "none" else rotary
 
     def forward(
-        self, x: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
+        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
     ) -> Tensor:
         samples, tokens, _ = x.shape
         heads = (samples, tokens, -1, self.head_dim)
@@ -210,7 +210,9 @@ class RotaryAttention(Joinable):
         return adapted(self.o_proj, output.reshape(samples, tokens, -1), out)
 
 
-def rotated(query: Tensor, key: Tensor, rope: Rope, caches: Caches | None) -> tuple[Tensor, Tensor]:
+def rotated(
+    query: Tensor, key: Tensor, rope: Rope, caches: KVCacheBatch | None
+) -> tuple[Tensor, Tensor]:
     """Both at their positions, [samples, heads, tokens, values]."""
     begin = (0,) if caches is None else caches.begin
     cos, sin = (angles.to(query.device) for angles in _angles(rope, begin, query.shape[2]))

@@ -23,10 +23,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError
-from p2pnet.features.language.inference.graph_capture import Do
-from p2pnet.features.language.layers.kv_cache import Cache, Caches
+from p2pnet.features.language.inference.graph_capture import Dispatch
+from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.features.language.layers.quantized import QuantizedEmbedding
-from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, has_kernels
+from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, has_kernels
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, find_component
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
@@ -35,13 +35,13 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
 from p2pnet.vnode.layers.buffers import Buffers
 from p2pnet.vnode.layers.frozen_weights import filled, unfilled
-from p2pnet.vnode.layers.modules import MODULES, Embedding, Inputs, LocalHead, form_of
+from p2pnet.vnode.layers.modules import MODULES, Embedding, Inputs, LocalHead, dtype_and_shape
 from p2pnet.vnode.state import BUFFER, OPTIMIZER, PARAM, Expected, check_state, to_array, to_tensor
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
-    from p2pnet.features.language.inference.kernel_layers import Lean
+    from p2pnet.features.language.inference.kernel_layers import KernelForward
 
 # Components whose forward takes caches: causal attention, positions, and what has a state.
 CACHED = (
@@ -162,7 +162,7 @@ class Component:
         self._params = dict(self._module.named_parameters())
         self._optimizer = Optimizer(optimizer, optimizer_config or {})
         self._passes: dict[Hashable, _Pass] = {}
-        self._lean: Lean | None = None
+        self._lean: KernelForward | None = None
 
     @property
     def params(self) -> Mapping[str, Tensor]:
@@ -183,7 +183,7 @@ class Component:
         return like
 
     def infer(
-        self, inputs: Sequence[Tensor], *, entry: int = 0, caches: Caches | None = None
+        self, inputs: Sequence[Tensor], *, entry: int = 0, caches: KVCacheBatch | None = None
     ) -> Tensor:
         """The output in torch's eval mode; nothing is kept for a backward pass.
 
@@ -207,11 +207,13 @@ class Component:
     def make_lean(self) -> None:
         """Lets `answer` use the CPU kernels, with their last bits; it is frozen."""
         if self._has_kernels():
-            from p2pnet.features.language.inference.kernel_layers import lean_form
+            from p2pnet.features.language.inference.kernel_layers import kernel_forward
 
-            self._lean = lean_form(self._module)
+            self._lean = kernel_forward(self._module)
 
-    def answer(self, do: Do, inputs: Sequence[Array], entry: int, caches: Caches | None) -> Array:
+    def answer(
+        self, do: Dispatch, inputs: Sequence[Array], entry: int, caches: KVCacheBatch | None
+    ) -> Array:
         """`infer` on arrays."""
         if self._lean is not None:
             tensors = [*map(to_tensor, inputs)]
@@ -221,7 +223,9 @@ class Component:
                     return found
         return do(partial(self._infer_arrays, entry), *inputs, caches=caches)
 
-    def _infer_arrays(self, entry: int, *inputs: Array, caches: Caches | None = None) -> Array:
+    def _infer_arrays(
+        self, entry: int, *inputs: Array, caches: KVCacheBatch | None = None
+    ) -> Array:
         return to_array(self.infer([*map(to_tensor, inputs)], entry=entry, caches=caches))
 
     def flow(self, inputs: Sequence[Tensor], *, entry: int = 0) -> Tensor:
@@ -233,14 +237,14 @@ class Component:
         with torch.enable_grad(), self._inputs_fit(inputs), self._evaluating():
             return self._compute([tensor.to(self._device) for tensor in inputs], entry)
 
-    def new_cache(self) -> Cache | None:
+    def new_cache(self) -> KVCache | None:
         """A cache for a sequence that arrives in parts; None if the component needs none."""
         both_ways = not self._config.get("causal", True) or any(
             self._config.get(key) for key in ("bidirectional", "ahead")
         )
         if self.type not in CACHED or both_ways:
             return None
-        return Cache()
+        return KVCache()
 
     def forward(
         self,
@@ -310,8 +314,8 @@ class Component:
         for gradient in gradients:
             if gradient.shape != output.shape or gradient.dtype != output.dtype:
                 raise MalformedError(
-                    f"{self.vnode} got a gradient of {form_of(gradient)} "
-                    f"for an output of {form_of(output)}"
+                    f"{self.vnode} got a gradient of {dtype_and_shape(gradient)} "
+                    f"for an output of {dtype_and_shape(output)}"
                 )
         if self.is_loss:
             total = torch.full_like(output, weight)
@@ -409,12 +413,12 @@ class Component:
             MalformedError: a wrong name, shape, dtype or optimizer step count.
         """
         if self._frozen:
-            expected = {name: form_of(tensor) for name, tensor in self._weights().items()}
+            expected = {name: dtype_and_shape(tensor) for name, tensor in self._weights().items()}
             self._module = filled(self._module, tensors, expected, self._device, self._has_kernels)
             self._params = dict(self._module.named_parameters())
             self._buffers = Buffers(self._module)
             return
-        expected = {name: form_of(tensor) for name, tensor in self._weights().items()}
+        expected = {name: dtype_and_shape(tensor) for name, tensor in self._weights().items()}
         fresh = (step == 0 or may_rest) and not any(name.startswith(OPTIMIZER) for name in tensors)
         kept = [] if fresh else self._kept()
         expected |= {name: Expected("float32", shape) for _, _, name, shape in kept}
@@ -452,11 +456,11 @@ class Component:
         return {**params, **buffers}
 
     def _compute(
-        self, inputs: Sequence[Tensor], entry: int, caches: Caches | None = None
+        self, inputs: Sequence[Tensor], entry: int, caches: KVCacheBatch | None = None
     ) -> Tensor:
         output: Tensor
         if entry:
-            assert isinstance(self._module, Embedding | PackedEmbedding | QuantizedEmbedding)
+            assert isinstance(self._module, Embedding | KernelEmbedding | QuantizedEmbedding)
             output = self._module.scores(*inputs)
         elif caches is not None:
             output = self._module(*inputs, caches=caches)

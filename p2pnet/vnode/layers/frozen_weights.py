@@ -12,11 +12,11 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from p2pnet.features.language.layers.quantized import QuantizedEmbedding, QuantizedLinear
-from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, PackedLinear
+from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.lora import Joinable
+from p2pnet.vnode.layers.lora import Fusable
 from p2pnet.vnode.layers.modules import Embedding
-from p2pnet.vnode.quantization import parts_of, unpack
+from p2pnet.vnode.quantization import quantized_parts, unpack
 from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
 
@@ -57,7 +57,7 @@ def filled(
     packed = {
         name: parts
         for name, form in expected.items()
-        if (parts := parts_of(name, tensors, form.shape))
+        if (parts := quantized_parts(name, tensors, form.shape))
     }
     taken = {f"{name}:{suffix}" for name, parts in packed.items() for suffix in parts}
     whole = {name: array for name, array in tensors.items() if name not in taken}
@@ -87,7 +87,7 @@ def _join(
 ) -> None:
     """Makes one packed layer of those that take the same input."""
     for path, module in list(whole_module.named_modules()):
-        if not isinstance(module, Joinable):
+        if not isinstance(module, Fusable):
             continue
         layers = [f"{PARAM}{path}{'.' * bool(path)}{name}" for name in module.beside]
         each = [packed.get(f"{layer}.weight", {}) for layer in layers]
@@ -96,7 +96,7 @@ def _join(
         biases = [whole.pop(f"{layer}.bias") for layer in layers if f"{layer}.bias" in whole]
         bias = np.concatenate(biases) if biases else None
         parts = {suffix: np.concatenate([it[suffix] for it in each]) for suffix in each[0]}
-        module.joined = PackedLinear(parts, bias)
+        module.joined = KernelLinear(parts, bias)
         for layer, name in zip(layers, module.beside, strict=True):
             del packed[f"{layer}.weight"]
             delattr(module, name)
@@ -114,12 +114,12 @@ def _packed(
     `device`: where torch computes it; None: the kernels do.
     """
     if isinstance(layer, Embedding):
-        return PackedEmbedding(parts) if device is None else QuantizedEmbedding(parts, device)
+        return KernelEmbedding(parts) if device is None else QuantizedEmbedding(parts, device)
     bias = whole.pop(f"{PARAM}{path}{'.' * bool(path)}bias", None)
     if device is not None:
         return QuantizedLinear(parts, bias, device)
     taken = None if bias is None else np.array(bias)
-    return PackedLinear(parts, taken, scores=not path)  # a part of a layer gives none
+    return KernelLinear(parts, taken, scores=not path)  # a part of a layer gives none
 
 
 def _with(module: nn.Module, path: str, layer: nn.Module) -> nn.Module:

@@ -62,7 +62,7 @@ def _with(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
     return output if pair is None else output + F.linear(F.linear(x, pair[0]), pair[1])
 
 
-class Joinable(nn.Module):
+class Fusable(nn.Module):
     """A component some of whose linear layers take the same input.
 
     Their frozen weights can become one `joined` layer, which takes less time than several.

@@ -424,7 +424,7 @@ class Inputs:
 
     def misfit(self, inputs: Sequence[Tensor]) -> MalformedError:
         """The error for unsupported inputs."""
-        given = " and ".join(str(form_of(tensor)) for tensor in inputs[:8])
+        given = " and ".join(str(dtype_and_shape(tensor)) for tensor in inputs[:8])
         return MalformedError(f"{self.vnode} ({self.type}) cannot take {given}")
 
     def _dtypes(self, shapes: Shapes, entry: int) -> list[torch.dtype]:
@@ -459,6 +459,6 @@ class Inputs:
             )
 
 
-def form_of(tensor: Tensor) -> Expected:
+def dtype_and_shape(tensor: Tensor) -> Expected:
     """A tensor's dtype and shape."""
     return Expected(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape))

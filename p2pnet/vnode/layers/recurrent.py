@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.features.language.layers.kv_cache import Cache, Caches
+from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.graph.catalogue.sequences import DELTA_LEAST, DELTA_TOKENS
 from p2pnet.vnode.layers.lora import adapted, pairs
 
@@ -24,11 +24,11 @@ State = tuple[Tensor, Tensor]  # hidden and cell, [layers, samples, values]; a G
 
 
 def _in_parts(
-    x: Tensor, caches: Caches, layers: int, step: Callable[[Tensor, State | None], Any]
+    x: Tensor, caches: KVCacheBatch, layers: int, step: Callable[[Tensor, State | None], Any]
 ) -> Tensor:
     """The next part of each sequence, token by token; `step` returns an output and the state."""
 
-    def read(cache: Cache, x: Tensor) -> Tensor:
+    def read(cache: KVCache, x: Tensor) -> Tensor:
         found = []
         for token in torch.split(x, 1, dim=1):
             rows = cache.last()
@@ -63,7 +63,7 @@ class LSTM(nn.LSTM):
     def __init__(self, **config: Any) -> None:
         super().__init__(**config, batch_first=True)
 
-    def forward(self, x: Tensor, caches: Caches | None = None) -> Tensor:  # type: ignore[override]
+    def forward(self, x: Tensor, caches: KVCacheBatch | None = None) -> Tensor:  # type: ignore[override]
         if caches is None:
             with _differentiable(self):
                 return super().forward(x)[0]
@@ -76,7 +76,7 @@ class GRU(nn.GRU):
     def __init__(self, **config: Any) -> None:
         super().__init__(**config, batch_first=True)
 
-    def forward(self, x: Tensor, caches: Caches | None = None) -> Tensor:  # type: ignore[override]
+    def forward(self, x: Tensor, caches: KVCacheBatch | None = None) -> Tensor:  # type: ignore[override]
         def step(token: Tensor, before: State | None) -> tuple[Tensor, State]:
             output, hidden = super(GRU, self).forward(token, before and before[0])
             return output, (hidden, hidden)
@@ -126,7 +126,7 @@ class GatedDeltaNet(nn.Module):
         """The layers that take its input."""
         return [self.in_proj_qkv, self.in_proj_z, self.in_proj_b, self.in_proj_a]
 
-    def with_earlier(self, cache: Cache, mixed: Tensor) -> Tensor:
+    def with_earlier(self, cache: KVCache, mixed: Tensor) -> Tensor:
         """The next part of what is convolved, after the tokens before it that this needs.
 
         The cache counts the part, and has matrices as its `values`, to which it is to be added.
@@ -141,7 +141,7 @@ class GatedDeltaNet(nn.Module):
         return known
 
     def forward(
-        self, x: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
+        self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
     ) -> Tensor:
         *into, out = pairs(adapter, self._sizes)
         mixed, gate, share, decay = (
@@ -150,11 +150,11 @@ class GatedDeltaNet(nn.Module):
         # The logarithm of how much of the matrices stays at each token.
         decay = -self.A_log.exp() * F.softplus(decay + self.dt_bias)
         given = (mixed, share.sigmoid(), decay)
-        found = self._next(Cache(), *given) if caches is None else caches.each(self._next, *given)
+        found = self._next(KVCache(), *given) if caches is None else caches.each(self._next, *given)
         found = self.norm(found) * F.silu(gate.view_as(found))
         return adapted(self.out_proj, found.flatten(2), out)
 
-    def _next(self, cache: Cache, mixed: Tensor, share: Tensor, decay: Tensor) -> Tensor:
+    def _next(self, cache: KVCache, mixed: Tensor, share: Tensor, decay: Tensor) -> Tensor:
         """The next part of sequences, [samples, tokens, heads, values]."""
         (samples, tokens, _), (heads, key_heads) = mixed.shape, self.heads
         mixed = F.silu(self.conv1d(self.with_earlier(cache, mixed).transpose(1, 2))).transpose(1, 2)

@@ -26,13 +26,13 @@ from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.batching import Choice
+from p2pnet.vnode.inference.batching import TopLogits
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
 
 LOADING_S = 0.5  # until the node is asked again whether it has the model
 FAILED_S = 30.0  # until it is asked again after a failure
 GUESS_S = 2.0  # longer than any guess is worth
-WORDS = Choice(best=256)  # among which it chooses
+WORDS = TopLogits(best=256)  # among which it chooses
 BEHIND_MAX = 2 * GUESS_MAX  # tokens that it reads together with a guess
 
 Load = Callable[[], Awaitable[Passes | None]]

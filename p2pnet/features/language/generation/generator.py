@@ -35,7 +35,7 @@ from p2pnet.features.language.text.tool_calls import before_partial
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.incremental_decoding import looks_around
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.batching import ALL, SESSION_BYTES_MAX, Choice, log_shares
+from p2pnet.vnode.inference.batching import ALL_LOGITS, SESSION_BYTES_MAX, TopLogits, log_softmax
 
 if TYPE_CHECKING:
     from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
@@ -186,13 +186,13 @@ class Writer:
         end, number, chance = LENGTH, 0, None
         # The hosts send all scores only where they count: a large vocabulary takes long on the way.
         if not self._together or sampling.bias or guide:
-            choice = ALL
+            choice = ALL_LOGITS
         elif chances is None:
-            choice = Choice(best=_words(sampling))
+            choice = TopLogits(best=_words(sampling))
         elif sampling.repetition != 1.0:  # it changes logits, and not shares
-            choice = ALL
+            choice = ALL_LOGITS
         else:
-            choice = Choice(likeliest=max(WORDS, sampling.top_k))
+            choice = TopLogits(likeliest=max(WORDS, sampling.top_k))
         while number < sampling.tokens:
             if len(window) > self.context:
                 if not endless:
@@ -211,7 +211,7 @@ class Writer:
             token = sampler.choose(logits)
             number += 1
             if chances is not None:
-                chance = _chance(log_shares(logits), token, chances)
+                chance = _chance(log_softmax(logits), token, chances)
             if token in self.tokenizer.ends:
                 end = STOP
                 break

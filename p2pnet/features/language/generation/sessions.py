@@ -23,7 +23,7 @@ from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.features.language.generation.speculative_decoding import Guess, Guesser
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.inference.batching import EVICTED, Choice, log_shares
+from p2pnet.vnode.inference.batching import EVICTED, TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # at a time: hosts keep a few sessions for each
@@ -175,7 +175,7 @@ class TextSession:
     async def read(
         self,
         window: Array,
-        choice: Choice,
+        choice: TopLogits,
         *,
         ahead: bool,
         small: Small | None = None,
@@ -231,10 +231,10 @@ class TextSession:
         known, following, patience = 0, (*window[1:].tolist(), 0), self._patience()
         while known < len(window):
             end = self.tokens + self._graph.part_tokens
-            choice = Choice(likeliest=max(1, count), next=following[self.tokens : end])
+            choice = TopLogits(likeliest=max(1, count), next=following[self.tokens : end])
             logits = await self._advance(window, choice, patience)
             if logits is not None and self.tokens > known:  # a lost session begins anew
-                yield log_shares(logits[known - self.tokens :])
+                yield log_softmax(logits[known - self.tokens :])
                 known, patience = self.tokens, self._patience()
 
     def _patience(self) -> Patience:
@@ -252,7 +252,7 @@ class TextSession:
     async def _advance(
         self,
         window: Array,
-        choice: Choice,
+        choice: TopLogits,
         patience: Patience,
         *,
         last: bool = False,

@@ -19,20 +19,22 @@ from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
     from p2pnet.features.language.kernels.launch import Plan
-    from p2pnet.features.language.layers.kv_cache import Caches
+    from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 
 Call = Callable[..., Array]  # of arrays, and of `caches` if it has some
 Step = Callable[[], object]
 
 
-class Do(Protocol):
+class Dispatch(Protocol):
     """Makes a call. What takes one computes nothing by itself: a tape would not repeat that."""
 
-    def __call__(self, call: Call, /, *inputs: Array, caches: Caches | None = None) -> Array: ...
+    def __call__(
+        self, call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None
+    ) -> Array: ...
 
 
-def just_do(call: Call, /, *inputs: Array, caches: Caches | None = None) -> Array:
-    """The `Do` that notes nothing."""
+def run_eagerly(call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
+    """The `Dispatch` that notes nothing."""
     return call(*inputs) if caches is None else call(*inputs, caches=caches)
 
 
@@ -45,32 +47,32 @@ class _Noted:
     cached: str | None  # the node whose caches it takes
 
 
-class Recorder:
-    """The `Do` that notes calls, beginning with these inputs and caches."""
+class GraphRecorder:
+    """The `Dispatch` that notes calls, beginning with these inputs and caches."""
 
-    def __init__(self, inputs: Sequence[Array], caches: Mapping[str, Caches]) -> None:
+    def __init__(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> None:
         self._nodes = {id(it): node for node, it in caches.items()}
         self._values = list(inputs)  # then the output of each call
         self._numbers = {id(it): number for number, it in enumerate(inputs)}
         self._noted: list[_Noted] = []
 
-    def __call__(self, call: Call, /, *inputs: Array, caches: Caches | None = None) -> Array:
-        found = just_do(call, *inputs, caches=caches).view()  # a call may return its input
+    def __call__(self, call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
+        found = run_eagerly(call, *inputs, caches=caches).view()  # a call may return its input
         cached = None if caches is None else self._nodes[id(caches)]
         self._noted.append(_Noted(call, self._numbered(inputs), cached))
         self._numbers[id(found)] = len(self._values)
         self._values.append(found)
         return found
 
-    def tape(self, outputs: Sequence[Array]) -> Tape:
+    def tape(self, outputs: Sequence[Array]) -> CapturedGraph:
         """What repeats the calls so far, and gives these."""
-        return Tape(self._noted, self._values, self._numbered(outputs))
+        return CapturedGraph(self._noted, self._values, self._numbered(outputs))
 
     def _numbered(self, values: Sequence[Array]) -> tuple[int, ...]:
         return tuple(self._numbers[id(it)] for it in values)
 
 
-class Tape:
+class CapturedGraph:
     """Calls on arrays that stay where they are.
 
     A call with a method `plan(output, *inputs)` is one of kernels. One that takes caches has
@@ -84,13 +86,13 @@ class Tape:
         self, noted: Sequence[_Noted], values: Sequence[Array], outputs: Sequence[int]
     ) -> None:
         given = len(values) - len(noted)
-        self._caches: dict[str, Caches] = {}
+        self._caches: dict[str, KVCacheBatch] = {}
         arrays = _places(noted, values, outputs)
         self.size_bytes = sum({id(array): array.nbytes for array in arrays}.values())
         self._inputs, self._outputs = arrays[:given], [arrays[it] for it in outputs]
         self._steps = _steps(noted, arrays, self._caches)
 
-    def play(self, inputs: Sequence[Array], caches: Mapping[str, Caches]) -> list[Array]:
+    def play(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> list[Array]:
         """The outputs for other inputs of the same forms."""
         for place, array in zip(self._inputs, inputs, strict=True):
             place[...] = array
@@ -119,7 +121,7 @@ def _places(noted: Sequence[_Noted], values: Sequence[Array], kept: Sequence[int
 
 
 def _steps(
-    noted: Sequence[_Noted], arrays: Sequence[Array], caches: Mapping[str, Caches]
+    noted: Sequence[_Noted], arrays: Sequence[Array], caches: Mapping[str, KVCacheBatch]
 ) -> list[Step]:
     """Kernels that follow each other become one step, after those that tell them their caches."""
     steps: list[Step] = []
@@ -142,9 +144,13 @@ def _as_one(plans: Sequence[Plan]) -> list[Step]:
     return [reduce(operator.add, plans)] if plans else []
 
 
-def _point(point: Callable[[Caches], None], caches: Mapping[str, Caches], node: str) -> None:
+def _point(
+    point: Callable[[KVCacheBatch], None], caches: Mapping[str, KVCacheBatch], node: str
+) -> None:
     point(caches[node])
 
 
-def _repeat(it: _Noted, found: Array, inputs: list[Array], caches: Mapping[str, Caches]) -> None:
-    np.copyto(found, just_do(it.call, *inputs, caches=caches[it.cached] if it.cached else None))
+def _repeat(
+    it: _Noted, found: Array, inputs: list[Array], caches: Mapping[str, KVCacheBatch]
+) -> None:
+    np.copyto(found, run_eagerly(it.call, *inputs, caches=caches[it.cached] if it.cached else None))

@@ -14,28 +14,28 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from p2pnet.features.language.inference.graph_capture import Call, Do, just_do
+from p2pnet.features.language.inference.graph_capture import Call, Dispatch, run_eagerly
 from p2pnet.features.language.kernels.attention import KEPT, SIZE_MAX, Attention, Heads
 from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.launch import Plan, floats
 from p2pnet.features.language.kernels.matmul import PlainProduct
 from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
-from p2pnet.features.language.layers.kv_cache import Cache, Caches
-from p2pnet.features.language.layers.quantized_kernels import PackedEmbedding, PackedLinear
+from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
+from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
-from p2pnet.vnode.layers.lora import Joinable
+from p2pnet.vnode.layers.lora import Fusable
 from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
 from p2pnet.vnode.layers.recurrent import GatedDeltaNet
 
 # Computes a component of its inputs and caches; None: these are for its module. What it calls
 # depends on nothing but their forms.
-Lean = Callable[[Do, Sequence[Array], Caches | None], Array | None]
+KernelForward = Callable[[Dispatch, Sequence[Array], KVCacheBatch | None], Array | None]
 
 
-def lean_form(module: nn.Module) -> Lean | None:
+def kernel_forward(module: nn.Module) -> KernelForward | None:
     """That of a module on the CPU whose weights stay as they are; None if it has none."""
     if isinstance(module, Add):
         return partial(_added, Sum())
@@ -51,11 +51,13 @@ def lean_form(module: nn.Module) -> Lean | None:
     if isinstance(module, Experts):
         each = partial(_chosen, {int(number): _calls(it) for number, it in module.items()})
         return lambda do, inputs, caches: do(each, *inputs)
-    if isinstance(module, Embedding | PackedEmbedding):
+    if isinstance(module, Embedding | KernelEmbedding):
         return partial(_scores, module)
     calls = _calls(module)
 
-    def in_a_row(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    def in_a_row(
+        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
+    ) -> Array | None:
         if len(inputs) > 1:  # an adapter
             return None
         return _through(do, calls, inputs[0])
@@ -63,23 +65,28 @@ def lean_form(module: nn.Module) -> Lean | None:
     return in_a_row if calls else None
 
 
-def _through(do: Do, calls: Sequence[Call], x: Array) -> Array:
+def _through(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
     return reduce(lambda x, call: do(call, x), calls, x)
 
 
-def _added(add: Sum, do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+def _added(
+    add: Sum, do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
+) -> Array | None:
     if any(it.shape != inputs[0].shape or it.dtype != np.float32 for it in inputs):
         return None
     return reduce(partial(do, add), inputs)
 
 
 def _scores(
-    words: Embedding | PackedEmbedding, do: Do, inputs: Sequence[Array], caches: Caches | None
+    words: Embedding | KernelEmbedding,
+    do: Dispatch,
+    inputs: Sequence[Array],
+    caches: KVCacheBatch | None,
 ) -> Array | None:
     """Those of a TiedLinear, which gets floats where the Embedding gets tokens."""
     if inputs[0].dtype != np.float32:
         return None
-    if isinstance(words, PackedEmbedding):
+    if isinstance(words, KernelEmbedding):
         return do(words.on_arrays, inputs[0])
     return do(_plain(words.weight, None), inputs[0])
 
@@ -89,7 +96,7 @@ def _chosen(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
     found = np.zeros_like(x)
     for number, calls in experts.items():
         if (mine := shares[..., number] != 0).any():
-            found[mine] += _through(just_do, calls, x[mine]) * shares[mine, number, None]
+            found[mine] += _through(run_eagerly, calls, x[mine]) * shares[mine, number, None]
     return found
 
 
@@ -98,7 +105,7 @@ def _calls(module: nn.Module) -> list[Call]:
     match module:
         case Router():
             return [_linear(module), partial(_shares, module)]
-        case PackedLinear() | nn.Linear():
+        case KernelLinear() | nn.Linear():
             return [_linear(module)]
         case nn.RMSNorm(normalized_shape=[_], weight=Tensor() as weight, eps=float(eps)):
             return [Norm(eps, weight.numpy())]
@@ -139,7 +146,7 @@ def _shares(router: Router, scores: Array) -> Array:
 
 
 def _linear(layer: nn.Module) -> Call:
-    if isinstance(layer, PackedLinear):
+    if isinstance(layer, KernelLinear):
         return layer.on_arrays
     assert isinstance(layer, nn.Linear)
     return _plain(layer.weight, layer.bias)
@@ -149,7 +156,7 @@ def _plain(weight: Tensor, bias: Tensor | None) -> Call:
     return PlainProduct(weight.numpy(), None if bias is None else bias.numpy())
 
 
-def _side_by_side(module: Joinable) -> Call:
+def _side_by_side(module: Fusable) -> Call:
     """The outputs of the layers that take the same input."""
     if module.joined is not None:
         return _linear(module.joined)
@@ -157,7 +164,7 @@ def _side_by_side(module: Joinable) -> Call:
     return lambda x: np.concatenate([layer(x) for layer in each], axis=-1)
 
 
-def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
+def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
     if isinstance(module, MultiheadAttention):
         heads = Heads(module.num_heads, module.num_heads, module.head_dim)
         attend = _Attends(Attention(heads), None)
@@ -170,7 +177,9 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
         attend = _Attends(Attention(heads, [it.weight.numpy() for it in norms], sinks), module.rope)
         into, out = _side_by_side(module), _linear(module.o_proj)
 
-    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    def attention(
+        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
+    ) -> Array | None:
         if caches is None or len(inputs) > 1:
             return None
         return do(out, do(attend, do(into, inputs[0]), caches=caches))
@@ -178,7 +187,7 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> Lean:
     return attention
 
 
-def _shared_attention(module: SharedKVAttention) -> Lean:
+def _shared_attention(module: SharedKVAttention) -> KernelForward:
     size, into, out = module.head_dim, _linear(module.q_proj), _linear(module.o_proj)
     heads = Heads(*module.heads, size, module.window, size if module.rope else 0)
     attend = _Attends(Attention(heads), module.rope)
@@ -187,7 +196,9 @@ def _shared_attention(module: SharedKVAttention) -> Lean:
     def joined(queries: Array, kv: Array) -> Array:
         return np.concatenate([_by_head(norm, size, queries), kv], axis=-1)
 
-    def attention(do: Do, inputs: Sequence[Array], caches: Caches | None) -> Array | None:
+    def attention(
+        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
+    ) -> Array | None:
         if caches is None or len(inputs) > 2:
             return None
         return do(out, do(attend, do(joined, do(into, inputs[0]), inputs[1]), caches=caches))
@@ -201,19 +212,21 @@ class _Attends:
     def __init__(self, attention: Attention, rope: Rope | None) -> None:
         self._attention, self._rope = attention, rope
 
-    def __call__(self, x: Array, caches: Caches) -> Array:
+    def __call__(self, x: Array, caches: KVCacheBatch) -> Array:
         found = np.empty(self._attention.shape_for(floats(x)), np.float32)
         plan, point = self.plan_for_caches(found, np.ascontiguousarray(x))
         point(caches)
         plan()
         return found
 
-    def plan_for_caches(self, found: Array, x: Array) -> tuple[Plan, Callable[[Caches], None]]:
+    def plan_for_caches(
+        self, found: Array, x: Array
+    ) -> tuple[Plan, Callable[[KVCacheBatch], None]]:
         """See `Tape`."""
         (samples, tokens, _), heads = x.shape, self._attention.heads
         kept, turns = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
 
-        def point(caches: Caches) -> None:
+        def point(caches: KVCacheBatch) -> None:
             places = caches.places(samples, heads.keys, tokens, heads.size)
             turns[:] = [_turns(self._rope, it[-1], tokens) for it in places]  # so that they stay
             kept[:] = [(*place, it[0]) for place, it in zip(places, turns, strict=True)]
@@ -246,7 +259,7 @@ class _Recurs:
         self._rule, self._silu = DeltaRule(*module.heads, *module.sizes), Activation("silu")
         (self._norm,) = _calls(module.norm)
 
-    def __call__(self, x: Array, caches: Caches) -> Array:
+    def __call__(self, x: Array, caches: KVCacheBatch) -> Array:
         mixed, gate, share, decay = (layer(x) for layer in self._into)
         bias, rate = (it.double().numpy() for it in (self._module.dt_bias, self._module.A_log))
         kept = np.exp(-np.exp(rate) * np.logaddexp(0, decay + bias))  # in float64: see `_turns`
@@ -254,7 +267,7 @@ class _Recurs:
         found = caches.each(self._next, *map(torch.from_numpy, (mixed, both))).numpy()
         return self._out(self._norm(found).reshape(gate.shape) * self._silu(gate))
 
-    def _next(self, cache: Cache, mixed: Tensor, shares: Tensor) -> Tensor:
+    def _next(self, cache: KVCache, mixed: Tensor, shares: Tensor) -> Tensor:
         tokens = mixed.shape[1]
         known = self._module.with_earlier(cache, mixed).numpy()
         taps = (known[:, at : at + tokens] * tap for at, tap in enumerate(self._taps))

@@ -7,10 +7,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
-from p2pnet.vnode.layers.lora import Joinable, adapted, pairs
+from p2pnet.vnode.layers.lora import Fusable, adapted, pairs
 
 
-class GatedMLP(Joinable):
+class GatedMLP(Fusable):
     """The feed-forward layer of Llama and its kin: down(activation(gate(x)) * up(x))."""
 
     beside = ("gate_proj", "up_proj")

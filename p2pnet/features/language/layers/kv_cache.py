@@ -27,7 +27,7 @@ Place = tuple[int, int, int, int]  # addresses of keys and values, their room, t
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
-class Cache:
+class KVCache:
     """A component's cache for a sequence.
 
     Attributes:
@@ -99,7 +99,7 @@ class _Rows:
     They take no more memory than apart.
     """
 
-    def __init__(self, caches: Sequence[Cache], room: int) -> None:
+    def __init__(self, caches: Sequence[KVCache], room: int) -> None:
         self.room = room
         self.keys = _stacked([(it.keys, it.tokens) for it in caches if it.keys is not None], room)
         self.values = _stacked(
@@ -113,7 +113,7 @@ class _Rows:
         for rows in before:
             rows.part()
 
-    def are(self, caches: Sequence[Cache]) -> bool:
+    def are(self, caches: Sequence[KVCache]) -> bool:
         """Whether they are these, in this order."""
         return [it() for it in self._caches] == caches
 
@@ -140,7 +140,7 @@ def _stacked(each: Sequence[tuple[Tensor, int]], room: int) -> Tensor:
     return whole
 
 
-def _rows_of(caches: Sequence[Cache]) -> _Rows | None:
+def _rows_of(caches: Sequence[KVCache]) -> _Rows | None:
     """The caches as rows; None: their sequences are too different, or just begin."""
     longest, rows = max(cache.tokens for cache in caches), caches[0].beside
     if rows is not None and longest < rows.room and rows.are(caches):
@@ -166,10 +166,10 @@ def _next_of_rows(
     return torch.arange(len(begin), device=device), places, mask[:, None, None]
 
 
-class Caches:
+class KVCacheBatch:
     """The caches of one component for a batch: one for all samples, or one for each."""
 
-    def __init__(self, each: Sequence[Cache]) -> None:
+    def __init__(self, each: Sequence[KVCache]) -> None:
         self._each = list(each)
 
     @property
@@ -210,7 +210,7 @@ class Caches:
             keys, values = rows.keys[:, :, :end], rows.values[:, :, :end]
             return _of_one_token(query, keys, values, mask, scale)
 
-        def attend(cache: Cache, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        def attend(cache: KVCache, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             return _attend(cache, query, key, value, window, scale, sinks)
 
         return self.each(attend, query, key, value)
@@ -241,7 +241,7 @@ class Caches:
 
 
 def _attend(
-    cache: Cache,
+    cache: KVCache,
     query: Tensor,
     key: Tensor,
     value: Tensor,

@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 _VOCABULARY = 8192  # rows, from which a matrix gives scores of words
 
 
-class PackedLinear(nn.Module):
+class KernelLinear(nn.Module):
     """A Linear with a packed weight. `scores`: its outputs may be those of words."""
 
     def __init__(
@@ -31,7 +31,7 @@ class PackedLinear(nn.Module):
         return torch.from_numpy(self.on_arrays(x.numpy()))
 
 
-class PackedEmbedding(nn.Module):
+class KernelEmbedding(nn.Module):
     """An Embedding with a packed weight, which a TiedLinear can share."""
 
     def __init__(self, parts: Mapping[str, Array]) -> None:

@@ -8,12 +8,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.features.language.layers.kv_cache import Caches, causal
+from p2pnet.features.language.layers.kv_cache import KVCacheBatch, causal
 from p2pnet.vnode.layers.attention import Rope, rotated
-from p2pnet.vnode.layers.lora import Joinable, adapted, pairs
+from p2pnet.vnode.layers.lora import Fusable, adapted, pairs
 
 
-class KVProjection(Joinable):
+class KVProjection(Fusable):
     """A token's keys, then its values, normalized by head and not yet rotated."""
 
     def __init__(
@@ -64,7 +64,11 @@ class SharedKVAttention(nn.Module):
         self.rope: Rope | None = None if rope == "none" else rotary
 
     def forward(
-        self, x: Tensor, kv: Tensor, adapter: Tensor | None = None, caches: Caches | None = None
+        self,
+        x: Tensor,
+        kv: Tensor,
+        adapter: Tensor | None = None,
+        caches: KVCacheBatch | None = None,
     ) -> Tensor:
         into, out = pairs(adapter, self._sizes)
         heads = (*x.shape[:2], -1, self.head_dim)
