@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -25,8 +25,11 @@ from p2pnet.v1 import Asks, control_pb2, gossip_pb2, records_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
 ReplyT = TypeVar("ReplyT", bound=Message)
 
+CALL_TIMEOUT_S = 120.0
+STEP_TIMEOUT_S = 3600.0  # longer than a training run waits for an orchestrator
 CONTROL_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # how long a new client waits to learn the members
 RETRY_S = 0.3  # doubles up to RETRY_MAX_S
@@ -212,3 +215,12 @@ def raise_refusal(reply: object) -> None:
         raise RefusedError(
             refusal.detail, code=refusal.code, epoch=refusal.epoch, host=refusal.host
         )
+
+
+async def limited(work: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:
+    """Awaits `work`. After `timeout_s` it cancels it and raises UnreachableError."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await work
+    except TimeoutError:
+        raise UnreachableError(f"there was no answer within {timeout_s:g} s") from None

@@ -1,0 +1,61 @@
+"""The state that all operations on one network share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Protocol
+
+from p2pnet.base.keys import KeyPair
+from p2pnet.client.connection import limited
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.v1 import orchestrator_pb2
+
+
+class Connected(Protocol):
+    """What a network needs from its client. `AsyncClient` implements it."""
+
+    @property
+    def session(self) -> Session:
+        """The connection to the swarm."""
+
+    def owner(self) -> KeyPair:
+        """The user's key."""
+
+
+class NetworkHandle:
+    """A network's record and cached graph, and the client through which it is reached."""
+
+    def __init__(self, client: Connected, info: NetworkInfo) -> None:
+        self.client = client
+        self.info = info
+        self._graph: CompiledGraph | None = None
+
+    @property
+    def name(self) -> str:
+        """The name that the network was submitted with."""
+        return self.info.name
+
+    @property
+    def session(self) -> Session:
+        """The client's connection to the swarm."""
+        return self.client.session
+
+    @property
+    def runs(self) -> Path | None:
+        """The directory with the records of unfinished training runs, if the client has one."""
+        return getattr(self.client, "runs", None)
+
+    def owner(self) -> KeyPair:
+        """The user's key."""
+        return self.client.owner()
+
+    async def status(self) -> orchestrator_pb2.StatusReply:
+        """Returns the network's status, as its orchestrator reports it."""
+        return await limited(self.session.status(self.info))
+
+    async def graph(self) -> CompiledGraph:
+        """Returns the network's compiled graph."""
+        if self._graph is None:
+            self._graph = CompiledGraph.from_json((await self.status()).graph)
+        return self._graph
