@@ -62,7 +62,7 @@ def test_every_module_and_test_that_is_named_exists(page: Path) -> None:
 
 
 def test_the_table_of_verbs_has_each_of_them() -> None:
-    """`python tests/cluster/verbs.py` writes it anew."""
+    """`python tests/cluster/command_examples.py` writes it anew."""
     rows = re.findall(r"^\| (.+?) \| `p2pnet (.+?)` \|", table_of_verbs(), flags=re.MULTILINE)
     assert [(verb_of(example), purpose) for purpose, example in rows] == list(verbs())
 

@@ -17,7 +17,7 @@ PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", flags=re.DOTALL | re.MULTILINE)
 SHELL = ("console", "sh", "")
 VERBS = ROOT / "docs" / "cli.md"
-VERBS_BEGIN = "<!-- verbs: written by `python tests/cluster/verbs.py` -->\n"
+VERBS_BEGIN = "<!-- verbs: written by `python tests/cluster/command_examples.py` -->\n"
 VERBS_END = "<!-- end of verbs -->"
 
 
@@ -76,5 +76,5 @@ def verb_of(example: str) -> str:
 
 
 def table_of_verbs() -> str:
-    """What `python tests/cluster/verbs.py` has written into the manual."""
+    """What `python tests/cluster/command_examples.py` has written into the manual."""
     return VERBS.read_text().partition(VERBS_BEGIN)[2].partition(VERBS_END)[0]

@@ -1,4 +1,4 @@
-"""Writes the table of verbs in the manual anew: `python tests/cluster/verbs.py`.
+"""Writes the table of verbs in the manual anew: `python tests/cluster/command_examples.py`.
 
 Each example is typed at a small swarm, in this order, and a line of what it prints is shown. So the
 table says what happens; `test_manual.py` and `test_docs.py` notice when it no longer does.

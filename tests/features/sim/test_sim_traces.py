@@ -1,7 +1,7 @@
 """One small run of each scenario, event for event as it was: a change that is none, shows here.
 
 Whoever changes what a core decides, or when, gives the traces anew:
-`python tests/sim/test_sim_traces.py` writes the file, and the commit says why.
+`python tests/features/sim/test_sim_traces.py` writes the file, and the commit says why.
 """
 
 from __future__ import annotations
