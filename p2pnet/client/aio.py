@@ -29,7 +29,7 @@ from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.errors import LocalError, UsageError
 from p2pnet.features.governance import governed_networks
-from p2pnet.features.governance.charter_calls import CharterCalls
+from p2pnet.features.governance.client import CharterCalls
 from p2pnet.features.language import import_export
 from p2pnet.features.language.generation.draft_model import find_guesser
 from p2pnet.hops.tensors import Array

@@ -18,6 +18,7 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.client.connection import Connection, Patience, ReplyT, raise_refusal
 from p2pnet.client.replicated_logs import KeptLog, kept_logs, read_kept_log, status_of
+from p2pnet.client.signed_lists import released
 from p2pnet.client.training.orchestrator_link import is_another
 from p2pnet.errors import (
     ForgedError,
@@ -28,7 +29,6 @@ from p2pnet.errors import (
     UnreachableError,
     UsageError,
 )
-from p2pnet.features.governance.lists import released
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.entries import access_in

@@ -16,8 +16,8 @@ from small_network import submit
 
 from p2pnet.client.connection import Connection
 from p2pnet.client.inference.serving import serve
+from p2pnet.client.signed_lists import released
 from p2pnet.errors import NotFoundError
-from p2pnet.features.governance.lists import released
 from p2pnet.records.keyspace import service_key
 from p2pnet.v1 import common_pb2, control_pb2, records_pb2
 

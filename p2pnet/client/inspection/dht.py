@@ -11,10 +11,10 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pnet.base.keys import peer_id_bytes, peer_id_of
+from p2pnet.client import signed_lists
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
-from p2pnet.features.governance import lists
 from p2pnet.features.governance.service_file import to_json
 from p2pnet.records.credentials import revocations_id
 from p2pnet.records.keyspace import cid_of, key_of_cid, name_key, network_key, vnode_key
@@ -188,7 +188,7 @@ async def pinned(session: Session) -> dict[str, Any] | None:
 
 async def find(session: Session, service_id: str) -> dict[str, Any]:
     """The newest manifest of a service in the DHT; raises NotFoundError."""
-    newest = (await lists.find(session, service_id)).newest(service_id)
+    newest = (await signed_lists.find(session, service_id)).newest(service_id)
     if newest.service is None:
         raise NotFoundError(
             f"the DHT has no manifest of the service {service_id}: check the id, or publish it "
@@ -200,7 +200,7 @@ async def find(session: Session, service_id: str) -> dict[str, Any]:
 async def revoked(session: Session, authority: str) -> tuple[int, dict[str, None]]:
     """The version of an authority's newest list, or 0, and whom any of its lists revokes."""
     place = revocations_id(authority)
-    known = await lists.find(session, place)
+    known = await signed_lists.find(session, place)
     version = max((it.version for it in known.of(place)), default=0)
     return version, dict.fromkeys(sorted(known.owners(place)))
 

@@ -19,13 +19,13 @@ from aiohttp import web
 
 from p2pnet.base.datadir import DataDir
 from p2pnet.client.http_server import InNode, listen, parse_address, run_app, stranger
-from p2pnet.client.inspection import credits as credited
 from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
 from p2pnet.features.dashboard import metrics, view_model
 from p2pnet.features.dashboard.watcher import Watch
 from p2pnet.features.governance import charters
+from p2pnet.features.governance import credits as credited
 from p2pnet.net import identity
 from p2pnet.net.multiaddr import is_loopback
 from p2pnet.v1 import control_pb2

@@ -15,10 +15,10 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256
 from p2pnet.client.inspection.dht import pinned, publish
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.signed_lists import find, find_all
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage
-from p2pnet.features.governance.lists import find, find_all
 from p2pnet.features.governance.releases import check_proposed
 from p2pnet.records import charter as charters
 from p2pnet.records.charter import Changes

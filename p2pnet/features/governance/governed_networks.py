@@ -10,10 +10,10 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.networks import check_owner
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import SHORT
 from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
-from p2pnet.features.governance.lists import find_all
 from p2pnet.log.governed import Governed, governed, owners_terms, pass_on
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access

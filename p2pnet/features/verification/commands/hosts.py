@@ -90,7 +90,7 @@ def credits(
     list, but stays in the network's log.
     """
     from p2pnet.base.keys import short
-    from p2pnet.client.inspection import credits as credited
+    from p2pnet.features.governance import credits as credited
 
     if called is not None and leave_me_out:
         raise UsageError("--call-me and --leave-me-out exclude each other")

@@ -13,9 +13,9 @@ from p2pnet.base.text import cell
 from p2pnet.client.inspection.dht import publish
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.signed_lists import find, find_all, find_names
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import charters
-from p2pnet.features.governance.lists import find, find_all, find_names
 from p2pnet.features.verification import verdicts
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net import identity

@@ -10,14 +10,14 @@ from typing import Any
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets
-from p2pnet.client.inspection import credits as credited
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import limited
 from p2pnet.client.session import Session
+from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charters, governed_networks, release_keys, releases
+from p2pnet.features.governance import credits as credited
 from p2pnet.features.governance.charter_actions import Governed, Stage
-from p2pnet.features.governance.lists import find_all
 from p2pnet.features.governance.release_files import check_export
 from p2pnet.features.governance.service_file import public_key_of
 from p2pnet.records.charter import LAPSE_MS, Changes, release_shown
