@@ -179,7 +179,7 @@ class PendingAllocation:
             why = f"peer {short(host)}: {reason}"
             network.lost.reported(network.committed_step, network.term, why, network.now)
         elif code != BUSY or host in self._busy:  # busy: try again soon, but only once
-            network.hosts.shun(host, network.now)
+            network.hosts.exclude_temporarily(host, network.now)
         if code == BUSY:
             self._busy[host] = None
         if self._needs(host):
@@ -192,7 +192,7 @@ class PendingAllocation:
     def gone(self, host: str, reason: str) -> bool:
         """A member is gone. Returns whether its answer was the last one awaited."""
         if self._needs(host):
-            self._network.hosts.shun(host, self._network.now)
+            self._network.hosts.exclude_temporarily(host, self._network.now)
             self.why_not = self.why_not or reason
         elif host in self._asked:
             self.without[host] = None

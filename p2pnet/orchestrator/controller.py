@@ -4,17 +4,17 @@
                      ▲                              │
                      └──── anything wrong ──────────┘
 
-Starting a network, taking it over, and recovering from any failure (a host gone, a step
-stuck, a refusal) are the same procedure: find the living members, plan, claim the next
-epoch, allocate everything under it, start from the last committed cut. Nothing done under
-an older epoch can count afterwards, so nothing needs to be undone. When the log has a newer
-claim by another orchestrator, this one stops.
+Starting a network, taking it over, and recovering from any failure (a host gone, a step stuck, a
+refusal) are the same procedure: find the living members, plan, claim the next epoch, allocate
+everything under it, start from the last committed cut. Nothing done under an older epoch can count
+afterwards, so nothing needs to be undone. When the log has a newer claim by another orchestrator,
+this one stops.
 
 A host whose VNodes all have another copy needs none of that: the others go on without it in the
 same step. If the states of the last cut are lost, the network returns to the one before.
 
-`Recovery` has the procedure. While the network is ready, `Training` handles its steps, `Moves` the
-planned moves of VNodes, `Heartbeats` the leases of hosts.
+`Recovery` has the procedure. While the network is ready, `Training` handles its steps, `Migrations`
+the planned moves of VNodes, `Heartbeats` the leases of hosts.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from p2pnet.orchestrator.controller_state import ControllerState, Phase
 from p2pnet.orchestrator.heartbeats import CLAIM_CONFLICTS, Heartbeats
 from p2pnet.orchestrator.leader_takeover import closed_by_owner
 from p2pnet.orchestrator.log_access import Entry, LogAccess
-from p2pnet.orchestrator.migrations import Moves
+from p2pnet.orchestrator.migrations import Migrations
 from p2pnet.orchestrator.recovery import Recovery
 from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.feeder_state import refused
@@ -85,7 +85,7 @@ class Controller:
         self._training = Training(network, checks)
         self._recovery = Recovery(network, self._training, self._placed, self._over)
         self._requests = PendingRequests(network)
-        self._moves = Moves(network, self._training, self._requests, self._recovery)
+        self._migrations = Migrations(network, self._training, self._requests, self._recovery)
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
         self._holder_back = False  # whether a member that has states has returned
@@ -109,7 +109,7 @@ class Controller:
         """See `p2pnet.base.core.Core`."""
         times = [self._recovery.resume_at, self._requests.deadline()]
         if self.network.ready:
-            times += [self._heartbeats.at, self._improve_at, self._moves.deadline()]
+            times += [self._heartbeats.at, self._improve_at, self._migrations.deadline()]
             times.append(self._training.deadline())
         return min((at for at in times if at is not None), default=None)
 
@@ -187,7 +187,7 @@ class Controller:
                 self._not_appended(event.reason)
             case m.Planned():
                 self._recovery.planned(event)
-                if event.purpose is not m.Purpose.PLACE and self._moves.planned(event):
+                if event.purpose is not m.Purpose.PLACE and self._migrations.planned(event):
                     self._serve_requests()
             case m.HostReplied() | m.HostFailed():
                 self._host_replied(event)
@@ -195,12 +195,12 @@ class Controller:
                 self.network.hosts.gone(event.peer_id)
                 why = f"peer {short(event.peer_id)} {event.why}"
                 self._recovery.member_gone(event.peer_id, why)
-                self._moves.replace_log_replicas(patient=True)
+                self._migrations.replace_log_replicas(patient=True)
             case m.MemberJoined():
                 self.network.hosts.came(event.peer_id, event.member)
                 self._holder_back |= self.network.is_holder(event.peer_id)
                 self._recovery.member_came(event.peer_id)
-                self._moves.replace_log_replicas(patient=True)
+                self._migrations.replace_log_replicas(patient=True)
             case m.Request():
                 self._requested(event)
             case Tick():
@@ -221,7 +221,7 @@ class Controller:
                     self._heartbeats.host_replied(event)
                     self._look_for_claims(failed)
             case pnode_pb2.ReadyRequest():
-                self._moves.host_ready(host, failed)
+                self._migrations.host_ready(host, failed)
             case pnode_pb2.DropRequest():
                 network.hosts.released(host, heard=failed is None)
             case vnode_pb2.RetainRequest():
@@ -239,7 +239,9 @@ class Controller:
         code = STALE_TERM if self.network.history.closing is None else CLOSED
         match event:
             case m.FeederConnected():
-                self.network.out.append(m.Tell(event.feeder, refused(code, self.network.detail)))
+                self.network.out.append(
+                    m.SendToFeeder(event.feeder, refused(code, self.network.detail))
+                )
             case m.Request():
                 self.network.answer(event.ask, code, self.network.detail)
             case _:
@@ -254,7 +256,7 @@ class Controller:
                 self._log.read()
             else:
                 self._recovery.plan()
-        for part in (self._training, self._heartbeats, self._moves):
+        for part in (self._training, self._heartbeats, self._migrations):
             if network.ready:
                 part.tick()
         if network.ready and now >= self._improve_at:
@@ -263,13 +265,13 @@ class Controller:
                 self._holder_back = False
                 self._training.commits.retain_again()
             if not network.uncommitted:
-                self._moves.improve()
+                self._migrations.improve()
 
     def _placed(self) -> None:
         """All hosts have agreed."""
         network = self.network
         self._improve_at = network.now + IMPROVE_S
-        self._moves.begin_term()
+        self._migrations.begin_term()
         self._heartbeats.begin_term()
         network.note("placed", epoch=network.term, placement=dict(network.placement))
         self._training.begin_term()
@@ -404,7 +406,7 @@ class Controller:
         self.network.verdicts_changed()
         self._training.committed(before)
         if self.network.ready:
-            self._moves.go_on()
+            self._migrations.go_on()
         if self.network.ready:
             self._serve_requests()
 
@@ -425,11 +427,11 @@ class Controller:
         requests.serve_snapshots(self._training)
         leaving = requests.serve_leaves()
         if requests.leaves and not leaving:  # it only keeps the log
-            self._moves.replace_log_replicas(patient=False)
+            self._migrations.replace_log_replicas(patient=False)
             return
         if leaving:
-            self._moves.empty(leaving)
-        if requests.resigns and not leaving and not self._moves.busy:
+            self._migrations.empty(leaving)
+        if requests.resigns and not leaving and not self._migrations.busy:
             self._training.last_snapshot()
             if requests.resigns and not self._training.has_uncommitted_work:
                 self._resign()
@@ -461,4 +463,4 @@ class Controller:
             term = network.history.term if code == CLOSED else network.term
             network.out += [network.release(host, term) for host in network.current_hosts]
         network.note("closed" if code == CLOSED else "over", reason=reason, peer=orchestrator)
-        network.out.append(m.Over(code, reason, orchestrator))
+        network.out.append(m.Stopped(code, reason, orchestrator))

@@ -35,7 +35,7 @@ class Begin:
     """Take the network: with its first claim, or over from another orchestrator.
 
     `epoch`: the last claim that the caller knows of. If another orchestrator has a newer
-    one in the log, the answer is `Over`.
+    one in the log, the answer is `Stopped`.
     """
 
     reason: str
@@ -276,7 +276,7 @@ class StoreJournal:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendToFeeder:
     """Send a feeder an event; after `done` or `refused` the stream ends."""
 
     feeder: int
@@ -292,7 +292,7 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class EmitEvent:
     """Something for the event log (`p2pnet events`)."""
 
     event: str
@@ -300,7 +300,7 @@ class Note:
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class Stopped:
     """This orchestrator has finished with the network: stop renewing its records.
 
     `code`: STALE_EPOCH if `orchestrator` has claimed it, CLOSED if its owner has ended it,
@@ -313,5 +313,5 @@ class Over:
 
 
 Effect = (
-    ReadLog | Append | MakePlan | CallHost | Publish | StoreJournal | Tell | Answer | Note | Over
+    ReadLog | Append | MakePlan | CallHost | Publish | StoreJournal | SendToFeeder | Answer | EmitEvent | Stopped
 )  # fmt: skip

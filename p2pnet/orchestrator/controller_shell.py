@@ -21,7 +21,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.placement.planner import Planning, host_view, unplanned
+from p2pnet.orchestrator.placement.planner import PlacementPlanner, host_view, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
 from p2pnet.records.record import OwnRecords
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 PROBE_TIMEOUT_S = 1.5
 
 
-class Planner:
+class PlannerShell:
     """Plans for one network. Lives on the gRPC thread; the search runs on another."""
 
     def __init__(
@@ -46,7 +46,7 @@ class Planner:
     ) -> None:
         self._swarm = swarm
         self._network_id = network_id
-        self._planning = Planning(graph, limits=limits, me=swarm.keypair.peer_id)
+        self._planning = PlacementPlanner(graph, limits=limits, me=swarm.keypair.peer_id)
 
     async def plan(self, request: MakePlan) -> Planned:
         """Probes hosts if asked to, and places the network on those that are there."""
@@ -62,7 +62,7 @@ class Planner:
         barred = {*request.exclude, *absent}
         hosts = [host_view(member) for member in members if member.hosting]
         usable = [host for host in hosts if host.peer_id not in barred]
-        usable = self._planning.with_rooms(request, usable, rooms)
+        usable = self._planning.with_probed_memory(request, usable, rooms)
         now = self._swarm.now()
         try:
             planned = await asyncio.to_thread(self._planning.plan, request, usable, now)
@@ -206,7 +206,7 @@ async def call_host(swarm: Peers, asked: m.CallHost) -> m.HostReplied | m.HostFa
     return m.HostReplied(asked, reply)
 
 
-OnOver = Callable[["ControllerShell", m.Over], None]
+OnOver = Callable[["ControllerShell", m.Stopped], None]
 
 
 class ControllerShell:
@@ -221,12 +221,12 @@ class ControllerShell:
         core: Controller,
         log: Log,
         publisher: Publisher,
-        planner: Planner,
+        planner: PlannerShell,
         on_over: OnOver,
     ) -> None:
         self.core = core
         self.settled = asyncio.Event()  # placed and published in the DHT, or over
-        self.over: m.Over | None = None
+        self.over: m.Stopped | None = None
         self._swarm = swarm
         self._log = log
         self._publisher = publisher
@@ -302,14 +302,14 @@ class ControllerShell:
                 self._tasks.spawn(self._publish(effect))
             case m.StoreJournal():
                 self._tasks.spawn(self._keep_journal(effect))
-            case m.Tell():
+            case m.SendToFeeder():
                 if (queue := self._feeders.get(effect.feeder)) is not None:
                     queue.put_nowait(effect.event)  # one step at a time, so the queue is short
             case m.Answer():
                 self._driver.answer(effect.ask, effect.refusal)
-            case m.Note():
+            case m.EmitEvent():
                 self._swarm.emit(effect.event, **effect.fields)
-            case m.Over():
+            case m.Stopped():
                 self.over = effect
                 self.settled.set()
                 is_closed = self.state.history.closing is not None

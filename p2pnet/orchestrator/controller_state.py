@@ -96,7 +96,7 @@ class ControllerState:
     def send_to_feeder(self, event: orchestrator_pb2.TrainEvent) -> None:
         """Sends the feeder an event, if there is one."""
         if self.feeder.stream is not None:
-            self.out.append(m.Tell(self.feeder.stream, event))
+            self.out.append(m.SendToFeeder(self.feeder.stream, event))
 
     @property
     def network_id(self) -> str:
@@ -281,9 +281,9 @@ class ControllerState:
         return all(self.hosts.may_host(hosts[0], self.now) for hosts in copies.values())
 
     def note(self, event: str, **fields: object) -> None:
-        """Emits a `Note` for the event log."""
+        """Emits a `EmitEvent` for the event log."""
         known = {"network": self.graph.name, "network_id": self.history.network_id}
-        self.out.append(m.Note(event, {**known, **fields}))
+        self.out.append(m.EmitEvent(event, {**known, **fields}))
 
     # What happens to it
 
@@ -300,7 +300,7 @@ class ControllerState:
         """Return to the last commit without the hosts of which one has lied; never this one."""
         for host in suspects:
             if host != self.key.peer_id:
-                self.hosts.shun(host, self.now)
+                self.hosts.exclude_temporarily(host, self.now)
         self.note("disputed", step=step, epoch=self.term, hosts=list(suspects))
         who = " and ".join(map(short, suspects))
         self.trouble(f"peers {who} have different results of step {step}", "")

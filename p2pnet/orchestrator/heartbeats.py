@@ -136,7 +136,7 @@ class Heartbeats:
 
     def _runs_no_longer(self, host: str, vnodes: Sequence[str]) -> None:
         network = self._network
-        network.hosts.shun(host, network.now)
+        network.hosts.exclude_temporarily(host, network.now)
         network.trouble(f"peer {short(host)} no longer runs {', '.join(vnodes)}", host)
 
     def _release(self) -> None:

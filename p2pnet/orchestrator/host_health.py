@@ -69,7 +69,7 @@ class HostHealth:
         if there := [peer for peer in members if peer not in self._gone]:
             self.alive, self.members = dict.fromkeys((*there, self._me)), members
         for host in event.absent:
-            self.shun(host, now)
+            self.exclude_temporarily(host, now)
 
     def gone(self, peer_id: str) -> None:
         """The peer has left or failed."""
@@ -90,7 +90,7 @@ class HostHealth:
         self._excluded_until.pop(peer_id, None)
         self._failures.pop(peer_id, None)
 
-    def shun(self, peer_id: str, now: float) -> None:
+    def exclude_temporarily(self, peer_id: str, now: float) -> None:
         """Places nothing on the peer for a while, longer after each failure in a row."""
         self._excluded_until = {
             peer: until for peer, until in self._excluded_until.items() if until > now
@@ -112,9 +112,9 @@ class HostHealth:
             return
         times = self._blamed[host] = self._blamed.get(host, 0) + 1
         if times == BLAMES:
-            self.shun(host, now)
+            self.exclude_temporarily(host, now)
         elif times > BLAMES and by:
-            self.shun(by, now)
+            self.exclude_temporarily(by, now)
 
     def forget_blames(self) -> None:
         """Drops all reports, as a commit shows progress."""

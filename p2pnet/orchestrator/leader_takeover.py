@@ -33,14 +33,14 @@ SILENT_MAX = 3  # unanswered asks in a row
 DENIED_MAX = 2  # denials in a row
 TURN_S = 1.5  # delay per rank
 TRY_S = 20.0  # how long an attempt may take before the next
-STRANGER_S = 10.0  # grace period for an orchestrator that was never seen alive
+UNSEEN_GRACE_S = 10.0  # grace period for an orchestrator that was never seen alive
 NETWORKS_MAX = 1024
 _GONE = "is gone"
 UNRANKED = 16  # the rank of a node that is not a candidate
 
 
 @dataclass(frozen=True)  # no slots: the cached property lives in __dict__
-class Known:
+class KnownNetwork:
     """A network, as of the last claim that this node has seen.
 
     `keepers`: of the log, as far as known; `hosts`: those in the claim.
@@ -84,7 +84,7 @@ class Failed:
     network_id: str
 
 
-Event = Known | Forget | Alive | HostReplied | HostFailed | Failed | Tick
+Event = KnownNetwork | Forget | Alive | HostReplied | HostFailed | Failed | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ Effect = CallHost | TakeOver  # it asks orchestrators for their lease
 
 @dataclass(slots=True)
 class _Watched:
-    known: Known
+    known: KnownNetwork
     since: float
     met: bool = False  # its orchestrator was seen alive
     lapsed_at: float | None = None  # when its lease ended
@@ -133,7 +133,7 @@ class LeaderTakeover:
             case Forget(network_id):
                 self._networks.pop(network_id, None)
                 return []
-            case Known():
+            case KnownNetwork():
                 self._network_known(event, now)
                 network_id = event.network_id
             case HostReplied() | HostFailed():
@@ -157,7 +157,7 @@ class LeaderTakeover:
         if not watched.asking and self._asks(watched):
             return watched.ask_at
         if watched.known.orchestrator not in self._alive:
-            return watched.since + STRANGER_S
+            return watched.since + UNSEEN_GRACE_S
         return math.inf
 
     def check(self) -> None:
@@ -166,14 +166,14 @@ class LeaderTakeover:
         assert self._me in self._alive
         assert all(self._wakes_at <= self._deadline_of(it) for it in self._networks.values())
 
-    def known(self, network_id: str) -> Known | None:
+    def known(self, network_id: str) -> KnownNetwork | None:
         """What is known of a network."""
         watched = self._networks.get(network_id)
         return None if watched is None else watched.known
 
     # News
 
-    def _network_known(self, known: Known, now: float) -> None:
+    def _network_known(self, known: KnownNetwork, now: float) -> None:
         watched = self._networks.get(known.network_id)
         if watched is None and len(self._networks) >= NETWORKS_MAX:
             return
@@ -229,7 +229,7 @@ class LeaderTakeover:
             if watched.reason.endswith(_GONE):  # it is back, and may look after it again
                 watched.lapsed_at, watched.reason = None, ""
                 watched.ask_at = min(watched.ask_at, now)
-        elif watched.met or now >= watched.since + STRANGER_S:
+        elif watched.met or now >= watched.since + UNSEEN_GRACE_S:
             self._lapse(watched, _GONE, now)
         if watched.lapsed_at is not None:
             if now >= max(self._turn(watched), watched.trying_until):
@@ -276,14 +276,14 @@ class LeaderTakeover:
 # What a node must know of a network to take it over
 
 
-class Keeping(Protocol):
+class LogSource(Protocol):
     """A keeper of logs."""
 
     def histories(self) -> Iterable[History]:
         """All logs kept here; read-only."""
 
 
-class Hosting(Protocol):
+class ClaimSource(Protocol):
     """A host of VNodes."""
 
     def claims(self) -> Iterable[tuple[common_pb2.Signed, bool]]:
@@ -295,7 +295,7 @@ def closed_by_owner(name: str, why: str) -> str:
     return f"its owner has closed {name}" + (f": {why}" if why else "")
 
 
-def known_networks(log_replica: Keeping, host: Hosting) -> list[Known]:
+def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwork]:
     """All networks that a node keeps or hosts; twice if the host has newer news of one."""
     seen = [it for history in log_replica.histories() if (it := of_history(history)) is not None]
     kept = {it.network_id: (it.term, it.closed) for it in seen}
@@ -306,11 +306,11 @@ def known_networks(log_replica: Keeping, host: Hosting) -> list[Known]:
     return seen
 
 
-def of_history(history: History) -> Known | None:
+def of_history(history: History) -> KnownNetwork | None:
     """The network of a kept log; None if it has no claim."""
     if history.manifest is None or history.charter is None:
         return None
-    return Known(
+    return KnownNetwork(
         history.network_id,
         history.manifest,
         history.charter,
@@ -323,13 +323,13 @@ def of_history(history: History) -> Known | None:
     )
 
 
-def of_claim(signed: common_pb2.Signed, *, closed: bool = False) -> Known | None:
+def of_claim(signed: common_pb2.Signed, *, closed: bool = False) -> KnownNetwork | None:
     """The network of a claim that a host has checked; None if its manifest is invalid."""
     return _of_entry(signed.payload, closed)
 
 
 @lru_cache(maxsize=256)  # a host looks at its claims every second
-def _of_entry(payload: bytes, closed: bool) -> Known | None:
+def _of_entry(payload: bytes, closed: bool) -> KnownNetwork | None:
     entry = log_pb2.LogEntry.FromString(payload)
     claim = entry.claim
     return of_manifest(
@@ -350,13 +350,13 @@ def of_manifest(
     hosts: Sequence[str] = (),
     *,
     closed: bool = False,
-) -> Known | None:
+) -> KnownNetwork | None:
     """A network as another peer describes it; None if the manifest is invalid."""
     try:
         charter = open_manifest(manifest)
     except RemoteError:
         return None
-    return Known(
+    return KnownNetwork(
         network_id_of(manifest),
         manifest,
         charter,

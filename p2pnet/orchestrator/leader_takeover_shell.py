@@ -21,8 +21,8 @@ from p2pnet.records.keyspace import by_distance, network_key
 logger = logging.getLogger(__name__)
 
 
-LOOK_EVERY_S = 1.0  # at the networks that this node keeps and hosts
-LOOK_INTO_STORE_EVERY_S = 30.0
+SCAN_EVERY_S = 1.0  # at the networks that this node keeps and hosts
+SCAN_STORE_EVERY_S = 30.0
 REMEMBERED_S = 120.0
 
 
@@ -42,10 +42,10 @@ class LeaderTakeoverShell:
     def __init__(
         self,
         swarm: Peers,
-        sightings: Callable[[], Iterable[leader_takeover.Known]],
+        sightings: Callable[[], Iterable[leader_takeover.KnownNetwork]],
         *,
         holds: Callable[[str], int],
-        take_over: Callable[[leader_takeover.Known, str], Awaitable[object]],
+        take_over: Callable[[leader_takeover.KnownNetwork, str], Awaitable[object]],
         state_url: str = "",
     ) -> None:
         self._swarm = swarm
@@ -101,7 +101,7 @@ class LeaderTakeoverShell:
                 self._network_seen(sighting)
             self._forget_old()
             self.members_changed()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(SCAN_EVERY_S)
 
     async def _watch_store(self) -> None:
         closed: dict[str, None] = {}
@@ -126,14 +126,14 @@ class LeaderTakeoverShell:
                     if sighting.closed:
                         closed[network_id] = None
                         del self._stored[network_id]
-            await asyncio.sleep(LOOK_INTO_STORE_EVERY_S)
+            await asyncio.sleep(SCAN_STORE_EVERY_S)
 
     def _warn_once(self, network_id: str, error: P2PNetError) -> None:
         if self._warned.get(network_id) != str(error):
             keep_latest(self._warned, network_id, str(error), leader_takeover.NETWORKS_MAX)
             logger.warning("cannot read the log of network %s: %s", network_id, error)
 
-    def _network_seen(self, sighting: leader_takeover.Known) -> None:
+    def _network_seen(self, sighting: leader_takeover.KnownNetwork) -> None:
         if self.known(sighting.network_id) != sighting:
             self._driver.feed(sighting)
         if self.known(sighting.network_id) is not None:

@@ -29,7 +29,7 @@ MORE_LOG_REPLICAS_S = 300.0
 
 
 @dataclass(slots=True)
-class Move:
+class Migration:
     """One move. `waiting`: hosts that are not ready yet; `cutting`: all hosts are ready."""
 
     purpose: m.Purpose
@@ -65,7 +65,7 @@ class Move:
         del self.waiting[host]
         if failed is not None:
             if failed.code != BUSY:
-                network.hosts.shun(host, network.now)
+                network.hosts.exclude_temporarily(host, network.now)
             self.tries += 1
             self.waiting.clear()
             self.copies = {}
@@ -84,7 +84,7 @@ class Move:
         return tuple(host for host in by_host(self.copies) if host not in there)
 
 
-class Moves:
+class Migrations:
     """The moves of one network while it is ready, one at a time."""
 
     def __init__(
@@ -98,7 +98,7 @@ class Moves:
         self._training = training
         self._requests = requests
         self._recovery = recovery
-        self._move: Move | None = None
+        self._move: Migration | None = None
         self._log_replicas_at: float | None = None  # when a lost keeper is replaced
 
     @property
@@ -132,7 +132,7 @@ class Moves:
 
     def _start(self, purpose: m.Purpose, reason: str) -> None:
         if self._claims_left:
-            self._move = Move(purpose, reason)
+            self._move = Migration(purpose, reason)
             self._recovery.make_plan(purpose)
         else:
             self._requests.refuse_leaves("the owner allows no more claims")
@@ -211,6 +211,6 @@ class Moves:
             reason = "more peers can keep its log"
             if lost:
                 reason = f"keeper {short(lost)} of the log is gone"
-            self._move = Move(m.Purpose.MOVE, reason, network.assignment.left, cutting=True)
+            self._move = Migration(m.Purpose.MOVE, reason, network.assignment.left, cutting=True)
             self._training.last_snapshot()
             self.go_on()

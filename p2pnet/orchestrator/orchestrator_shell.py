@@ -20,8 +20,8 @@ from p2pnet.base.keys import sha256, short
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.features.diloco.verified_rounds import RoundVerification
 from p2pnet.features.verification.host_records import PersistentReputation
-from p2pnet.features.verification.registered_hosts import Registered
-from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.registered_hosts import RegisteredHosts
+from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.features.verification.verifier import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
@@ -43,10 +43,10 @@ from p2pnet.log.referenced_states import clean
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
-from p2pnet.orchestrator.controller_shell import ControllerShell, Planner, Publisher, call_host
+from p2pnet.orchestrator.controller_shell import ControllerShell, PlannerShell, Publisher, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.heartbeats import LEASE_S
-from p2pnet.orchestrator.leader_takeover import Known, closed_by_owner, of_manifest
+from p2pnet.orchestrator.leader_takeover import KnownNetwork, closed_by_owner, of_manifest
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
@@ -71,7 +71,7 @@ SUCCEED_TIMEOUT_S = 6.0
 
 
 # Every network that this node keeps or hosts, or knows otherwise.
-Sightings = Callable[[], Iterable[Known]]
+Sightings = Callable[[], Iterable[KnownNetwork]]
 
 
 class Orchestrator:
@@ -93,12 +93,12 @@ class Orchestrator:
         self._serves = serves
         self._draw = draw  # which steps are checked
         self._kept_records = None if records is None else PersistentReputation(records)
-        self._records = self._kept_records or Records()
-        self._registered = Registered(swarm, self._authorities)
+        self._records = self._kept_records or Reputation()
+        self._registered = RegisteredHosts(swarm, self._authorities)
         self._networks: dict[str, ControllerShell] = {}
         self._logs: dict[str, Log] = {}  # opened for takeovers, finished or not
         self._reading: dict[str, None] = {}
-        self._former: dict[str, m.Over] = {}
+        self._former: dict[str, m.Stopped] = {}
         self._draining = False
         self._calls = NetworkCalls(swarm, self._find)
         self._tasks = TaskSet("the orchestrator role")
@@ -224,7 +224,7 @@ class Orchestrator:
         return network.state
 
     async def _take_over(
-        self, sighting: Known, reason: str, handed_by: str = ""
+        self, sighting: KnownNetwork, reason: str, handed_by: str = ""
     ) -> ControllerShell:
         """Reads the log, checks the grant, and begins to claim the network.
 
@@ -249,7 +249,7 @@ class Orchestrator:
         network.feed(m.Begin(reason, history.term if handed_by else sighting.term))
         return network
 
-    async def _read(self, sighting: Known) -> History:
+    async def _read(self, sighting: KnownNetwork) -> History:
         """Reads a network's log, continuing where the last attempt stopped, as it may be long.
 
         The `Log` is kept for the conductor, or for the next attempt.
@@ -321,7 +321,7 @@ class Orchestrator:
             ),
             log,
             Publisher(self._swarm, network_id, graph.name, signed, charter.state_url, LEASE_S),
-            Planner(self._swarm, graph, network_id, charter.limits),
+            PlannerShell(self._swarm, graph, network_id, charter.limits),
             self._over,
         )
         self._networks[network_id] = network
@@ -333,7 +333,7 @@ class Orchestrator:
             return None
         authorities = graph.trusted.split()
         known = self._registered
-        judge = Judge(
+        judge = Arbiter(
             self._records,
             lambda host: known.knows(host, authorities),
             self._swarm.keypair.peer_id,
@@ -352,7 +352,7 @@ class Orchestrator:
         for network in self._networks.values():
             yield from network.state.graph.trusted.split()
 
-    def _over(self, network: ControllerShell, over: m.Over) -> None:
+    def _over(self, network: ControllerShell, over: m.Stopped) -> None:
         state = network.state
         if self._networks.get(state.network_id) is network:
             del self._networks[state.network_id]

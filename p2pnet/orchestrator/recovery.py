@@ -25,7 +25,7 @@ FUTILE_MAX = 3  # recoveries without a commit before backing off; each is an ent
 BACKOFF_S = 0.05
 BACKOFF_MAX_S = 60.0
 LIMITED_S = 60.0  # between checks whether the owner's limits allow another claim
-WELL_S = 60.0
+STABLE_S = 60.0
 RELOCATIONS_KEPT = 1000
 
 
@@ -74,7 +74,7 @@ class Recovery:
     def start(self, reason: str) -> None:
         """Places the network anew."""
         network = self._network
-        if network.ready and network.now >= self._ready_at + WELL_S:
+        if network.ready and network.now >= self._ready_at + STABLE_S:
             self._futile = 0  # it was stable for a while, even without commits
         self._interrupt(reason)
         self._futile += 1

@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from p2pnet.features.verification.attempts import Statement
-from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.features.verification.verifier import (
     Approve,
     Disputed,
-    Point,
     Repeat,
+    StepPoint,
     StepVerification,
-    Unchecked,
+    Unverifiable,
 )
 from p2pnet.graph.attestations import gradient_name, output_name, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -112,7 +112,7 @@ class CheckedNetwork:
         self.out = Outcome()
         self._rng = random.Random(seed)
         self._judges = judges
-        judge = Judge(Records(), me=ME)
+        judge = Arbiter(Reputation(), me=ME)
         self._checks = make(self.graph, judge, random.Random(seed + 1).random)
         self._barred: dict[str, int] = {}  # until which computed step
         self._committed = 0
@@ -155,7 +155,7 @@ class CheckedNetwork:
         }
         right = dict(self._right)
         for step in range(self._committed + 1, self._committed + SNAPSHOT_EVERY + 1):
-            point = Point(step, self._committed, 1)
+            point = StepPoint(step, self._committed, 1)
             while True:
                 sums = self._compute(step, assignment, states)
                 found = self._checks.complete(
@@ -165,7 +165,7 @@ class CheckedNetwork:
                     break
                 assignment = found.assignment
                 self.out.comparisons += 1
-            if isinstance(found, Unchecked):
+            if isinstance(found, Unverifiable):
                 return
             if isinstance(found, Disputed):
                 self._bar(found.suspects)
@@ -183,7 +183,7 @@ class CheckedNetwork:
         states: dict[tuple[str, str], bytes],
         right: dict[str, bytes],
     ) -> None:
-        point = Point(self._committed + SNAPSHOT_EVERY, self._committed, 1)
+        point = StepPoint(self._committed + SNAPSHOT_EVERY, self._committed, 1)
         for vnode, on in assignment.copies.items():
             found = {host: states[vnode, host] for host in on}
             if len(set(found.values())) > 1:

@@ -16,7 +16,7 @@ from scale import parts
 from p2pnet.features.sim.scenario import quantile
 from p2pnet.features.sim.scenarios.relocation import SCENARIO
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
-from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.planner import PlacementPlanner
 
 SHORT = ["--option", "steps=40"]
 
@@ -39,13 +39,13 @@ def test_r04(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
 
 
 def test_r04_mutant_that_leaves_vnodes_where_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    planned = Planning.plan
+    planned = PlacementPlanner.plan
 
-    def stays(planning: Planning, request: MakePlan, hosts: Any, now: float) -> Planned:
+    def stays(planning: PlacementPlanner, request: MakePlan, hosts: Any, now: float) -> Planned:
         if request.current:
             return Planned(request.purpose, request.current)
         return planned(planning, request, hosts, now)
 
-    monkeypatch.setattr(Planning, "plan", stays)
+    monkeypatch.setattr(PlacementPlanner, "plan", stays)
     report = SCENARIO.play(32, 0, {"steps": 60.0, "limit_s": 20.0})
     assert any("not done" in failure for failure in report.failures)

@@ -20,8 +20,8 @@ import pytest
 from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 
 from p2pnet.features.verification import verifier
-from p2pnet.features.verification.attempts import Order, Statement
-from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.attempts import Statement, TensorOrder
+from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.features.verification.verifier import Approve, StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 
@@ -88,7 +88,7 @@ class Trusting(StepVerification):
         return Approve()
 
 
-class Blaming(Order):
+class Blaming(TensorOrder):
     """Condemns whoever made something wrong, also of what was wrong already."""
 
     def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
@@ -103,7 +103,7 @@ def test_r21_mutant_without_comparing_commits_lies() -> None:
 def test_r21_mutant_that_does_not_ask_what_a_host_got_condemns_honest_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(verifier, "Order", Blaming)
+    monkeypatch.setattr(verifier, "TensorOrder", Blaming)
     with pytest.raises(AssertionError):
         judge_all(played("all", SHORT, always))
 
@@ -156,7 +156,7 @@ def test_r22_mutant_that_believes_any_two_condemns_honest_ones(
     assert honest_ones(played("auto", 2 * SHORT, now_and_then, judges=False))
 
 
-class Foreseeable(Records):
+class Foreseeable(Reputation):
     """Nothing is drawn beside the step between two cuts, which is always the last."""
 
     def rate(self, host: str, *, registered: bool = False) -> float:
@@ -164,17 +164,17 @@ class Foreseeable(Records):
 
 
 def test_r22_mutant_whose_checks_can_be_foreseen_finds_nobody() -> None:
-    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> StepVerification:
-        return StepVerification(graph, Judge(Foreseeable()), lambda: 1 - 1e-9)
+    def make(graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> StepVerification:
+        return StepVerification(graph, Arbiter(Foreseeable()), lambda: 1 - 1e-9)
 
     with pytest.raises(AssertionError):
         judge_some(played("auto", 2 * SHORT, now_and_then, make))
 
 
 def test_registered_hosts_cost_little() -> None:
-    def make(graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> StepVerification:
+    def make(graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> StepVerification:
         return StepVerification(
-            graph, Judge(Records(), lambda host: host.startswith("honest")), draw
+            graph, Arbiter(Reputation(), lambda host: host.startswith("honest")), draw
         )
 
     def hosts(rng: random.Random) -> dict[str, Behaviour]:

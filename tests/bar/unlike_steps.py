@@ -21,7 +21,7 @@ import torch
 from three_models import batches, graph_of
 from virtual_time import InlineCompute
 
-from p2pnet.features.verification.comparison import Task, do_repeat, given_for
+from p2pnet.features.verification.comparison import Task, do_recompute, input_names
 from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.attestations import DIGEST_BYTES, pack_result, result_name, sum_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -90,8 +90,8 @@ def computed(model: str, steps: int) -> Iterator[Computed]:
         result = pack_result(loss, sum(it.correct for it in found), answers)
         for vnode in graph.vnodes():  # the same machine once more: only this gives its sums
             task = Task(step, vnode, (0,), answers)
-            given = {name: tensors[name] for name in given_for(graph, task)}
-            for span, row in do_repeat(runner, task, given).sums.items():
+            given = {name: tensors[name] for name in input_names(graph, task)}
+            for span, row in do_recompute(runner, task, given).sums.items():
                 for number, (begin, end) in enumerate(_exchange(graph).parts(vnode)):
                     tensors[sum_name(vnode, number, span)] = row[begin:end]
         yield Computed(model, step, states, tensors, result, answers)
@@ -131,7 +131,7 @@ async def differing(
             runner.do_make(vnode, state)
         parts = _exchange(graph).parts
         for vnode in graph.vnodes():
-            given = given_for(graph, Task(step.number, vnode, (0,), step.answers))
+            given = input_names(graph, Task(step.number, vnode, (0,), step.answers))
             tensors = {
                 name: array if spoil is None or name in given else spoil(array)
                 for name, array in step.tensors.items()

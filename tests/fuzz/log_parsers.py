@@ -33,7 +33,7 @@ from p2pnet.log.replication.replica import Accept, Event, Learn, LogReplica, Pre
 from p2pnet.log.replication.replica import Read as ReadLog
 from p2pnet.records import service
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2, pnode_pb2, records_pb2
-from p2pnet.vnode.hosting.admission import Limits, claim_in, examine
+from p2pnet.vnode.hosting.admission import Limits, claim_in, validate_allocation
 from p2pnet.vnode.hosting.claims import LogPosition, unseal_position
 
 M = TypeVar("M", bound=Message)
@@ -372,7 +372,7 @@ def allocate_frame(rng: Random) -> bytes:
 
 def read_allocation(data: bytes) -> None:
     """A host's own look at it, before it asks the log."""
-    examine(parsed(pnode_pb2.AllocateRequest, data), WRITER.peer_id, LIMITS, 1)
+    validate_allocation(parsed(pnode_pb2.AllocateRequest, data), WRITER.peer_id, LIMITS, 1)
 
 
 def graph_frame(rng: Random) -> bytes:

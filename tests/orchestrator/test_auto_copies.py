@@ -12,8 +12,8 @@ from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import AUTO, Draft, Settings, TensorSpec
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView
-from p2pnet.orchestrator.placement.planner import Planning
-from p2pnet.orchestrator.placement.replicas import Shared, complete, fastest, rows
+from p2pnet.orchestrator.placement.planner import PlacementPlanner
+from p2pnet.orchestrator.placement.replicas import ReplicatedStep, complete, fastest, rows
 
 HOME, LAN = (2_400_000, 12_000_000), (110_000_000, 110_000_000)
 
@@ -45,7 +45,7 @@ def hosts(line: tuple[int, int], count: int = 2, apart_s: float = 0.05) -> list[
     ]  # fmt: skip
 
 
-def chosen(graph: CompiledGraph, there: list[HostView]) -> Shared:
+def chosen(graph: CompiledGraph, there: list[HostView]) -> ReplicatedStep:
     return fastest(graph, there, current={})
 
 
@@ -73,7 +73,9 @@ def test_a_copy_is_where_it_exchanges_gradients_soon_not_where_the_fastest_host_
     assert {*rows(wide(), there, current={}, count=2).values()} == {("p0", "p1")}
 
 
-def planned(planning: Planning, before: Planned, pace: tuple[float, int], now: float) -> Planned:
+def planned(
+    planning: PlacementPlanner, before: Planned, pace: tuple[float, int], now: float
+) -> Planned:
     asked = MakePlan(Purpose.IMPROVE, before.copies or {}, (), pace=pace)
     return planning.plan(asked, hosts(LAN), now)
 
@@ -84,12 +86,12 @@ def copies_in(found: Planned) -> int:
 
 
 def test_a_copy_that_makes_steps_longer_is_given_up_and_not_tried_again_soon() -> None:
-    planning = Planning(wide())
+    planning = PlacementPlanner(wide())
     two = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN), 0.0)
     assert copies_in(two) == 2
     assert planned(planning, two, (11.5, 1024), 60.0).copies is None, "as forecast"
     # Somebody watches films: steps take five times as long. One host would take 21 s.
-    slow = Planning(wide())
+    slow = PlacementPlanner(wide())
     one = slow.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
     assert copies_in(planned(slow, one, (21.5, 1024), 30.0)) == 2
     back = planned(slow, two, (53.0, 1024), 90.0)
@@ -101,6 +103,6 @@ def test_a_copy_that_makes_steps_longer_is_given_up_and_not_tried_again_soon() -
 
 
 def test_small_batches_need_no_copies() -> None:
-    planning = Planning(wide())
+    planning = PlacementPlanner(wide())
     one = planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts(LAN)[:1], 0.0)
     assert planned(planning, one, (0.3, 8), 30.0).copies is None

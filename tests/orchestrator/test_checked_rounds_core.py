@@ -11,11 +11,11 @@ import pytest
 from p2pnet.features.diloco.verified_rounds import (
     NOT_REPRODUCED,
     OTHER_RESULT,
-    Found,
-    Made,
+    Finding,
     RoundVerification,
+    SignedUpdate,
 )
-from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.graph.draft import ALL, SOME
 from p2pnet.v1 import common_pb2
 
@@ -24,21 +24,21 @@ USUAL, OTHER, FOREIGN = "steps---sums-one", "steps---sums-two", "other---sums-on
 PEERS = {"a": USUAL, "b": OTHER, ME: OTHER, "z": FOREIGN}
 
 
-def made(peer: str, digest: bytes) -> Made:
-    return Made(peer, digest, PEERS[peer], common_pb2.Signed(payload=peer.encode()))
+def made(peer: str, digest: bytes) -> SignedUpdate:
+    return SignedUpdate(peer, digest, PEERS[peer], common_pb2.Signed(payload=peer.encode()))
 
 
 def checks() -> RoundVerification:
-    return RoundVerification(SOME, Judge(Records(), me=ME), lambda: 0.0)
+    return RoundVerification(SOME, Arbiter(Reputation(), me=ME), lambda: 0.0)
 
 
 def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]:
     """Who is drawn for an update in 1,000 rounds, after `busy` updates of honest peers."""
-    core = RoundVerification(ALL, Judge(Records(), me=ME), random.Random(0).random)
+    core = RoundVerification(ALL, Arbiter(Reputation(), me=ME), random.Random(0).random)
     drawn = Counter[str]()
     for after in range(1000):
         for peer in [*list(peers)[:busy], author]:
-            core.made(Made(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers)
+            core.made(SignedUpdate(peer, b"1", peers[peer], common_pb2.Signed()), after, 10, peers)
             if peer != author and core.cases[-1].by == "friend":  # who agrees at once
                 core.cases.pop()
         drawn[core.cases[-1].by] += 1
@@ -60,11 +60,11 @@ def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
 
 
 def test_an_update_that_cannot_be_compared_counts_only_if_it_is_reproduced() -> None:
-    records = Records()
-    core = RoundVerification(SOME, Judge(records, me=ME), lambda: 0.0)
+    records = Reputation()
+    core = RoundVerification(SOME, Arbiter(records, me=ME), lambda: 0.0)
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
         core.made(made("z", b"1"), after, 10, PEERS)
-        assert core.repeated(core.cases[0], made("a", result), PEERS) == Found("z", after, why)
+        assert core.repeated(core.cases[0], made("a", result), PEERS) == Finding("z", after, why)
         assert records.rate("z") == pytest.approx(rate)
 
 
@@ -74,15 +74,15 @@ def test_a_verifier_that_claims_to_round_differently_cannot_discard_an_update() 
     (case,) = core.cases
     core.repeated(case, made("z", b"2"), PEERS)
     assert case.by == ME
-    assert core.repeated(case, made(ME, b"1"), PEERS) == Found("a", 0)
+    assert core.repeated(case, made(ME, b"1"), PEERS) == Finding("a", 0)
 
 
 def test_the_orchestrator_does_not_judge_what_it_cannot_compare() -> None:
     core = checks()
     core.made(made("z", b"1"), 0, 10, {"z": FOREIGN, "y": FOREIGN})
-    other = Made("y", b"2", FOREIGN, common_pb2.Signed())
+    other = SignedUpdate("y", b"2", FOREIGN, common_pb2.Signed())
     (case,) = core.cases
-    assert core.repeated(case, other, PEERS) == Found("z", 0, OTHER_RESULT)
+    assert core.repeated(case, other, PEERS) == Finding("z", 0, OTHER_RESULT)
 
 
 @pytest.mark.parametrize(("mine", "liar"), [(b"1", "b"), (b"3", "a")])
@@ -90,7 +90,7 @@ def test_this_node_finds_out_who_lies_however_it_rounds(mine: bytes, liar: str) 
     core = checks()
     core.made(made("a", b"1"), 0, 10, {"a": USUAL, "b": OTHER})
     (case,) = core.cases
-    assert core.repeated(case, made("b", b"2"), PEERS) == Found("a", 0, OTHER_RESULT)
+    assert core.repeated(case, made("b", b"2"), PEERS) == Finding("a", 0, OTHER_RESULT)
     assert case.by == ME
     found = core.repeated(case, made(ME, mine), PEERS)
     assert (list(found.liars), bool(found.why)) == ([liar], liar == "a")
@@ -105,7 +105,7 @@ def test_nobody_is_kept_busy_with_what_cannot_be_repeated_any_more() -> None:
     assert core.without(PEERS, late, since=30) == []
     assert [case.by for case in core.cases] == [ME]
     core.asked(ME, late)
-    assert core.without(PEERS, core.deadline(), since=60) == [Found("a", 30)]
+    assert core.without(PEERS, core.deadline(), since=60) == [Finding("a", 30)]
     assert core.cases == []
 
 

@@ -177,7 +177,7 @@ def test_what_the_owner_allows_is_kept_to_and_said() -> None:
     one.feed(m.MemberGone(B, "has failed"))
     assert one.core.network.phase is Phase.WAITING
     assert "allows 1 claims" in one.core.network.detail
-    assert not one.said(m.Over)
+    assert not one.said(m.Stopped)
 
 
 def test_without_a_grant_nothing_is_claimed() -> None:
@@ -189,7 +189,7 @@ def test_without_a_grant_nothing_is_claimed() -> None:
     one.manifest = owner.sign(MANIFEST, body.SerializeToString(deterministic=True))
     one.core = Controller(KEYS[A], History(network_id_of(one.manifest)), one.manifest, GRAPH)
     one.feed(m.Begin("submitted"))
-    [over] = one.said(m.Over)
+    [over] = one.said(m.Stopped)
     assert "does not let" in over.reason
     assert not one.said(m.Append)
 
@@ -309,7 +309,7 @@ def test_every_ask_is_answered_when_it_is_over() -> None:
     assert {answer.ask for answer in one.said(m.Answer)} == {1, 2}
     one.feed(m.SnapshotRequested(3), m.FeederConnected(4, B))
     assert one.said(m.Answer)[-1].ask == 3
-    assert one.said(m.Tell)[-1].event.HasField("refused")
+    assert one.said(m.SendToFeeder)[-1].event.HasField("refused")
 
 
 def new_claim_of(

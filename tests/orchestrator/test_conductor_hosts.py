@@ -29,11 +29,11 @@ NETWORK = "0" * 32
 
 def test_who_failed_us_is_left_alone_for_a_while() -> None:
     book = HostHealth()
-    book.shun("a", 10.0)
+    book.exclude_temporarily("a", 10.0)
     assert not book.may_host("a", 10.0 + EXCLUSION_S - 0.1)
     assert book.may_host("a", 10.0 + EXCLUSION_S)
-    book.shun("a", 50.0)
-    book.shun("b", 50.0)
+    book.exclude_temporarily("a", 50.0)
+    book.exclude_temporarily("b", 50.0)
     book.leaves("c")
     assert book.barred(51.0) == ("a", "b", "c")
     assert book.is_leaving("c")
@@ -85,14 +85,14 @@ def test_who_fails_again_and_again_is_left_alone_for_longer() -> None:
     book = HostHealth()
     now = 0.0
     for times in range(12):
-        book.shun("a", now)
-        book.shun("a", now)  # seen from two sides, it is one failure
+        book.exclude_temporarily("a", now)
+        book.exclude_temporarily("a", now)  # seen from two sides, it is one failure
         length_s = min(EXCLUSION_S * 2**times, EXCLUSION_MAX_S)
         assert not book.may_host("a", now + length_s - 0.1)
         now += length_s
         assert book.may_host("a", now)
     book.answered("a")
-    book.shun("a", now)
+    book.exclude_temporarily("a", now)
     assert book.may_host("a", now + EXCLUSION_S)
 
 

@@ -21,7 +21,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import IMPROVE_S, Controller
 from p2pnet.orchestrator.controller_state import Phase
 from p2pnet.orchestrator.placement.cost_model import HostView
-from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.planner import PlacementPlanner
 from p2pnet.orchestrator.placement.replicas import choose, count, rows, with_copies
 from p2pnet.orchestrator.training.synchronous import SNAPSHOT_RETRY_S
 from p2pnet.records.manifest import network_id_of
@@ -129,7 +129,7 @@ def test_more_copies_shorten_a_step_until_its_lanes_or_the_wire_end_that() -> No
 def test_idle_hosts_get_copies_and_those_that_others_need_give_them_back() -> None:
     graph = heavy(replicas="auto")
     hosts = [host(f"h{number}") for number in range(5)]
-    planning = Planning(graph)
+    planning = PlacementPlanner(graph)
     ask = m.MakePlan(m.Purpose.PLACE, {}, ())
     first = planning.plan(ask, [*hosts[:3], *(replace(it, vnodes=9) for it in hosts[3:])], 0.0)
     assert first.copies is not None
@@ -149,7 +149,7 @@ def test_idle_hosts_get_copies_and_those_that_others_need_give_them_back() -> No
 def test_who_check_each_other_are_two_though_a_step_gets_no_faster() -> None:
     graph = small_graph(replicas="auto", lanes=4, check="auto")
     busy = [replace(host(name), vnodes=9) for name in "abc"]
-    planned = Planning(graph).plan(m.MakePlan(m.Purpose.PLACE, {}, ()), busy, 0.0)
+    planned = PlacementPlanner(graph).plan(m.MakePlan(m.Purpose.PLACE, {}, ()), busy, 0.0)
     assert planned.copies is not None
     assert [len(planned.copies[vnode]) for vnode in graph.vnodes()] == [2] * len(graph.vnodes())
 
@@ -171,7 +171,7 @@ class Swarm(One):
         self.manifest = self._manifest(graph)
         history = History(network_id_of(self.manifest))
         self.core = Controller(KEYS[A], history, self.manifest, graph)
-        self.planning = Planning(graph, limits=records_pb2.Limits(hosts_min=2))
+        self.planning = PlacementPlanner(graph, limits=records_pb2.Limits(hosts_min=2))
         self.vnodes = graph.vnodes()
         self.follows_not: dict[str, None] = {}
         self.lost_step = -1  # of which nobody finds the states
@@ -287,7 +287,7 @@ class Swarm(One):
     def told(self, what: str) -> list[Any]:
         return [
             getattr(effect.event, what)
-            for effect in self.said(m.Tell)
+            for effect in self.said(m.SendToFeeder)
             if effect.event.HasField(what)
         ]
 

@@ -30,7 +30,7 @@ def test_lost_states_cost_one_commit_and_that_is_said_aloud() -> None:
     swarm.run(swarm.now + APART_S / 2)
     assert swarm.core.network.committed_step == 20  # they may be back in a moment
     swarm.run(swarm.now + APART_S)
-    rolled = [note for note in swarm.said(m.Note) if note.event == "rolled_back"]
+    rolled = [note for note in swarm.said(m.EmitEvent) if note.event == "rolled_back"]
     assert [note.fields["step"] for note in rolled] == [10]
     assert "fc1 is nowhere to be had" in str(rolled[0].fields["reason"])
     assert [it.step for it in swarm.told("committed")] == [10, 20]  # that was no commit

@@ -35,7 +35,7 @@ from p2pnet.orchestrator.controller_events import MakePlan, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView, predict
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.placer import place, rejected
-from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.planner import PlacementPlanner
 from p2pnet.v1.records_pb2 import Limits
 
 GIB = 1 << 30
@@ -386,13 +386,13 @@ def test_in_a_swarm_that_has_just_begun_all_is_on_the_node_that_asks(trainable: 
     graph = replace(residual(8), trainable=trainable)
     hosts = [host(f"p{n}", 8 * GIB, gflops=90.0 + 4 * n) for n in range(4)]  # nothing else is known
     for me in ("p0", "p1", "p3"):
-        planned = Planning(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
+        planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
         assert planned.copies == dict.fromkeys(graph.vnodes(), (me,))
 
 
 def test_more_hosts_than_can_take_a_part_are_refused_at_first_and_later_no_more() -> None:
     hosts = [host(f"p{n}") for n in range(3)]
-    planning = Planning(DIGITS, limits=Limits(hosts_min=4))
+    planning = PlacementPlanner(DIGITS, limits=Limits(hosts_min=4))
     with pytest.raises(UsageError) as raised:
         planning.plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     assert str(raised.value) == (

@@ -8,7 +8,7 @@ from small_network import small_graph
 from p2pnet.errors import UsageError
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import HostView
-from p2pnet.orchestrator.placement.planner import Planning
+from p2pnet.orchestrator.placement.planner import PlacementPlanner
 
 STEPS_ALIKE, OTHER_STEPS = "00000000", "11111111"
 
@@ -19,7 +19,7 @@ def host(name: str, fingerprint: str) -> HostView:
 
 def plan(check: str, *hosts: HostView, me: str = "", disputed: bool = False) -> Planned:
     request = MakePlan(Purpose.PLACE, {}, (), disputed=disputed)
-    return Planning(small_graph(check=check), me=me).plan(request, hosts, 0.0)
+    return PlacementPlanner(small_graph(check=check), me=me).plan(request, hosts, 0.0)
 
 
 def used(planned: Planned) -> set[str]:
@@ -57,7 +57,7 @@ def test_machines_that_round_alike_take_over_once_they_come() -> None:
     now = plan("auto", ONE, TWO)
     assert now.copies is not None
     ask = MakePlan(Purpose.IMPROVE, now.copies, ())
-    planning = Planning(small_graph(check="auto"))
+    planning = PlacementPlanner(small_graph(check="auto"))
     assert planning.plan(ask, (ONE, TWO), 0.0).copies is None
     better = planning.plan(ask, (ONE, TWO, THREE), 0.0)
     assert used(better) == {"two", "three"}

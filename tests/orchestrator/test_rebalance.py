@@ -280,7 +280,7 @@ def test_the_pause_is_the_whole_networks() -> None:
 
 def test_there_are_only_so_many_moves_an_hour() -> None:
     def moves(an_hour: int) -> int:
-        rules = Hysteresis(held_s=0, pause_s=0, vnode_pause_s=0, moves_an_hour=an_hour)
+        rules = Hysteresis(held_s=0, pause_s=0, vnode_pause_s=0, moves_per_hour=an_hour)
         hosts = [host(f"p{n}") for n in range(4)]
         current = settled(GRAPH, hosts)
         rebalancer = Rebalancer(GRAPH, batch_size=BATCH, hysteresis=rules)
@@ -345,4 +345,4 @@ def test_under_churn_it_seldom_moves(capsys: pytest.CaptureFixture[str], scale: 
     with capsys.disabled():
         each = ", ".join(f"{moves:g} moves of {moved:g} VNodes" for moves, moved, _ in found)
         sys.stdout.write(f"\n  an hour of {nodes} nodes: {each}\n")
-    assert max(moves for moves, _, _ in found) <= Hysteresis().moves_an_hour
+    assert max(moves for moves, _, _ in found) <= Hysteresis().moves_per_hour

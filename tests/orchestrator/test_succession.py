@@ -15,15 +15,15 @@ from p2pnet.orchestrator.leader_takeover import (
     ASK_EVERY_S,
     DENIED_MAX,
     SILENT_MAX,
-    STRANGER_S,
     TRY_S,
     TURN_S,
+    UNSEEN_GRACE_S,
     Alive,
     Effect,
     Event,
     Failed,
     Forget,
-    Known,
+    KnownNetwork,
     LeaderTakeover,
     TakeOver,
 )
@@ -62,10 +62,10 @@ def known(
     *,
     closed: bool = False,
     **charter: Any,
-) -> Known:
+) -> KnownNetwork:
     manifest = Manifest(**(charter or {"any_orchestrator": True}))
     where = term, orchestrator, tuple(log_replicas), tuple(hosts)
-    return Known(NETWORK, Signed(), manifest, *where, closed)
+    return KnownNetwork(NETWORK, Signed(), manifest, *where, closed)
 
 
 class One:
@@ -162,13 +162,13 @@ def test_an_orchestrator_that_comes_back_in_time_keeps_its_network() -> None:
 def test_whom_this_process_has_not_met_is_given_time() -> None:
     core = LeaderTakeover(HEIRS[0])
     core.handle(known(3, OLD, tuple(PEERS)), 0.0)
-    assert core.deadline() == STRANGER_S
-    assert core.handle(Tick(), STRANGER_S - 0.1) == []
-    core.handle(Alive(tuple(PEERS)), STRANGER_S - 0.1)
-    assert not any(isinstance(it, TakeOver) for it in core.handle(Tick(), STRANGER_S))
+    assert core.deadline() == UNSEEN_GRACE_S
+    assert core.handle(Tick(), UNSEEN_GRACE_S - 0.1) == []
+    core.handle(Alive(tuple(PEERS)), UNSEEN_GRACE_S - 0.1)
+    assert not any(isinstance(it, TakeOver) for it in core.handle(Tick(), UNSEEN_GRACE_S))
     alone = LeaderTakeover(HEIRS[0])
     alone.handle(known(3, OLD, tuple(PEERS)), 0.0)
-    assert any(isinstance(it, TakeOver) for it in alone.handle(Tick(), STRANGER_S))
+    assert any(isinstance(it, TakeOver) for it in alone.handle(Tick(), UNSEEN_GRACE_S))
 
 
 def test_a_try_that_came_to_nothing_is_repeated_later() -> None:

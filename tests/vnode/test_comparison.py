@@ -8,8 +8,8 @@ from small_network import batch, small_graph
 
 from p2pnet.features.verification.comparison import (
     Task,
-    do_repeat,
-    given_for,
+    do_recompute,
+    input_names,
     is_near,
     is_near_result,
     noise_of,
@@ -57,9 +57,9 @@ def test_the_gradient_of_a_sure_network_is_noise() -> None:
     _, y = batch(1)
     task = Task(1, "loss", (0,), len(y))
     scores = np.where(np.arange(3) == y[:, None], np.float32(15.3), np.float32(0))
-    assert given_for(runner.graph, task) == [output_name(0, "out"), output_name(0, TARGET)]
+    assert input_names(runner.graph, task) == [output_name(0, "out"), output_name(0, TARGET)]
     name, given = gradient_name(0, "loss", 0), {output_name(0, "out"): scores}
-    mine = do_repeat(runner, task, given | {output_name(0, TARGET): y}).tensors[name]
+    mine = do_recompute(runner, task, given | {output_name(0, TARGET): y}).tensors[name]
     shares = np.exp(scores.astype(np.float64))
     shares /= shares.sum(1, keepdims=True)
     exact = ((shares - (np.arange(3) == y[:, None])) / len(y)).astype(np.float32)

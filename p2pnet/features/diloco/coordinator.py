@@ -18,8 +18,8 @@ from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.participants import Trainer, Trainers
-from p2pnet.features.diloco.verified_rounds import Found, Made, RoundVerification
+from p2pnet.features.diloco.participants import Participant, Participants
+from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import controller_events as m
@@ -60,7 +60,7 @@ class DilocoTraining:
         self._commits = commits
         self._decided = decided
         self._checks = checks
-        self._trainers = Trainers(network)
+        self._participants = Participants(network)
         self._round: rounds.Round | None = None
         self._base = b""
         self._after = self._steps = 0  # the commit that the round begins with, and its length
@@ -107,7 +107,7 @@ class DilocoTraining:
         if self._round is None or not self._is_under_way:
             if self._given_up:
                 return f"the last round had no result: {self._given_up}"
-            why = next((it.why for it in self._trainers.by_peer.values() if it.why), "")
+            why = next((it.why for it in self._participants.by_peer.values() if it.why), "")
             if self._round is not None and not why:
                 return "the next round begins"
             return f"no peer trains it yet{why and ': '}{why}"
@@ -127,10 +127,10 @@ class DilocoTraining:
         """When `tick` must be called next, while the network is ready."""
         now = self._network.now
         if not self._wanted:
-            times = [self._trainers.by_peer[peer].at for peer in self._still_repeat()]
+            times = [self._participants.by_peer[peer].at for peer in self._still_repeat()]
             return min(times, default=None)
-        times = [it.at for it in self._trainers.by_peer.values() if not it.asked]
-        if any(peer not in self._trainers.by_peer for peer in self._network.hosts.alive):
+        times = [it.at for it in self._participants.by_peer.values() if not it.asked]
+        if any(peer not in self._participants.by_peer for peer in self._network.hosts.alive):
             times.append(now)
         if self._is_under_way:
             assert self._round is not None
@@ -145,15 +145,15 @@ class DilocoTraining:
         """Does what is due; the network is ready."""
         if not self._wanted:
             for peer in self._still_repeat():
-                if self._network.now >= self._trainers.by_peer[peer].at:
-                    self._ask(peer, self._trainers.by_peer[peer])
+                if self._network.now >= self._participants.by_peer[peer].at:
+                    self._ask(peer, self._participants.by_peer[peer])
             return
         network, now = self._network, self._network.now
         assert network.job is not None
         if network.job.signed.payload != self._job:
             self._job, self._round = network.job.signed.payload, None
             self._gather_until, self._given_up = None, ""
-            self._trainers.job_begins()
+            self._participants.job_begins()
         if self._is_under_way and self._after != network.committed_step:
             self._round = None  # the network has gone back
         if self._is_under_way:
@@ -168,15 +168,17 @@ class DilocoTraining:
             return  # it is over, and will be committed
         if not self._is_under_way:
             self._begin()
-        for peer in [peer for peer in self._trainers.by_peer if peer not in network.hosts.alive]:
-            del self._trainers.by_peer[peer]
+        for peer in [
+            peer for peer in self._participants.by_peer if peer not in network.hosts.alive
+        ]:
+            del self._participants.by_peer[peer]
         if self._checks is not None:
             since = min((int(it.step) for it in network.history.commits.commits), default=0)
-            for found in self._checks.without(self._trainers.verifiers(), now, since):
+            for found in self._checks.without(self._participants.verifiers(), now, since):
                 self._checked(found)
-        count = sum(it.ready or it.asked for it in self._trainers.by_peer.values())
+        count = sum(it.ready or it.asked for it in self._participants.by_peer.values())
         for peer in network.hosts.alive:
-            it = self._trainers.by_peer.setdefault(peer, Trainer(heard_at=now))
+            it = self._participants.by_peer.setdefault(peer, Participant(heard_at=now))
             if it.asked or now < it.at:
                 continue
             if network.hosts.may_host(peer, now) and (it.ready or count < rounds.TRAINERS_MAX):
@@ -194,7 +196,7 @@ class DilocoTraining:
             return
         host, now = event.asked.host, self._network.now
         asked = cast(pnode_pb2.RoundRequest, event.asked.request)
-        it = self._trainers.by_peer.get(host)
+        it = self._participants.by_peer.get(host)
         if it is None:
             return
         it.asked, is_now = False, asked.after_step == self._after and self._is_under_way
@@ -203,10 +205,10 @@ class DilocoTraining:
             if may_wait and now < it.heard_at + SILENT_S:
                 it.at = now + EVERY_S
             else:
-                self._trainers.refused(host, event.code, event.reason, int(asked.after_step))
+                self._participants.refused(host, event.code, event.reason, int(asked.after_step))
                 if is_now:
                     self._tell(rounds.Failed(host, event.reason))
-                if error := self._trainers.final_error():
+                if error := self._participants.final_error():
                     self._network.send_to_feeder(refused(BAD_REQUEST, error))
             self.tick()
             return
@@ -238,8 +240,8 @@ class DilocoTraining:
             return
         if self._gather_until is None:
             self._gather_until = now + GATHER_S
-        late = [it for it in self._trainers.present().values() if not it.ready and not it.why]
-        unknown = len(self._trainers.by_peer) < len(network.hosts.alive)
+        late = [it for it in self._participants.present().values() if not it.ready and not it.why]
+        unknown = len(self._participants.by_peer) < len(network.hosts.alive)
         if (late or unknown) and now < self._gather_until:
             return
         job = network.job
@@ -251,13 +253,15 @@ class DilocoTraining:
         self._units = ()
         self._made.clear()
         # Also who still gets ready: otherwise the quickest to get ready would be the majority.
-        willing = [peer for peer, trainer in self._trainers.present().items() if trainer.invited]
+        willing = [
+            peer for peer, trainer in self._participants.present().items() if trainer.invited
+        ]
         idle = [peer for peer in willing if peer not in shares]
         verified = self._checks is not None
         self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
         self._began = now
         for peer in self._round.peers:
-            self._trainers.by_peer[peer].states, self._trainers.by_peer[peer].at = None, now
+            self._participants.by_peer[peer].states, self._participants.by_peer[peer].at = None, now
         network.note("round_begun", step=self._after, steps=self._steps, hosts=sorted(shares))
 
     def _shares(self) -> dict[str, int]:
@@ -266,10 +270,10 @@ class DilocoTraining:
         assert network.job is not None
         ready = [
             peer
-            for peer, it in self._trainers.present().items()
+            for peer, it in self._participants.present().items()
             if it.ready and not self._repeats(peer)
         ]
-        speeds = {peer: self._trainers.speeds.get(peer, 0.0) for peer in ready}
+        speeds = {peer: self._participants.speeds.get(peer, 0.0) for peer in ready}
         return rounds.divided(network.job.begin.batch_size, speeds, network.graph.micro_batches)
 
     @property
@@ -278,7 +282,7 @@ class DilocoTraining:
         job = self._network.job
         return job is not None and self._after + 2 * self._steps <= job.last_step
 
-    def _ask(self, peer: str, it: Trainer) -> None:
+    def _ask(self, peer: str, it: Participant) -> None:
         network = self._network
         part, takes_part = None, False
         if self._is_under_way and self._round is not None:
@@ -303,7 +307,7 @@ class DilocoTraining:
         network.out.append(m.CallHost(peer, request, ASK_TIMEOUT_S))
 
     def _take(
-        self, host: str, it: Trainer, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
+        self, host: str, it: Participant, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
         """A peer of the present round has answered."""
         network = self._network
@@ -327,10 +331,12 @@ class DilocoTraining:
                 self._tell(rounds.Failed(host, "it shows something else than its part"))
                 return
             self._made[host], count = reply.unit, int(unit.samples * unit.steps)
-            seconds = self._trainers.trained(host, count, reply.seconds, network.now - self._began)
-            made = Made(host, unit.update.digest, unit.fingerprint, reply.unit)
+            seconds = self._participants.trained(
+                host, count, reply.seconds, network.now - self._began
+            )
+            made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
             waits = self._checks is not None and self._checks.made(
-                made, self._after, seconds, self._trainers.verifiers()
+                made, self._after, seconds, self._participants.verifiers()
             )
             self._tell(rounds.Finished(host, count, waits))
         elif host not in self._made:
@@ -348,8 +354,8 @@ class DilocoTraining:
         if self._checks is None or not network.ready or self._commits.busy:
             return []
         busy = {it.by for it in self._checks.cases if network.now < it.until}
-        here = busy & self._trainers.by_peer.keys() & set(network.hosts.alive)
-        return [peer for peer in sorted(here) if not self._trainers.by_peer[peer].asked]
+        here = busy & self._participants.by_peer.keys() & set(network.hosts.alive)
+        return [peer for peer in sorted(here) if not self._participants.by_peer[peer].asked]
 
     def _has_repeated(
         self, host: str, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
@@ -364,14 +370,14 @@ class DilocoTraining:
                 reply.repeated, self._network.network_id, (first.base,), case.made.peer
             )
         except RemoteError as error:
-            self._network.hosts.shun(host, self._network.now)
+            self._network.hosts.exclude_temporarily(host, self._network.now)
             logger.info("peer %s repeats something else: %s", short(host), error)
             return
-        made = Made(peer, unit.update.digest, unit.fingerprint, reply.repeated)
+        made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
-            self._checked(self._checks.repeated(case, made, self._trainers.verifiers()))
+            self._checked(self._checks.repeated(case, made, self._participants.verifiers()))
 
-    def _checked(self, found: Found) -> None:
+    def _checked(self, found: Finding) -> None:
         """Others have repeated what a peer has trained, in this round or the one before."""
         network = self._network
         network.note("repeated", step=found.after, peer=found.peer, reason=found.why)
@@ -396,8 +402,8 @@ class DilocoTraining:
                 case rounds.Fold(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
                     for peer in self._round.peers:
-                        if peer in self._trainers.by_peer:
-                            self._trainers.by_peer[peer].at = now
+                        if peer in self._participants.by_peer:
+                            self._participants.by_peer[peer].at = now
                 case rounds.Commit(holders):
                     self._commit(holders)
                 case rounds.GiveUp(why):
@@ -408,7 +414,7 @@ class DilocoTraining:
         network, done = self._network, self._round
         assert done is not None
         self._over("")
-        made = self._trainers.by_peer[holders[0]].states
+        made = self._participants.by_peer[holders[0]].states
         assert made is not None
         names = holders[:HOLDERS_MAX]
         new = {

@@ -18,7 +18,7 @@ _UNABLE = (NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE)  # refusals of peers that wil
 
 
 @dataclass(slots=True)
-class Trainer:
+class Participant:
     """A peer that trains, or could. Times are of the node's clock."""
 
     at: float = 0.0  # when it is asked next
@@ -33,7 +33,7 @@ class Trainer:
     has_failed: bool = False  # to train, since its last update
 
 
-class Trainers:
+class Participants:
     """What the orchestrator knows of a network's trainers.
 
     Attributes:
@@ -42,12 +42,12 @@ class Trainers:
     """
 
     def __init__(self, network: ControllerState) -> None:
-        self.by_peer: dict[str, Trainer] = {}
+        self.by_peer: dict[str, Participant] = {}
         self.speeds: dict[str, float] = {}
         self._network = network
         self._failures = RepeatedFailures()
 
-    def present(self) -> dict[str, Trainer]:
+    def present(self) -> dict[str, Participant]:
         """Who trains, or could."""
         hosts = self._network.hosts
         return {

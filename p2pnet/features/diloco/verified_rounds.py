@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from p2pnet.features.verification.reputation import Judge
+from p2pnet.features.verification.reputation import Arbiter
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.draft import ALL, UNITS_REPEATED_MIN
 from p2pnet.v1 import common_pb2
@@ -28,7 +28,7 @@ NOT_REPRODUCED = "a peer that rounds differently cannot reproduce it"
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class SignedUpdate:
     """An update that a peer has signed. `fingerprint`: of how it rounds."""
 
     peer: str
@@ -48,11 +48,11 @@ class Case:
         until: when somebody else is asked; infinity while `by` has not begun.
     """
 
-    made: Made
+    made: SignedUpdate
     after: int
     takes_s: float
     by: str
-    said: dict[str, Made] = field(init=False)
+    said: dict[str, SignedUpdate] = field(init=False)
     until: float = math.inf
     doubted: bool = False
 
@@ -74,7 +74,7 @@ class Case:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class Finding:
     """What is known of a peer's update after a step now.
 
     `why`: it does not count. `liars`: with what shows that they have lied.
@@ -97,13 +97,15 @@ class RoundVerification:
         cases: those that are open.
     """
 
-    def __init__(self, check: str, judge: Judge, draw: Callable[[], float]) -> None:
+    def __init__(self, check: str, judge: Arbiter, draw: Callable[[], float]) -> None:
         self.cases: list[Case] = []
         self._checks_all = check == ALL
         self._judge = judge
         self._draw = draw
 
-    def made(self, made: Made, after: int, takes_s: float, peers: Mapping[str, str]) -> bool:
+    def made(
+        self, made: SignedUpdate, after: int, takes_s: float, peers: Mapping[str, str]
+    ) -> bool:
         """A peer has trained; returns whether that must not count before it was checked.
 
         `peers`: who could repeat it, and how they round.
@@ -140,7 +142,7 @@ class RoundVerification:
             case.until = min(case.until, now + PATIENCE * case.takes_s + GRACE_S)
         return case
 
-    def repeated(self, case: Case, made: Made, peers: Mapping[str, str]) -> Found:
+    def repeated(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
         """A peer has made the same update, or another one. `peers`: as for `made`."""
         first, me = case.made, self._judge.me
         if made.digest == first.digest or case.can_refute(made.fingerprint):
@@ -151,9 +153,9 @@ class RoundVerification:
         if is_settled or made.peer == me or me not in peers or not case.can_refute(peers[me]):
             return self._close(case)
         case.by, case.until = me, math.inf  # which finds out who of them has lied
-        return Found(first.peer, case.after, OTHER_RESULT)
+        return Finding(first.peer, case.after, OTHER_RESULT)
 
-    def without(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Found]:
+    def without(self, peers: Mapping[str, str], now: float, since: int = 0) -> list[Finding]:
         """Has others repeat what peers do not that are gone or late; returns what nobody can.
 
         `since`: the first step whose states are kept, without which nobody can begin.
@@ -175,7 +177,7 @@ class RoundVerification:
                 found.append(self._close(case))
         return found
 
-    def _drawn(self, made: Made, peers: Mapping[str, str]) -> str:
+    def _drawn(self, made: SignedUpdate, peers: Mapping[str, str]) -> str:
         """A verifier for an update; "" if there is no other peer.
 
         The less busy of two random peers ("the power of two choices", Mitzenmacher, 2001). Always
@@ -197,16 +199,16 @@ class RoundVerification:
         answers = {case.agrees(peer) for peer in sure or said}
         return answers.pop() if len(answers) == 1 else None
 
-    def _close(self, case: Case) -> Found:
+    def _close(self, case: Case) -> Finding:
         """Says who has lied. If that can't be known, it is who contradicts ever more others."""
         self.cases.remove(case)
         said, peer, is_true = case.said, case.made.peer, self._is_true(case)
         if not is_true or (len(said) == 1 and case.doubted):
             self._judge.doubt(peer)
         if len(said) == 1 and case.doubted:
-            return Found(peer, case.after, NOT_REPRODUCED)
+            return Finding(peer, case.after, NOT_REPRODUCED)
         if len(said) == 1:
-            return Found(peer, case.after, "nobody can check it" if self._checks_all else "")
+            return Finding(peer, case.after, "nobody can check it" if self._checks_all else "")
         against = {it: [at for at in said if case.agrees(at) != case.agrees(it)] for it in said}
         verdicts = {it: case.agrees(it) != is_true for it in said}
         if is_true is None:
@@ -218,4 +220,4 @@ class RoundVerification:
             for it, has_lied in verdicts.items()
             if has_lied
         }
-        return Found(peer, case.after, "" if is_true else OTHER_RESULT, liars)
+        return Finding(peer, case.after, "" if is_true else OTHER_RESULT, liars)

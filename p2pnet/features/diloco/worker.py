@@ -51,7 +51,7 @@ from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
+from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
@@ -298,7 +298,7 @@ class Trainer:
         return Begun(net, start, dataset, dict(commit.states), rounds.told_in(history))
 
     def _examined(self, network_id: str, it: Trained, history: History) -> HostedNetwork:
-        offer = examine_log(history, self._limits, wall_ms())
+        offer = validate_history(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
         evict = partial(self._end, network_id)

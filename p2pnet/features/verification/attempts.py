@@ -93,7 +93,7 @@ class Attempt:
         return ()
 
 
-class Order:
+class TensorOrder:
     """When in a step tensors are computed: so no lie is excused by what came back of it."""
 
     def __init__(self, graph: CompiledGraph) -> None:

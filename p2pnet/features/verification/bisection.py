@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.keys import short
-from p2pnet.features.verification.attempts import Order, Statement
+from p2pnet.features.verification.attempts import Statement, TensorOrder
 from p2pnet.features.verification.journal import steps_of
 from p2pnet.graph.attestations import parse_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -63,7 +63,7 @@ def wrong_by_statements(
     fingerprint: str,
 ) -> Wrong:
     """Finds the first step that went wrong, by what hosts have signed since the commit before."""
-    order = Order(graph)
+    order = TensorOrder(graph)
     for step in steps:
         left, said = (max(step - 1, steps[0]), steps[-1]), journal.get(step, ())
         if not said:

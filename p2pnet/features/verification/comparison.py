@@ -64,7 +64,7 @@ class Task:
 
 
 @dataclass(frozen=True, slots=True)
-class Made:
+class Recomputed:
     """What was made of a task: tensors by name, sums of gradients by lanes, and losses by lane."""
 
     tensors: Mapping[str, Array]
@@ -87,7 +87,7 @@ class _Notes(Statements):
         self.tensors[name] = array.copy()
 
 
-def given_for(graph: CompiledGraph, task: Task) -> list[str]:
+def input_names(graph: CompiledGraph, task: Task) -> list[str]:
     """The names of what a host got for a task."""
     names: dict[str, None] = {}
     for stage in stages_of(graph, (task.vnode,)):
@@ -101,7 +101,7 @@ def _gradients(stage: Stage, micro_batch: int) -> list[str]:
     return [gradient_name(micro_batch, out.consumer, out.slot) for out in stage.gets_back]
 
 
-def do_repeat(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Made:
+def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Recomputed:
     """Computes a task from what its host got; runs in the compute thread.
 
     Raises:
@@ -128,7 +128,9 @@ def do_repeat(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Ma
             if stage.learns:
                 gradients = [given[name] for name in _gradients(stage, micro_batch)]
                 beside.do_backward(index, step, micro_batch, gradients)
-    return Made(notes.tensors, sums, {shard: combined(parts) for shard, parts in metrics.items()})
+    return Recomputed(
+        notes.tensors, sums, {shard: combined(parts) for shard, parts in metrics.items()}
+    )
 
 
 def is_near(

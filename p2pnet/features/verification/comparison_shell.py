@@ -61,15 +61,15 @@ class Comparison:
             )
             try:
                 given = await self._fetch(
-                    task.vnode, comparison.given_for(self._runner.graph, task)
+                    task.vnode, comparison.input_names(self._runner.graph, task)
                 )
-                made = await self._compute.run(comparison.do_repeat, self._runner, task, given)
+                made = await self._compute.run(comparison.do_recompute, self._runner, task, given)
                 found += await self._compare(task, made)
             except (MalformedError, ForgedError):
                 found.append(task.vnode)
         return found
 
-    async def _compare(self, task: comparison.Task, made: comparison.Made) -> list[str]:
+    async def _compare(self, task: comparison.Task, made: comparison.Recomputed) -> list[str]:
         graph, mine = self._runner.graph, self._compute.fingerprint
         found = [
             name

@@ -10,7 +10,7 @@ from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import public_key_of
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.errors import LocalError, MalformedError
-from p2pnet.features.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Records
+from p2pnet.features.verification.reputation import CONTRADICTED_KEPT, HOSTS_MAX, Reputation
 from p2pnet.v1 import kept_pb2
 
 logger = logging.getLogger(__name__)
@@ -20,8 +20,8 @@ FILE_BYTES_MAX = 8 << 20
 _KIND, _VERSION = b"seen", 1
 
 
-class PersistentReputation(Records):
-    """`Records` in a file. Lives on the gRPC thread.
+class PersistentReputation(Reputation):
+    """`Reputation` in a file. Lives on the gRPC thread.
 
     They are worth no more than a few checks: if the file is damaged or the disk full, this says so
     and goes on.

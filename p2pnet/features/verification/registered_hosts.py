@@ -17,7 +17,7 @@ REFRESH_S = 5.0
 LOOKUP_TIMEOUT_S = 5.0
 
 
-class Registered:
+class RegisteredHosts:
     """The registered hosts as of a few seconds ago. Lives on the gRPC thread.
 
     `wanted` returns the authorities that matter now.

@@ -17,7 +17,7 @@ HOSTS_MAX = 10_000
 CONTRADICTED_MAX = 4
 
 
-class Records:
+class Reputation:
     """What this node has seen of other hosts' results, in all networks."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Records:
         return known
 
 
-class Judge:
+class Arbiter:
     """Whom this node believes, of hosts that contradict each other in one network.
 
     Args:
@@ -65,7 +65,7 @@ class Judge:
 
     def __init__(
         self,
-        records: Records,
+        records: Reputation,
         registered: Callable[[str], bool] = lambda host: False,
         me: str = "",
         ip_group: Callable[[str], str] = lambda host: host,
@@ -89,7 +89,7 @@ class Judge:
         return host != self.me and len(groups) >= CONTRADICTED_MAX
 
     def doubt(self, host: str) -> None:
-        """See `Records.doubt`."""
+        """See `Reputation.doubt`."""
         self._records.doubt(host)
 
     def record(self, verdicts: Mapping[str, bool]) -> None:

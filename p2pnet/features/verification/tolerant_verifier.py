@@ -18,7 +18,7 @@ from p2pnet.graph.data_parallel import ReplicaAssignment
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class PlannedComparison:
     """One copy repeats what a host has computed of a step.
 
     Attributes:
@@ -54,7 +54,7 @@ def comparisons(
     assignment: ReplicaAssignment,
     stated: Mapping[str, Mapping[str, bytes]],
     draw: Callable[[], float],
-) -> tuple[Comparison, ...]:
+) -> tuple[PlannedComparison, ...]:
     """Who is to repeat what of a step; nothing if a VNode has no other copy.
 
     `stated`: by host, what it got and made.
@@ -73,7 +73,8 @@ def comparisons(
             found.setdefault((by, host), {})[vnode] = mine
     answers = _answers(assignment, stated)
     return tuple(
-        Comparison(by, host, vnodes, stated[host], answers) for (by, host), vnodes in found.items()
+        PlannedComparison(by, host, vnodes, stated[host], answers)
+        for (by, host), vnodes in found.items()
     )
 
 

@@ -15,10 +15,10 @@ from p2pnet.features.verification.verifier import (
     Approve,
     Compare,
     Disputed,
-    Point,
     Repeat,
+    StepPoint,
     StepVerification,
-    Unchecked,
+    Unverifiable,
 )
 from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unpack_result
 from p2pnet.graph.data_parallel import ReplicaAssignment, others
@@ -76,7 +76,7 @@ class VerifiedSteps:
                 for square in unpack_norms(said.made.get(norms_name(vnode), b""))
             ]
         except RemoteError as error:
-            network.hosts.shun(host, network.now)
+            network.hosts.exclude_temporarily(host, network.now)
             network.trouble(f"peer {short(host)} reported step {step} wrongly: {error}", host)
             return None
         self._checks.stated(said, step, assignment)
@@ -111,9 +111,9 @@ class VerifiedSteps:
                     network.send_to_feeder(orchestrator_pb2.TrainEvent(which=which))
                 else:
                     self._compare(step, found)
-            case Unchecked(without):
+            case Unverifiable(without):
                 for host in without:
-                    network.hosts.shun(host, network.now)
+                    network.hosts.exclude_temporarily(host, network.now)
                 network.trouble(f"no other copy can check step {step}", "")
             case Disputed(suspects):
                 network.dispute(step, suspects)
@@ -210,8 +210,8 @@ class VerifiedSteps:
         network.dispute(step, tuple(filter(None, dict.fromkeys((host, sender)))))
         return True
 
-    def _point(self, step: int) -> Point:
-        return Point(step, self._network.committed_step, self._network.feeder.stream)
+    def _point(self, step: int) -> StepPoint:
+        return StepPoint(step, self._network.committed_step, self._network.feeder.stream)
 
     def _one_has_lied(
         self, step: int, verdicts: Mapping[str, bool], suspects: tuple[str, ...]

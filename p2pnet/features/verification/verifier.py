@@ -31,17 +31,17 @@ from dataclasses import dataclass, field
 from p2pnet.base.core import keep_latest
 from p2pnet.features.verification.attempts import (
     Attempt,
-    Order,
     Proof,
     Statement,
+    TensorOrder,
     agree,
     by_others,
     contradicting,
     differ,
     proof_of,
 )
-from p2pnet.features.verification.reputation import Judge
-from p2pnet.features.verification.tolerant_verifier import Comparison, Open, comparisons
+from p2pnet.features.verification.reputation import Arbiter
+from p2pnet.features.verification.tolerant_verifier import Open, PlannedComparison, comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
@@ -49,13 +49,13 @@ from p2pnet.graph.draft import ALL
 from p2pnet.v1 import common_pb2
 
 REGISTERED_SHARE = 0.25  # of the steps that are always checked between two cuts, for such hosts
-STRANGE_MAX = 3
-UNCHECKED_MAX = 64  # steps
-DISPUTES_MAX = 2 * UNCHECKED_MAX
+INCOMPARABLE_MAX = 3
+UNVERIFIED_MAX = 64  # steps
+DISPUTES_MAX = 2 * UNVERIFIED_MAX
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class StepPoint:
     """A step, the step of the last commit before it, and the run that feeds the network."""
 
     step: int
@@ -81,7 +81,7 @@ class _Dispute:
     commit: `since` has the digests of what was applied in them.
     """
 
-    point: Point
+    point: StepPoint
     since: Mapping[int, bytes]
     attempts: tuple[Attempt, ...] = ()
     vnode: str = ""
@@ -112,7 +112,7 @@ class Compare:
     lineup's.
     """
 
-    comparisons: tuple[Comparison, ...]
+    comparisons: tuple[PlannedComparison, ...]
     repeats: int
 
 
@@ -124,7 +124,7 @@ class Disputed:
 
 
 @dataclass(frozen=True, slots=True)
-class Unchecked:
+class Unverifiable:
     """The step must be computed again, but VNodes have no other copy for that.
 
     `without`: hosts that could not be compared with others several times.
@@ -140,9 +140,9 @@ class StepVerification:
         draw: returns a random number below 1, which nobody else can know.
     """
 
-    def __init__(self, graph: CompiledGraph, judge: Judge, draw: Callable[[], float]) -> None:
+    def __init__(self, graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> None:
         self._graph = graph
-        self._order = Order(graph)
+        self._order = TensorOrder(graph)
         self._draw = draw
         self._judge = judge
         self._now: dict[int, Attempt] = {}  # by step
@@ -182,8 +182,8 @@ class StepVerification:
         attempt.statements[said.host] = said
 
     def complete(
-        self, point: Point, saved: int, *, is_last: bool
-    ) -> Approve | Repeat | Compare | Disputed | Unchecked:
+        self, point: StepPoint, saved: int, *, is_last: bool
+    ) -> Approve | Repeat | Compare | Disputed | Unverifiable:
         """All hosts have stated what they did for the step after the last decided one.
 
         `saved`: the step of the last cut; `is_last`: a cut follows this step.
@@ -214,11 +214,11 @@ class StepVerification:
                 self._first = attempt
                 return Repeat(again)
             if must:
-                return Unchecked()
-        keep_latest(self._unchecked, point.step, attempt, UNCHECKED_MAX)
+                return Unverifiable()
+        keep_latest(self._unchecked, point.step, attempt, UNVERIFIED_MAX)
         return self._approve(point, attempt)
 
-    def _approve(self, point: Point, attempt: Attempt) -> Approve:
+    def _approve(self, point: StepPoint, attempt: Attempt) -> Approve:
         """A step counts without being checked."""
         self._keep(point.step, attempt)
         for host in attempt.statements:
@@ -226,8 +226,8 @@ class StepVerification:
         return Approve()
 
     def _compare(
-        self, point: Point, attempt: Attempt, saved: int, *, is_last: bool
-    ) -> Approve | Repeat | Compare | Disputed | Unchecked:
+        self, point: StepPoint, attempt: Attempt, saved: int, *, is_last: bool
+    ) -> Approve | Repeat | Compare | Disputed | Unverifiable:
         """Like `complete`, for hosts that round differently."""
         assignment, must = attempt.assignment, self._graph.checked == ALL
         self._first = None
@@ -235,8 +235,8 @@ class StepVerification:
             # By now they have said how they round, and are not placed together again; unless one
             # says something else each time.
             self._strange.update(list(attempt.statements))
-            return Unchecked(
-                tuple(it for it, times in self._strange.items() if times >= STRANGE_MAX)
+            return Unverifiable(
+                tuple(it for it, times in self._strange.items() if times >= INCOMPARABLE_MAX)
             )
         if not assignment.keeps:
             return Repeat(assignment.keeping(point.step))
@@ -250,11 +250,11 @@ class StepVerification:
                 self._comparing = Open(point.step, asked), attempt
                 return Compare(wanted, assignment.repeats)
             if must:
-                return Unchecked()
+                return Unverifiable()
         return self._approve(point, attempt)
 
     def compared(
-        self, point: Point, by: str, host: str, *, is_wrong: bool
+        self, point: StepPoint, by: str, host: str, *, is_wrong: bool
     ) -> Approve | Disputed | None:
         """A copy has repeated what a host computed; None: others have not answered yet."""
         if self._comparing is None:
@@ -298,7 +298,7 @@ class StepVerification:
         return verdicts
 
     def states_differ(
-        self, point: Point, vnode: str, states: Mapping[str, bytes]
+        self, point: StepPoint, vnode: str, states: Mapping[str, bytes]
     ) -> dict[str, bool]:
         """Two copies of a VNode have different states after a step; returns verdicts.
 
@@ -311,7 +311,7 @@ class StepVerification:
 
     def states_agree(
         self,
-        point: Point,
+        point: StepPoint,
         states: Mapping[str, common_pb2.BlobRef],
         copies: Mapping[str, Sequence[str]],
     ) -> dict[str, bool]:
@@ -353,10 +353,10 @@ class StepVerification:
                 digest.update(f"{name}\0".encode() + value)
         self._since[step] = digest.digest()
 
-    def _steps(self, point: Point) -> dict[int, bytes]:
+    def _steps(self, point: StepPoint) -> dict[int, bytes]:
         return {step: digest for step, digest in self._since.items() if step > point.committed}
 
-    def _open(self, point: Point) -> list[_Dispute]:
+    def _open(self, point: StepPoint) -> list[_Dispute]:
         """Disputes about this step, from the same state and the same batches."""
         since = self._steps(point)
         return [it for it in self._disputes if it.point == point and it.since == since]
@@ -370,19 +370,19 @@ class StepVerification:
         for step, attempt in self._unchecked.items():
             if step in since:
                 before = {at: digest for at, digest in since.items() if at < step}
-                there = Point(step, point.committed, point.feeder)
+                there = StepPoint(step, point.committed, point.feeder)
                 self._disputes.append(_Dispute(there, before, (attempt,)))
         self._disputes.append(dispute)
         del self._disputes[:-DISPUTES_MAX]
 
     def _open_dispute(
-        self, point: Point, attempts: tuple[Attempt, ...], suspects: Iterable[str]
+        self, point: StepPoint, attempts: tuple[Attempt, ...], suspects: Iterable[str]
     ) -> Disputed:
         self._remember(_Dispute(point, self._steps(point), attempts))
         return Disputed(tuple(sorted(suspects)))
 
     def _settle(
-        self, point: Point, one: Attempt, other: Attempt, *, must_condemn: bool
+        self, point: StepPoint, one: Attempt, other: Attempt, *, must_condemn: bool
     ) -> Approve | None:
         """Two hosts have the same result of everything: whoever said otherwise has lied.
 

@@ -23,7 +23,7 @@ VNODE_NS = 800_000
 # What is bound by memory, in FLOPs that take as long: a byte of output, there and back, and a
 # trained value in the optimizer. With them an MLP, a ResNet and a transformer are forecast within a
 # tenth of what torch takes (docs/orchestration.md).
-FLOPS_A_BYTE, FLOPS_A_VALUE = 100, 130
+FLOPS_PER_BYTE, FLOPS_PER_VALUE = 100, 130
 # A VNode of another network: adverts only tell how many a host has.
 OTHERS_NS = 3_000_000
 # An activation to another host and its gradient back, beside the way and the transfer; and the CPU
@@ -34,7 +34,7 @@ CPU_BYTES_PER_S = 700_000_000
 # What copies send and receive of gradients, encryption included: two processes with a core each.
 EXCHANGE_BYTES_PER_S = 350_000_000
 # Assumed per lent CPU, for a host that has not measured its speed yet.
-GFLOPS_A_CPU = 4.0
+GFLOPS_PER_CPU = 4.0
 GFLOPS_MIN, GFLOPS_MAX = 0.1, 1e6
 # Round trips are rounded down to multiples of this. Hosts closer than that count as one place:
 # on a busy machine the noise of a coordinate is as large.
@@ -79,7 +79,7 @@ class HostView:
 
 def speed_of(host: HostView) -> float:
     """Speed in GFLOP/s (FLOPs per nanosecond)."""
-    gflops = host.gflops if host.gflops > 0 else GFLOPS_A_CPU * host.cpus
+    gflops = host.gflops if host.gflops > 0 else GFLOPS_PER_CPU * host.cpus
     # In this order NaN, which a peer may send, becomes the minimum.
     return max(GFLOPS_MIN, min(gflops, GFLOPS_MAX))
 
@@ -88,8 +88,8 @@ def work_of(graph: CompiledGraph, vnode: str, batch_size: int) -> int:
     """What a VNode computes in a step, forward and backward, in FLOPs."""
     nodes = [graph.node(entry) for entry in graph.entries(vnode)]
     each = sum(it.flops_forward + it.flops_backward for it in nodes)
-    each += FLOPS_A_BYTE * sum(it.output.size_bytes for it in nodes)
-    return each * batch_size + FLOPS_A_VALUE * graph.held_values(vnode)
+    each += FLOPS_PER_BYTE * sum(it.output.size_bytes for it in nodes)
+    return each * batch_size + FLOPS_PER_VALUE * graph.held_values(vnode)
 
 
 def compute_ns(work: int, host: HostView, parts: int = 1) -> int:
@@ -326,7 +326,7 @@ class Forecast:
         busy = {it: before + self.parts * step.load[it] for it, before in step.load_before.items()}
         busiest = max(sorted(busy), key=lambda peer_id: busy[peer_id])
         loads = ((self.hosts[self.index[peer]], ns) for peer, ns in step.load.items())
-        pace_ns = max(*step.load.values(), *step.on_line.values(), slowed(loads), 0)
+        pace_ns = max(*step.load.values(), *step.link_load.values(), slowed(loads), 0)
         return Prediction(
             (step.done_at[path[-1]] + (self.parts - 1) * pace_ns) / 1e9,
             path,
@@ -357,7 +357,7 @@ class _Step:
         self.took: dict[str, int] = {}
         self.load: Counter[str] = Counter()
         self.load_before: dict[str, int] = {}
-        self.on_line: Counter[tuple[int, int]] = Counter()
+        self.link_load: Counter[tuple[int, int]] = Counter()
         self._of = forecast
         self._hosts, self._distances = forecast.hosts, forecast.distances
         self._at = {vnode: forecast.index[assignments[vnode]] for vnode in forecast.vnodes}
@@ -367,7 +367,7 @@ class _Step:
         self._arrived: dict[
             tuple[str, int], int
         ] = {}  # by VNode and the host that takes its output
-        self._line_free_at: Counter[tuple[int, int]] = Counter()
+        self._link_free_at: Counter[tuple[int, int]] = Counter()
 
     def compute(self, vnode: str) -> None:
         """Its host computes it when its inputs are there, and what came before is done."""
@@ -407,13 +407,13 @@ class _Step:
             return self._arrived[source, at]
         home, size, distances = self._at[source], self._of.sizes[source], self._distances
         for one, other in ((home, at), (at, home)):
-            self.on_line[one, other] += distances.transfer_ns(one, other, size)
+            self.link_load[one, other] += distances.transfer_ns(one, other, size)
             cpu_ns = EDGE_CPU_NS + 2 * size * 1_000_000_000 // CPU_BYTES_PER_S
             self.load[self._hosts[one].peer_id] += cpu_ns
         way_ns = EDGE_NS + distances.between_ns(home, at)
-        begin = max(self.done_at[source], self._line_free_at[home, at])
+        begin = max(self.done_at[source], self._link_free_at[home, at])
         sent = begin + distances.edge_ns(home, at, size) - way_ns
-        self._line_free_at[home, at] = sent
+        self._link_free_at[home, at] = sent
         self._arrived[source, at] = sent + way_ns
         return sent + way_ns
 

@@ -43,7 +43,7 @@ def units_of(graph: CompiledGraph) -> list[Unit]:
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class ChainHost:
     """A host for one run."""
 
     at: int
@@ -52,7 +52,7 @@ class Seat:
     free_bytes: int
 
 
-class Row:
+class Chain:
     """Units one after another, to be cut into runs. Sums begin with 0."""
 
     def __init__(self, forecast: Forecast, units: Sequence[Unit]) -> None:
@@ -74,7 +74,7 @@ class Row:
         self._crossing = list(accumulate(steps[cut] for cut in range(len(units) + 1)))
         self.usual_bytes = min(self._crossing[1:-1], default=0)
 
-    def fewest(self, seats: Sequence[Seat]) -> list[Seat]:
+    def fewest(self, seats: Sequence[ChainHost]) -> list[ChainHost]:
         """The seats that are needed if each takes all that it has room for; none: too few."""
         needed, begin = [], 0
         for seat in seats:
@@ -87,7 +87,7 @@ class Row:
         return []
 
     def divide(
-        self, seats: Sequence[Seat], *, is_even: bool, for_all: bool = False
+        self, seats: Sequence[ChainHost], *, is_even: bool, for_all: bool = False
     ) -> list[int] | None:
         """A host for each unit; None if they do not fit in this order of seats.
 
@@ -122,12 +122,12 @@ class Row:
             found += [seat.at] * (min(ends, key=cost) - len(found))
         return found
 
-    def _run_ns(self, seat: Seat, begin: int, end: int) -> int:
+    def _run_ns(self, seat: ChainHost, begin: int, end: int) -> int:
         vnodes = self._vnodes[end] - self._vnodes[begin]
         work = int((self._work[end] - self._work[begin]) / seat.speed)
         return seat.busy_ns + vnodes * VNODE_NS * self._parts + work
 
-    def _reach(self, seat: Seat, begin: int, limit_ns: int) -> int:
+    def _reach(self, seat: ChainHost, begin: int, limit_ns: int) -> int:
         """The last possible end of a run that begins there, within memory and time."""
         most = bisect_right(self.memory, self.memory[begin] + seat.free_bytes, begin + 1) - 1
         if self._run_ns(seat, begin, most) <= limit_ns:
@@ -135,23 +135,23 @@ class Row:
         ends = range(begin + 1, most)
         return begin + bisect_right(ends, limit_ns, key=lambda end: self._run_ns(seat, begin, end))
 
-    def _latest(self, seats: Sequence[Seat], limit_ns: int) -> list[int]:
+    def _latest(self, seats: Sequence[ChainHost], limit_ns: int) -> list[int]:
         """Ends of the longest runs, from the left."""
         return list(accumulate(seats, lambda at, seat: self._reach(seat, at, limit_ns), initial=0))
 
-    def _earliest(self, seats: Sequence[Seat], limit_ns: int) -> list[int]:
+    def _earliest(self, seats: Sequence[ChainHost], limit_ns: int) -> list[int]:
         """Begins of the longest runs, from the right; and the end."""
         begins = [len(self.units)]
         for seat in reversed(seats):
             end = begins[-1]
 
-            def is_enough(at: int, seat: Seat = seat, end: int = end) -> bool:
+            def is_enough(at: int, seat: ChainHost = seat, end: int = end) -> bool:
                 return self._reach(seat, at, limit_ns) >= end
 
             begins.append(bisect_left(range(end), True, key=is_enough))
         return begins[::-1]
 
-    def _least_ns(self, seats: Sequence[Seat]) -> int:
+    def _least_ns(self, seats: Sequence[ChainHost]) -> int:
         """The least duration of the slowest run, within an eighth."""
         low, high = 0, max(self._run_ns(seat, 0, len(self.units)) for seat in seats)
         while high - low > high >> 3:

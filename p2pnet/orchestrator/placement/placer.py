@@ -28,7 +28,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError as SwarmTooSmallError
 from p2pnet.orchestrator.placement.out_of_memory import too_small
-from p2pnet.orchestrator.placement.partitioning import Row, Seat, Unit, units_of
+from p2pnet.orchestrator.placement.partitioning import Chain, ChainHost, Unit, units_of
 
 # How much shorter a step must be elsewhere than where the network is fed. Measured speeds of equal
 # machines are up to a fifth apart.
@@ -147,7 +147,7 @@ class _Search:
         ]
         is_large = len(self.forecast.vnodes) * len(stretches) > _LARGE
         for stretch in stretches if not self.unplaced else ():
-            row = Row(self.forecast, stretch)
+            row = Chain(self.forecast, stretch)
             options = self._options(row)
             if not is_large:
                 options = iter(sorted(options, key=lambda it: self._rank(row, it)))
@@ -159,7 +159,7 @@ class _Search:
                     self._put(unit, at)
         return not self.unplaced
 
-    def _options(self, row: Row) -> Iterator[list[int]]:
+    def _options(self, row: Chain) -> Iterator[list[int]]:
         """A host for each unit of a stretch; the most promising first."""
         every = range(len(self._hosts))
         tours = [self._tour(row, begin) for begin in self._beginnings(row)]
@@ -182,12 +182,12 @@ class _Search:
                 more = count <= min(len(seats), 2 * self.forecast.parts)
                 needed = seats[:count] if more and self.forecast.parts > 1 else []
 
-    def _rank(self, row: Row, option: Sequence[int]) -> tuple[int, float, int]:
+    def _rank(self, row: Chain, option: Sequence[int]) -> tuple[int, float, int]:
         """The least has as many hosts as are wanted, then the shortest step, then fewest hosts."""
         hosts = len({*option, *self._used()})
         return max(0, self._hosts_min - hosts), round(self._step_s(row, option), 3), hosts
 
-    def _step_s(self, row: Row, option: Sequence[int]) -> float:
+    def _step_s(self, row: Chain, option: Sequence[int]) -> float:
         """A step if a stretch is placed so; others without a host count as beside those before."""
         chosen = {
             vnode: self._hosts[at].peer_id
@@ -201,7 +201,7 @@ class _Search:
         step_s = self.forecast.step(placed).step_s
         return (step_s + far_s) * (FAR_FACTOR if far_s else 1.0)
 
-    def _beginnings(self, row: Row) -> list[int]:
+    def _beginnings(self, row: Chain) -> list[int]:
         """The hosts of a stretch's neighbours, and those that would be done first."""
         here = {vnode for unit in row.units for vnode in unit.vnodes}
         ends = [(a, b) for b, sources in self.forecast.sources.items() for a in sources]
@@ -212,7 +212,7 @@ class _Search:
         first = list(dict.fromkeys(near))[: _BEGINNINGS_MAX - 1]
         return list(dict.fromkeys([*first, *best[:_BEGINNINGS_MAX]]))[:_BEGINNINGS_MAX]
 
-    def _tour(self, row: Row, begin: int) -> list[int]:
+    def _tour(self, row: Chain, begin: int) -> list[int]:
         """All hosts, in the order in which they would help the first one."""
 
         def key(at: int) -> tuple[int, tuple[int, int]]:
@@ -263,8 +263,8 @@ class _Search:
         host = self._hosts[at]
         return max(0, host.vnodes - self.forecast.counted[host.peer_id]) * OTHERS_NS
 
-    def _seat(self, at: int) -> Seat:
-        return Seat(at, self._busy_ns(at), speed_of(self._hosts[at]), self._free[at])
+    def _seat(self, at: int) -> ChainHost:
+        return ChainHost(at, self._busy_ns(at), speed_of(self._hosts[at]), self._free[at])
 
 
 def _turns(salt: str, hosts: Sequence[HostView]) -> list[tuple[int, int]]:

@@ -37,10 +37,10 @@ from p2pnet.orchestrator.placement.replicas import (
     complete,
     count,
     fastest,
+    latencies_ns,
     rows,
     shared,
     users,
-    ways_ns,
     with_copies,
 )
 from p2pnet.v1.records_pb2 import Limits
@@ -48,7 +48,7 @@ from p2pnet.v1.records_pb2 import Limits
 MEASURED_S = 3600.0  # for so long it counts how fast steps were with another number of copies
 
 
-class Planning:
+class PlacementPlanner:
     """Plans for one network; the available hosts are given each time.
 
     Args:
@@ -91,7 +91,7 @@ class Planning:
                 current=_first(request.current),
                 hosts_min=self._limits.hosts_min,
                 hosts_max=self._limits.hosts_max,
-                adds_ns=ways_ns(hosts, self._me),
+                adds_ns=latencies_ns(hosts, self._me),
             )
             copies = self._with_copies(request, hosts, placed)
         is_first = not request.current and not request.probe  # later, fewer are better than none
@@ -213,7 +213,7 @@ class Planning:
             return None
         return {vnode: (peers[0], self._me) for vnode, peers in found.items()}
 
-    def with_rooms(
+    def with_probed_memory(
         self, request: MakePlan, hosts: Sequence[HostView], rooms: Mapping[str, int]
     ) -> list[HostView]:
         """The hosts with the memory that they have just said to have for this network.
@@ -323,7 +323,7 @@ def plan_json(
         if member.alive and not member.hosting
     ]
     try:
-        planned = Planning(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
+        planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
     except SwarmTooSmallError as error:
         return {
             "name": graph.name,
@@ -442,7 +442,7 @@ def _pipelined(
     if not _adds_up(graph) or graph.batch_max % parts:
         return None
     if graph.lanes == 1:
-        parted, adds_ns = replace(graph, micro_batches=parts), ways_ns(hosts, me)
+        parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
         try:
             placed = place(parted, hosts, batch_size=graph.batch_max, adds_ns=adds_ns)
         except SwarmTooSmallError:

@@ -40,7 +40,7 @@ class Hysteresis:
     payback_s: float = 300.0  # of training, after which the gain exceeds the cost
     pause_s: float = 600.0  # since the last relocation, for any reason
     vnode_pause_s: float = 1800.0  # since the last relocation of the same VNode
-    moves_an_hour: int = 3
+    moves_per_hour: int = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class Rebalancer:
         self._moved_at: dict[str, float] = {}
         self._better_since: float | None = None
         self._wanted: frozenset[str] = frozenset()  # VNodes that every check since then would move
-        self._proposed: deque[float] = deque(maxlen=max(1, hysteresis.moves_an_hour))
+        self._proposed: deque[float] = deque(maxlen=max(1, hysteresis.moves_per_hour))
         self._looked_at: tuple[tuple[HostView, ...], Mapping[str, str]] | None = None
         self._found: Move | None = None
 

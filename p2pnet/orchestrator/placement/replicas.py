@@ -105,7 +105,7 @@ def choose(
     return chosen
 
 
-def ways_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
+def latencies_ns(hosts: Sequence[HostView], me: str) -> dict[str, int]:
     """How far each other host is from `me`, where steps are decided and most networks are fed."""
     index = {host.peer_id: number for number, host in enumerate(hosts)}
     if me not in index:
@@ -143,7 +143,7 @@ def rows(
     fewest = max(1, most // wanted)
     found: list[Mapping[str, str]] = []
     used: Counter[str] = Counter()  # hosts by IP group
-    adds_ns = ways_ns(hosts, me)
+    adds_ns = latencies_ns(hosts, me)
     for number in range(wanted):
         before = {vnode: peers[number] for vnode, peers in current.items() if peers[number:]}
         row: Mapping[str, str] = before if len(before) == len(graph.vnodes()) else {}
@@ -213,7 +213,7 @@ def _exchanges_ns(
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class ReplicatedStep:
     """A predicted step that `count` copies compute together; `exchange_s` of it for gradients."""
 
     count: int
@@ -229,7 +229,7 @@ def shared(
     *,
     batch_size: int,
     current: Copies | None = None,
-) -> Shared:
+) -> ReplicatedStep:
     """Predicts a step of a placement with its copies, each of which computes some lanes."""
     count = complete(copies)
     shards = -(-graph.lanes // count)  # of the copy that has the most
@@ -255,7 +255,7 @@ def shared(
     if count > 1:
         ways = _exchanges_ns(graph, hosts, copies[graph.vnodes()[0]][0], count)
         exchange_s = max(ways[peer] for row in all_rows[1:] for peer in row.values()) / 1e9
-    return Shared(count, compute_s + exchange_s, exchange_s, copies)
+    return ReplicatedStep(count, compute_s + exchange_s, exchange_s, copies)
 
 
 def with_copies(
@@ -267,7 +267,7 @@ def with_copies(
     current: Copies | None = None,
     limits: Limits = NO_LIMITS,
     me: str = "",
-) -> Shared:
+) -> ReplicatedStep:
     """Predicts a step with `count` copies, or fewer if they do not fit; see `rows`."""
     found = rows(graph, hosts, current=current or {}, limits=limits, count=count, me=me)
     return shared(graph, hosts, found, batch_size=batch_size, current=current)
@@ -282,7 +282,7 @@ def fastest(
     me: str = "",
     batch_size: int = 0,
     measured_s: Mapping[int, float] | None = None,
-) -> Shared:
+) -> ReplicatedStep:
     """As many copies as make a step clearly faster, on hosts that would be idle.
 
     Two at least if they check each other. `batch_size`: samples a step; 0: as many as there may be.
@@ -292,7 +292,7 @@ def fastest(
     needed = 1 if graph.checked == OFF else 2
     ours = users(current)
     idle = [host for host in hosts if host.vnodes <= ours[host.peer_id]]
-    found: list[Shared] = []
+    found: list[ReplicatedStep] = []
     for count in range(1, graph.replicas_max + 1):
         try:
             more = with_copies(

@@ -31,7 +31,7 @@ from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 COMMIT_RETRY_S = 2.0
 STORE_TIMEOUT_S = 30.0
 RETAIN_TIMEOUT_S = 2.0
-BYTES_A_SECOND = 1_000_000  # the upload rate of a slow volunteer
+UPLOAD_BYTES_PER_S = 1_000_000  # the upload rate of a slow volunteer
 
 
 class Commits:
@@ -124,7 +124,7 @@ class Commits:
             )
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
             timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # which is computed first
-            timeout_s += size_bytes * (1 + copies_of(size_bytes)) / BYTES_A_SECOND
+            timeout_s += size_bytes * (1 + copies_of(size_bytes)) / UPLOAD_BYTES_PER_S
             network.out.append(m.CallHost(host, request, timeout_s))
 
     def _copy_to(self, host: str, vnodes: Sequence[str]) -> list[str]:
@@ -166,7 +166,7 @@ class Commits:
                 self._checked.states_differ(step, error)
             return None
         except ValueError as error:
-            self._network.hosts.shun(host, self._network.now)
+            self._network.hosts.exclude_temporarily(host, self._network.now)
             return self._failed(host, asked, str(error), 0)
         if snapshot is None:
             return None

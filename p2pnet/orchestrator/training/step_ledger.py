@@ -344,7 +344,7 @@ class StepLedger:
         self.last = Decide(step, loss.loss, loss.correct, loss.samples, norm if self.clips else 0.0)
         return self.last
 
-    def lineup_changed(self, hosts: tuple[str, ...], attempt: int, now: float) -> None:
+    def assignment_changed(self, hosts: tuple[str, ...], attempt: int, now: float) -> None:
         """Other copies do the work of hosts that failed: `hosts` are left, and report anew."""
         self.vnodes, self.attempt = hosts, attempt
         self._complete = self._approved = 0

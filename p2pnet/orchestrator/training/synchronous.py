@@ -217,7 +217,7 @@ class Training:
         after = network.assignment.without(host, self._ledger.decided + 1)
         if not mine or not all(map(after.living, mine)):
             return False
-        network.hosts.shun(host, network.now)
+        network.hosts.exclude_temporarily(host, network.now)
         network.hosts.lost((host,), ())
         self._move_shards(after)
         if not self.commits.store_again() and any(len(after.living(it)) == 1 for it in mine):
@@ -231,7 +231,7 @@ class Training:
         """Tells the feeder who computes what; the conductor tells hosts."""
         self._network.assignment = after
         self._balance, self.pace = ShardBalance(after), Pace()
-        self._ledger.lineup_changed(self._reporters(), after.number, self._network.now)
+        self._ledger.assignment_changed(self._reporters(), after.number, self._network.now)
         self._network.send_to_feeder(TrainEvent(moved=after.to_proto()))
 
     def last_snapshot(self, going_to: tuple[str, ...] = ()) -> None:
@@ -417,7 +417,7 @@ class Training:
             why = f"{report.vnode}: {reason}"
             network.lost.reported(network.committed_step, network.term, why, network.now)
         elif not trouble.host:  # its own failure
-            network.hosts.shun(host, network.now)
+            network.hosts.exclude_temporarily(host, network.now)
         elif trouble.host in network.needed:
             network.hosts.blame(trouble.host, host, network.now)
         network.trouble(f"{report.vnode}: {reason}", culprit)
@@ -457,10 +457,12 @@ class Training:
             network.send_to_feeder(refused(BUSY, "the feeder has come back"))
             self._feeder_left(feeder.stream)
         if network.phase is Phase.LOST:
-            network.out.append(m.Tell(event.feeder, refused(FAILED, network.detail)))
+            network.out.append(m.SendToFeeder(event.feeder, refused(FAILED, network.detail)))
             return
         if feeder.here:
-            network.out.append(m.Tell(event.feeder, refused(BUSY, why_busy(network.graph.name))))
+            network.out.append(
+                m.SendToFeeder(event.feeder, refused(BUSY, why_busy(network.graph.name)))
+            )
             return
         feeder.came(event)
         self.commits.tell_uncommitted()

@@ -84,9 +84,11 @@ class Offer:
         )
 
 
-def examine(request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wall_ms: int) -> Offer:
+def validate_allocation(
+    request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wall_ms: int
+) -> Offer:
     """Checks an Allocate request by `caller`; raises RemoteError if it is not acceptable."""
-    offer = examine_manifest(request, caller, limits, wall_ms)
+    offer = validate_manifest(request, caller, limits, wall_ms)
     if not 0 < request.lease_s <= LEASE_S_MAX:
         raise _bad(f"a lease of {request.lease_s} s is not allowed; use 1 to {LEASE_S_MAX} s")
     try:
@@ -119,13 +121,15 @@ def examine(request: pnode_pb2.AllocateRequest, caller: str, limits: Limits, wal
     )
 
 
-def examine_manifest(
+def validate_manifest(
     request: pnode_pb2.AllocateRequest | pnode_pb2.ReadyRequest,
     caller: str,
     limits: Limits,
     wall_ms: int,
 ) -> Offer:
-    """The part of `examine` that needs no claim: checks manifest, grant, graph and service."""
+    """The part of `validate_allocation` that needs no claim: checks manifest, grant, graph and
+    service.
+    """
     if not limits.hosts:
         raise _no("this peer hosts no VNodes")
     manifest = open_manifest(request.manifest)
@@ -173,7 +177,7 @@ def examine_manifest(
     )
 
 
-def examine_log(history: History, limits: Limits, wall_ms: int) -> Offer:
+def validate_history(history: History, limits: Limits, wall_ms: int) -> Offer:
     """The checks of any allocation for a whole network, as its log has it.
 
     Raises:
@@ -186,7 +190,7 @@ def examine_log(history: History, limits: Limits, wall_ms: int) -> Offer:
         graph=history.genesis.graph,
         vnodes=history.placement,
     )
-    offer = examine_manifest(asked, history.orchestrator, limits, wall_ms)
+    offer = validate_manifest(asked, history.orchestrator, limits, wall_ms)
     return replace(offer, term=history.term, terms=history.terms)
 
 

@@ -282,7 +282,7 @@ VNODES_MAX = 10_000
 
 
 @dataclass(slots=True)
-class Known:
+class NetworkRecord:
     """What this host knows of a network: its log, and which VNodes are here."""
 
     log: LogFollower
@@ -299,7 +299,7 @@ class Known:
         return self.log.position
 
 
-def check_call(net: Known | None, term: int, vnode: str, now: float, *, me: str) -> None:
+def check_call(net: NetworkRecord | None, term: int, vnode: str, now: float, *, me: str) -> None:
     """See `Tenancy.check_call`; `me` is this host's peer id."""
     if net is None or not net.position.term:
         raise RefusedError(f"this peer does not host {vnode[:80]}", code=refusals.NOT_HOSTED)
@@ -326,7 +326,7 @@ def check_call(net: Known | None, term: int, vnode: str, now: float, *, me: str)
         )
 
 
-def check_caller(net: Known | None, caller: str, term: int | None) -> None:
+def check_caller(net: NetworkRecord | None, caller: str, term: int | None) -> None:
     """See `Tenancy.check_caller`."""
     if net is None or not net.position.term:
         raise RefusedError(
@@ -346,7 +346,7 @@ def check_caller(net: Known | None, caller: str, term: int | None) -> None:
         )
 
 
-def check_newest(net: Known, offer: Offer) -> None:
+def check_newest(net: NetworkRecord, offer: Offer) -> None:
     """Refuses an offer whose claim the known part of the log rules out."""
     position = net.position
     if position.closed:
@@ -370,7 +370,7 @@ def check_newest(net: Known, offer: Offer) -> None:
         raise net.log.unknown(offer.term)  # the log has another entry in that slot
 
 
-def check_capacity(free_bytes: int, others: Iterable[Known], offer: Offer) -> None:
+def check_capacity(free_bytes: int, others: Iterable[NetworkRecord], offer: Offer) -> None:
     """Refuses an offer that does not fit beside the other networks."""
     tenants = [net.tenant for net in others if net.tenant is not None]
     hosted = sum(len(it.sizes) + len(it.following) for it in tenants)

@@ -59,7 +59,7 @@ class HostedNetwork:
         """The manifest, if not everybody may have the network's states."""
         return None if self.access.export == ANYONE else self.manifest
 
-    def lineup_changed(self, assignment: ReplicaAssignment) -> None:
+    def assignment_changed(self, assignment: ReplicaAssignment) -> None:
         """Hosts have failed since the claim."""
         self.assignment = assignment
         self.locations.update(assignment.placement)

@@ -27,15 +27,15 @@ from p2pnet.vnode.hosting.admission import (
     Limits,
     Offer,
     claim_in,
-    examine,
-    examine_manifest,
+    validate_allocation,
+    validate_manifest,
 )
 from p2pnet.vnode.hosting.claims import (
     NETWORKS_MAX,
     Call,
-    Known,
     LogFollower,
     LogPosition,
+    NetworkRecord,
     busy,
     cannot_resume,
     check_call,
@@ -71,7 +71,7 @@ class Tenancy:
     def __init__(self, limits: Limits) -> None:
         self.memory = Reservations(limits.memory_bytes)
         self._limits = limits
-        self._networks: dict[str, Known] = {}  # least recently changed first
+        self._networks: dict[str, NetworkRecord] = {}  # least recently changed first
         self._draining = False
         self._wakes_at: float | None = None  # the next deadline, or earlier
         self._is_postponed = False  # nothing but later deadlines since then
@@ -156,7 +156,7 @@ class Tenancy:
                 logger.warning("ignoring what is stored of network %s: %s", network_id, error)
                 continue
             log = LogFollower(position)
-            net = Known(log, kept=position, spent=position.term)
+            net = NetworkRecord(log, kept=position, spent=position.term)
             if newest is not None:
                 log.claim, log.placement = newest[0], placement_of(newest[1])
                 net.was_here = limits.me in log.placement.values()
@@ -216,9 +216,9 @@ class Tenancy:
                 case HeartbeatRequest():
                     return self._renew(event, event.request, now)
                 case AllocateRequest():
-                    offer = examine(event.request, *by)
+                    offer = validate_allocation(event.request, *by)
                 case ReadyRequest():
-                    offer, waits_s = examine_manifest(event.request, *by), READY_WAITS_S
+                    offer, waits_s = validate_manifest(event.request, *by), READY_WAITS_S
         except RefusedError as no:
             return [m.Reply(event.ask, no)]
         except RemoteError as error:
@@ -345,7 +345,7 @@ class Tenancy:
         if (net is not None and net.log.is_full) or (not is_read and self._reads() >= READS_MAX):
             return [busy(call, "this peer is reading too many logs")]
         if net is None:
-            net = self._networks[network_id] = Known(LogFollower(LogPosition(network_id)))
+            net = self._networks[network_id] = NetworkRecord(LogFollower(LogPosition(network_id)))
         if is_read:
             net.log.queue(call)
             return []
@@ -390,7 +390,7 @@ class Tenancy:
             effects += self._try(call, now, final=False)
         return [*effects, *self._forget()]
 
-    def _answer_overdue(self, net: Known, now: float) -> list[m.Effect]:
+    def _answer_overdue(self, net: NetworkRecord, now: float) -> list[m.Effect]:
         """Answers calls that timed out while a log is read; the read continues."""
         effects: list[m.Effect] = []
         for call in net.log.overdue(now):
@@ -402,7 +402,7 @@ class Tenancy:
 
     # Helpers
 
-    def _set_tenant(self, net: Known, tenant: Offer | None) -> None:
+    def _set_tenant(self, net: NetworkRecord, tenant: Offer | None) -> None:
         """Changes what is hosted of a network, and its reservation; the capacity is checked."""
         net.tenant = tenant
         if tenant is None:
@@ -410,7 +410,7 @@ class Tenancy:
         else:
             self.memory.reserve(Use.HOSTED, tenant.network_id, tenant.size_bytes)
 
-    def _persist(self, net: Known) -> list[m.Effect]:
+    def _persist(self, net: NetworkRecord) -> list[m.Effect]:
         if net.kept == net.position:
             return []
         net.kept = net.position
@@ -424,7 +424,7 @@ class Tenancy:
         net.kept = None
         return [*ended, *self._forget()]
 
-    def _end(self, net: Known, vnodes: tuple[str, ...] = ()) -> list[m.Effect]:
+    def _end(self, net: NetworkRecord, vnodes: tuple[str, ...] = ()) -> list[m.Effect]:
         """Ends hosting of VNodes and standbys of a network; of all if none are named."""
         tenant = net.tenant
         if tenant is None:

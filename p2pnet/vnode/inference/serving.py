@@ -25,7 +25,7 @@ from p2pnet.log.network_log import Log, open_log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
-from p2pnet.vnode.hosting.admission import Limits, examine_log, reserve_or_refuse
+from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
@@ -237,7 +237,7 @@ class Serving:
         if served.running is not None and served.commit == newest:
             return
         states = dict(history.states)
-        offer = examine_log(history, self._limits, wall_ms())
+        offer = validate_history(history, self._limits, wall_ms())
         commits = 1 + offer.graph.trainable  # one more, while it takes over from the other
         evict = partial(self._end, network_id, "VNodes need its memory")
         reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)

@@ -159,7 +159,7 @@ class Exchange:
         if (state := self._steps.get(send.step)) is not None:
             state.undelivered.pop((send.vnode, send.part, send.span, send.to), None)
 
-    def lineup_changed(self, assignment: ReplicaAssignment) -> list[Send]:
+    def assignment_changed(self, assignment: ReplicaAssignment) -> list[Send]:
         """Hosts have failed. Sends what their successors may lack."""
         before, self._assignment = self._assignment, assignment
         sends: list[Send] = []

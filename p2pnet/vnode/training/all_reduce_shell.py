@@ -105,11 +105,11 @@ class ExchangeShell:
             self._statements.got(self._repeats, step, name, values)
         self._carry_out(self._core.arrived(step, vnode, part, span, values))
 
-    def lineup_changed(self) -> None:
+    def assignment_changed(self) -> None:
         """The network's lineup has changed."""
         assignment = self._net.assignment
         if assignment.repeats == self._repeats:
-            self._carry_out(self._core.lineup_changed(assignment))
+            self._carry_out(self._core.assignment_changed(assignment))
             return
         self._repeats = assignment.repeats
         self._core.repeat(assignment)

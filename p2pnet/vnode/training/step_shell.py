@@ -280,7 +280,7 @@ class TrainingVNodes(LoadedVNodes):
         if moved.number <= before.number or self._exchange is None or self._closed:
             return
         after = before.after(moved)
-        self.net.lineup_changed(after)
+        self.net.assignment_changed(after)
         if self._statements is not None:
             self._statements.keeps = after.keeps
         shards = {
@@ -290,7 +290,7 @@ class TrainingVNodes(LoadedVNodes):
         }
         self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
         self._given_back.come_from([self._hosted.stages[index] for index in self._stages_in(0)])
-        self._exchange.lineup_changed()
+        self._exchange.assignment_changed()
         self._progressed()
 
     def stated(self, repeats: int, step: int, name: str) -> Array:

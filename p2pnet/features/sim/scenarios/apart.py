@@ -27,10 +27,10 @@ from p2pnet.features.diloco.rounds import (
     Round,
     Working,
 )
-from p2pnet.features.diloco.verified_rounds import Case, Found, Made, RoundVerification
+from p2pnet.features.diloco.verified_rounds import Case, Finding, RoundVerification, SignedUpdate
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
-from p2pnet.features.verification.reputation import Judge, Records
+from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.graph.draft import SOME
 from p2pnet.v1 import common_pb2
 
@@ -82,7 +82,7 @@ class _Swarm:
             home = self.homes[name] = _Home(name, rng.lognormvariate(0.0, 0.5))
             home.lies = 0 < number <= nodes * options["liars"]
             if options["liars"] and not number:
-                judge = Judge(Records(), me=name)
+                judge = Arbiter(Reputation(), me=name)
                 self.checks = RoundVerification(SOME, judge, self.world.rng_of("checks").random)
                 continue
             self.world.after(rng.expovariate(1 / options["session_s"]), self._leave, name)
@@ -161,7 +161,7 @@ class _Swarm:
         is_false = home.lies and home.units > _HONEST_UNITS
         if is_false:
             self.false[self.number, home.name] = False
-        made = Made(home.name, b"false" if is_false else b"right", "", common_pb2.Signed())
+        made = SignedUpdate(home.name, b"false" if is_false else b"right", "", common_pb2.Signed())
         return self.checks.made(made, self.number, took_s, self._here())
 
     def _repeat(self) -> None:
@@ -187,11 +187,11 @@ class _Swarm:
         assert self.checks is not None
         if home.life == life and case.by == home.name and case in self.checks.cases:
             home.repeats = None
-            made = Made(home.name, b"right", "", common_pb2.Signed())
+            made = SignedUpdate(home.name, b"right", "", common_pb2.Signed())
             self._found(self.checks.repeated(case, made, self._here()))
         self._repeat()
 
-    def _found(self, found: Found) -> None:
+    def _found(self, found: Finding) -> None:
         self.condemned |= dict.fromkeys(found.liars)
         if found.after == self.number:
             self._tell(self.number, Checked(found.peer, found.why))
