@@ -24,7 +24,7 @@ from collections.abc import Mapping
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.verification.verifier import StepVerification
+from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM

@@ -19,10 +19,10 @@ from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import sha256, short
 from p2pnet.errors import P2PNetError, RefusedError
 from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.verification.host_records import PersistentReputation
 from p2pnet.features.verification.registered_hosts import RegisteredHosts
 from p2pnet.features.verification.reputation import Arbiter, Reputation
-from p2pnet.features.verification.verifier import StepVerification
+from p2pnet.features.verification.reputation_file import PersistentReputation
+from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.peers import Peers

@@ -14,7 +14,7 @@ from hashlib import blake2b
 
 from p2pnet.features.verification.attempts import Statement
 from p2pnet.features.verification.reputation import Arbiter, Reputation
-from p2pnet.features.verification.verifier import (
+from p2pnet.features.verification.step_verification import (
     Approve,
     Disputed,
     Repeat,

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 import pytest
 from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 
-from p2pnet.features.verification import verifier
+from p2pnet.features.verification import step_verification
 from p2pnet.features.verification.attempts import Statement, TensorOrder
 from p2pnet.features.verification.reputation import Arbiter, Reputation
-from p2pnet.features.verification.verifier import Approve, StepVerification
+from p2pnet.features.verification.step_verification import Approve, StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def test_r21_mutant_without_comparing_commits_lies() -> None:
 def test_r21_mutant_that_does_not_ask_what_a_host_got_condemns_honest_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(verifier, "TensorOrder", Blaming)
+    monkeypatch.setattr(step_verification, "TensorOrder", Blaming)
     with pytest.raises(AssertionError):
         judge_all(played("all", SHORT, always))
 

@@ -20,7 +20,7 @@ from p2pnet.errors import UsageError
 from p2pnet.features.demo.faulty_hosts import LIES, lying
 from p2pnet.features.verification import audit
 from p2pnet.features.verification.audit import Audit
-from p2pnet.features.verification.verifier import StepVerification
+from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.log import compaction
 from p2pnet.vnode.training.stage_runner import StageRunner
 

@@ -52,7 +52,6 @@ from p2pnet.errors import (
     RefusedError,
     UnreachableError,
 )
-from p2pnet.features.verification.journal import open_journal
 from p2pnet.gossip import gossip_events as gossip_ev
 from p2pnet.gossip import snapshot as known
 from p2pnet.gossip.membership import Membership
@@ -73,6 +72,7 @@ from p2pnet.net.nat import port_requests, tunnel
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.authentication import SessionTable, make_proof
 from p2pnet.net.varint import Unframer, frame
+from p2pnet.orchestrator.training.journal import open_journal
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of, open_manifest
 from p2pnet.records.record import open_record, open_set, serialise_set

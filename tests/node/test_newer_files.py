@@ -19,7 +19,7 @@ from p2pnet.base.versioned_files import seal
 from p2pnet.dht import snapshot
 from p2pnet.dht.request_handler import Holder
 from p2pnet.errors import LocalError, NewerError, P2PNetError, ResourceError
-from p2pnet.features.verification.host_records import PersistentReputation
+from p2pnet.features.verification.reputation_file import PersistentReputation
 from p2pnet.gossip import snapshot as members
 from p2pnet.log.entries import open_stored
 from p2pnet.log.replication.replica import LogReplica

@@ -12,9 +12,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import submit, train
 
-from p2pnet.features.verification import host_records
-from p2pnet.features.verification.host_records import SAVE_EVERY_S, PersistentReputation
+from p2pnet.features.verification import reputation_file
 from p2pnet.features.verification.reputation import CONTRADICTED_MAX
+from p2pnet.features.verification.reputation_file import SAVE_EVERY_S, PersistentReputation
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -53,7 +53,7 @@ async def test_every_kind_of_record_is_kept(tmp_path: Path) -> None:
 async def test_it_is_written_now_and_then_and_within_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_records, "HOSTS_MAX", 2)
+    monkeypatch.setattr(reputation_file, "HOSTS_MAX", 2)
     first = PersistentReputation(tmp_path / "hosts")
     for host in (GOOD, NEW):
         first.valid(host)

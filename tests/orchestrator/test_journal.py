@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from p2pnet.features.verification import journal
-from p2pnet.features.verification.journal import Journal
+from p2pnet.orchestrator.training import journal
+from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 

@@ -38,11 +38,11 @@ from p2pnet.features.verification.bisection import (
     wrong_by_losses,
     wrong_by_statements,
 )
-from p2pnet.features.verification.journal import open_journal
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF, TARGET
 from p2pnet.log.entries import placement_of
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.orchestrator.training.journal import open_journal
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.state import decode_state

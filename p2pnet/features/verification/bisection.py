@@ -1,7 +1,7 @@
 """Finds the step and the VNode with which a wrong commit went wrong. Pure.
 
 It compares what was kept of each step since the commit before
-(`p2pnet.features.verification.journal`) with what should have come out. Nothing follows from later
+(`p2pnet.orchestrator.training.journal`) with what should have come out. Nothing follows from later
 steps: whoever gets something wrong computes something else, too, without any fault.
 """
 
@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 from p2pnet.base.keys import short
 from p2pnet.features.verification.attempts import Statement, TensorOrder
-from p2pnet.features.verification.journal import steps_of
 from p2pnet.graph.attestations import parse_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
+from p2pnet.orchestrator.training.journal import steps_of
 
 OTHER_KIND = "its hosts round differently than this machine"
 OTHER_BATCHES = "it was trained with something else than these batches"

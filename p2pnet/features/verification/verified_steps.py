@@ -10,8 +10,7 @@ from collections.abc import Mapping
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.verification.attempts import Proof, open_statement
-from p2pnet.features.verification.journal import Journal
-from p2pnet.features.verification.verifier import (
+from p2pnet.features.verification.step_verification import (
     Approve,
     Compare,
     Disputed,
@@ -24,6 +23,7 @@ from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unp
 from p2pnet.graph.data_parallel import ReplicaAssignment, others
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredSnapshot
 from p2pnet.orchestrator.training.step_ledger import Approved, Reported
 from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2

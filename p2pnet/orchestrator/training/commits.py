@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import RemoteError
-from p2pnet.features.verification.journal import HOLDERS, Journal, reference
 from p2pnet.features.verification.verified_steps import VerifiedSteps
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
@@ -17,6 +16,7 @@ from p2pnet.log.new_entries import new_commit
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.training.journal import HOLDERS, Journal, reference
 from p2pnet.orchestrator.training.snapshots import (
     Snapshots,
     States,

@@ -13,9 +13,8 @@ from dataclasses import replace
 from p2pnet.base.core import Tick
 from p2pnet.features.diloco.coordinator import DilocoTraining
 from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.verification.journal import Journal
+from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.features.verification.verified_steps import VerifiedSteps
-from p2pnet.features.verification.verifier import StepVerification
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import LOCAL
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, REASON_CHARS_MAX
@@ -25,6 +24,7 @@ from p2pnet.orchestrator.training import step_ledger
 from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import decided, refused, why_busy
 from p2pnet.orchestrator.training.job_metrics import JobMetrics
+from p2pnet.orchestrator.training.journal import Journal
 from p2pnet.orchestrator.training.repeated_failures import RepeatedFailures
 from p2pnet.orchestrator.training.shard_balancing import Pace, ShardBalance
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2

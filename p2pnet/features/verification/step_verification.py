@@ -40,8 +40,8 @@ from p2pnet.features.verification.attempts import (
     differ,
     proof_of,
 )
+from p2pnet.features.verification.comparison_plan import Open, PlannedComparison, comparisons
 from p2pnet.features.verification.reputation import Arbiter
-from p2pnet.features.verification.tolerant_verifier import Open, PlannedComparison, comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
