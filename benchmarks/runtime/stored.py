@@ -30,8 +30,8 @@ from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, chain_of
 from benchmarks.runtime.steps import mean_s
 from p2pnet.data.datasets import batches
+from p2pnet.net.object_store import open_bucket
 from p2pnet.storage.blob_store import open_state
-from p2pnet.storage.object_store import open_bucket
 
 BATCH, SAMPLES = 256, 256 * 24
 STATE_BYTES, STATES = 64 << 20, 3

@@ -21,7 +21,7 @@ def list_(url: str, as_json: bool) -> None:
 
     JSON: a list of {"network_id", "name", "closed", "steps", "states"}.
     """
-    from p2pnet.log.referenced_states import stored_networks
+    from p2pnet.storage.referenced_states import stored_networks
 
     _check(url)
     networks = stored_networks(url)
@@ -51,7 +51,7 @@ def verify(url: str, as_json: bool) -> None:
 
     JSON: a list of the missing and damaged ones, {"network_id", "name", "step", "vnode"}.
     """
-    from p2pnet.log.referenced_states import damaged, stored_networks
+    from p2pnet.storage.referenced_states import damaged, stored_networks
 
     _check(url)
     bad = [
@@ -74,7 +74,7 @@ def clean(url: str, as_json: bool) -> None:
 
     They keep what was needed within the last hour. JSON: {"deleted"}.
     """
-    from p2pnet.log.referenced_states import clean as delete
+    from p2pnet.storage.referenced_states import clean as delete
 
     _check(url)
     deleted = delete(url)

@@ -25,7 +25,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit, urlunsplit
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.waits import Wait, waiting
 from p2pnet.errors import ResourceError, UsageError
-from p2pnet.storage.object_store import open_bucket
+from p2pnet.net.object_store import open_bucket
 
 PINNED = "#sha256="
 URLS = ("http://", "https://", "s3://")

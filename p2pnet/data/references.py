@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 
 from p2pnet.data.column_selection import ALL, Choice
 from p2pnet.errors import UsageError
-from p2pnet.storage.object_store import open_bucket
+from p2pnet.net.object_store import open_bucket
 
 FILES_MAX = 10_000
 _ROWS = re.compile(r"(.+)\[(\d*):(\d*)\]", re.DOTALL)

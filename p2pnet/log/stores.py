@@ -31,7 +31,7 @@ def open_store(state_url: str) -> StoredLogs:
     """The store of logs below a state URL; raises UsageError if this node cannot use it."""
     # Imported here, as few nodes need an object store's client.
     if state_url.startswith("s3://"):
-        from p2pnet.storage.object_store import open_bucket
+        from p2pnet.net.object_store import open_bucket
 
         return StoredLogs(open_bucket(state_url))
     from p2pnet.storage.blob_store import path_of

@@ -39,7 +39,6 @@ from p2pnet.hops.refusals import (
 from p2pnet.log.history import History
 from p2pnet.log.jobs import OpenJob
 from p2pnet.log.network_log import Log, open_log
-from p2pnet.log.referenced_states import clean
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
@@ -51,6 +50,7 @@ from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.records.service import Serves, anything
+from p2pnet.storage.referenced_states import clean
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
 

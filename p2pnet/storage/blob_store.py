@@ -24,7 +24,7 @@ from urllib.parse import unquote, urlsplit
 from p2pnet.base.datadir import sync_folder
 from p2pnet.base.units import format_size
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
-from p2pnet.storage.object_store import Bucket, check_bucket_url, open_bucket
+from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket
 
 logger = logging.getLogger(__name__)
 

@@ -33,11 +33,11 @@ from p2pnet.errors import (
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY
 from p2pnet.log.history import History
-from p2pnet.log.referenced_states import needed_states
 from p2pnet.log.replication.single_replica import CALL_TIMEOUT_S, read_from_any
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id
+from p2pnet.storage.referenced_states import needed_states
 from p2pnet.storage.retention import BlobAges, Owner
 from p2pnet.v1 import kept_pb2, log_pb2, records_pb2, vnode_pb2
 

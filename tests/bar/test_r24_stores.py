@@ -28,7 +28,7 @@ from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.log.network_log import LogOnPeers
 from p2pnet.log.replication.replica_shell import LogReplicaService
-from p2pnet.storage import object_store
+from p2pnet.net import object_store
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2
 from p2pnet.v1.orchestrator_pb2 import StatusReply

@@ -16,9 +16,9 @@ from small_network import SNAPSHOT_EVERY, plain, submit, train
 from p2pnet.errors import LocalError
 from p2pnet.log import compaction
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.referenced_states import GRACE_S, clean, damaged, stored_networks
 from p2pnet.log.stores import open_store
 from p2pnet.storage.blob_store import open_state
+from p2pnet.storage.referenced_states import GRACE_S, clean, damaged, stored_networks
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -14,9 +14,9 @@ from moto.server import ThreadedMotoServer
 from s3_server import PAGE, S3Server, serving
 
 from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
-from p2pnet.storage import object_store
+from p2pnet.net import object_store
+from p2pnet.net.object_store import PART_BYTES, Bucket, open_bucket
 from p2pnet.storage.blob_store import check_state, open_state
-from p2pnet.storage.object_store import PART_BYTES, Bucket, open_bucket
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION")
 

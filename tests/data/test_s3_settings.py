@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pnet.errors import UsageError
-from p2pnet.storage.s3_settings import S3Settings, s3_settings
+from p2pnet.net.s3_settings import S3Settings, s3_settings
 
 CONFIG = """
 [default]

@@ -28,7 +28,7 @@ import obstore
 import pytest
 from obstore.store import S3Store
 
-from p2pnet.storage.object_store import open_bucket
+from p2pnet.net.object_store import open_bucket
 
 KEY, REGION = "testtest", "us-east-1"
 PAGE = 100  # keys of one answer to a listing

@@ -25,9 +25,10 @@ from p2pnet.errors import (
     UnreachableError,
 )
 from p2pnet.features.sim.environment.event_loop import ProcessLoop
+from p2pnet.net import object_store
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller
-from p2pnet.storage import blob_service, object_store, transfers
+from p2pnet.storage import blob_service, transfers
 from p2pnet.storage import blob_service as keeping
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore

@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 
 from p2pnet.base.waits import waiting
 from p2pnet.errors import ResourceError, UsageError
-from p2pnet.storage.s3_settings import s3_settings
+from p2pnet.net.s3_settings import s3_settings
 
 if TYPE_CHECKING:
     from obstore import GetOptions, ObjectMeta
