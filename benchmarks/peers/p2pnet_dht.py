@@ -17,6 +17,7 @@ from p2pnet.net.libp2p import open_network
 from p2pnet.records.keyspace import name_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import NETWORK, OpenRecord, make_record
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 TIMEOUT_S = 30.0
@@ -125,7 +126,7 @@ async def main(listen: str) -> None:
     """Runs a peer that listens there until its driver is gone."""
     keypair = KeyPair.from_seed(random.randbytes(32))
     async with open_network(keypair, listen=[listen]) as network, trio.open_nursery() as nursery:
-        dht = Dht(network, rng=random.Random(keypair.peer_id))
+        dht = Dht(network, open_record, rng=random.Random(keypair.peer_id))
         await nursery.start(dht.run)
         talk.say(addrs=[f"{addr}/p2p/{network.peer_id}" for addr in network.addrs()])
         peer = Peer(dht)

@@ -10,7 +10,6 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
@@ -23,6 +22,7 @@ from p2pnet.dht import wire
 from p2pnet.dht.admission_shell import Newcomers
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.lookup import QUORUM
+from p2pnet.dht.request_handler import OnStored
 from p2pnet.dht.snapshot import Held
 from p2pnet.dht.transport_shell import Carrier
 from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
@@ -39,8 +39,7 @@ from p2pnet.errors import (
 )
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import MESSAGE_BYTES_MAX, Network, PeerInfo
-from p2pnet.node.list_store_shell import ListStoreShell
-from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, open_record
+from p2pnet.records.record import PAYLOAD_BYTES_MAX, OpenRecord, Validator
 from p2pnet.records.sequence_numbers import Numbering
 from p2pnet.v1 import common_pb2, records_pb2
 
@@ -65,29 +64,32 @@ class Dht:
     """One peer's part in the DHT. Everything but `run` needs `run` to be running.
 
     `server`: answers others and stores records for them. A short-lived client does not, and stays
-    out of other peers' routing tables. `keypair` signs what this node keeps there. `lists`: the
-    directory for the lists of services that it sees.
+    out of other peers' routing tables. `keypair` signs what this node keeps there.
     """
 
     def __init__(
         self,
         network: Network,
+        validate: Validator,
         *,
         rng: random.Random,
         keypair: KeyPair | None = None,
-        lists: Path | None = None,
         server: bool = True,
         protocol: str = KAD_PROTOCOL,
         now: Callable[[], float] = clock.now,
         wall_ms: Callable[[], int] = clock.wall_ms,
         group_of: GroupOf = ip_group,
+        on_stored: OnStored | None = None,
     ) -> None:
         self._network = network
         self._server = server
         self._protocol = protocol
         self._now = now
         self._wall_ms = wall_ms
-        self._core = Kademlia(network.peer_id, rng, server=server, group_of=group_of)
+        self._core = Kademlia(
+            network.peer_id, rng, validate, server=server, group_of=group_of, on_stored=on_stored
+        )
+        self.validate = validate
         self._nursery: trio.Nursery | None = None
         self._early: list[tuple[Callable[..., Awaitable[None]], tuple[object, ...]]] = []
         self._alarm = trio.Event()
@@ -97,10 +99,6 @@ class Dht:
         self._replies: dict[int, Message | MalformedError | None] = {}
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else Numbering(keypair)
-        self.lists: ListStoreShell | None = None
-        if keypair is not None:
-            known = self._core.local.lists
-            self.lists = ListStoreShell(self, known, keypair, lists, rng=rng, wall_ms=wall_ms)
         self._answered = 0
         self._carrier = Carrier(
             network,
@@ -108,11 +106,11 @@ class Dht:
             server=server,
             protocol=protocol,
             feed=self._feed,
-            spawn=self._spawn,
+            spawn=self.spawn,
             wall_ms=wall_ms,
         )
         self._newcomers = Newcomers(
-            network, self._core, protocol=protocol, feed=self._feed, spawn=self._spawn, now=now
+            network, self._core, protocol=protocol, feed=self._feed, spawn=self.spawn, now=now
         )
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -126,8 +124,6 @@ class Dht:
                 for task, arguments in self._early:
                     nursery.start_soon(task, *arguments)
                 self._early.clear()
-                if self.lists is not None:
-                    nursery.start_soon(self.lists.run)
                 task_status.started()
                 await self._keep_time()
             finally:
@@ -158,27 +154,11 @@ class Dht:
     ) -> list[OpenRecord]:
         """The checked records under a key: the newest of each author, newest first.
 
-        `quorum`: merge the answers of at least this many of the nearest holders. The lists of
-        services that this node knows are there, even if the DHT has lost them.
+        `quorum`: merge the answers of at least this many of the nearest holders.
 
         Raises:
             UnreachableError: peers are known, but none answered.
         """
-        found: list[OpenRecord] = []
-        try:
-            found = await self.get_stored(key, timeout_s, quorum=quorum)
-        except UnreachableError:
-            if self.lists is None or not self.lists.lacking(key, ()):
-                raise
-        if self.lists is None:
-            return found
-        self.lists.known.add_found(found)
-        return found + self.lists.lacking(key, found)
-
-    async def get_stored(
-        self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
-    ) -> list[OpenRecord]:
-        """As `get`, but without the lists of services that only this node knows."""
         _check_key(key)
         newer = self._core.local.records_newer
         result = await self._operate(lambda op_id: ev.Get(op_id, key, timeout_s, quorum), timeout_s)
@@ -337,14 +317,15 @@ class Dht:
                     waiting.result = result
                     waiting.done.set()
             case ev.Renew(key):
-                self._spawn(self._renew, key)
+                self.spawn(self._renew, key)
             case ev.Outdated(record) if self._numbering is not None:
                 self._numbering.refused(record, self._wall_ms())
             case _:
                 # Forget: the core has removed the peer, and the network disconnects silent ones.
                 pass
 
-    def _spawn(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    def spawn(self, task: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Starts a task that lives as long as `run`; before `run`, the start is deferred."""
         if self._nursery is None:
             self._early.append((task, arguments))
         else:
@@ -432,7 +413,7 @@ class Dht:
         """Opens a record of our own. Raises LocalError if peers would refuse it."""
         try:
             record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
-            return open_record(signed, record.key, self._wall_ms(), is_ours=is_ours)
+            return self.validate(signed, record.key, self._wall_ms(), is_ours=is_ours)
         except RemoteError as error:
             raise LocalError(f"peers would refuse this record: {error}") from error
 

@@ -16,7 +16,7 @@ from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.dht.maintenance import REFRESH_BITS_MAX, REFRESH_S, Handover, Upkeep
 from p2pnet.dht.operations import Ask, NodeSearch, ProviderSearch, RecordSearch, Search
-from p2pnet.dht.request_handler import REPLICAS, Holder
+from p2pnet.dht.request_handler import REPLICAS, Holder, OnStored
 from p2pnet.dht.requests import Request, Requests
 from p2pnet.dht.routing_table import TIMEOUT_S_MIN, UNKNOWN_GROUP, Contact
 from p2pnet.dht.snapshot import Held
@@ -26,7 +26,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position
-from p2pnet.records.record import OpenRecord
+from p2pnet.records.record import OpenRecord, Validator
 
 _UPKEEP_TIMEOUT_S = 20.0
 _FRESH_S = 60.0  # a contact seen within this time is not checked
@@ -51,11 +51,15 @@ class Kademlia:
         self,
         peer_id: str,
         rng: random.Random,
+        validate: Validator,
         *,
         server: bool = True,
         group_of: GroupOf = ip_group,
+        on_stored: OnStored | None = None,
     ) -> None:
-        self.local = Holder(peer_id, server=server, group_of=group_of)
+        self.local = Holder(
+            peer_id, validate, server=server, group_of=group_of, on_stored=on_stored
+        )
         self._upkeep = Upkeep(rng)
         self._handover = Handover(self.local)
         self._requests = Requests(self.local)
@@ -440,9 +444,6 @@ class Kademlia:
         for record, source in held.records:
             if local.store.put(record, now, source):
                 self._upkeep.held(record.key, record.expires_in_s, now)
-        local.lists.add_found([record for record, _ in held.records], "restored")
-        for found, source in held.lists:
-            local.lists.add(found, source or "restored")
         for hint in held.hints:
             local.providers.add(hint.key, hint.provider, now, hint.source, age_s=hint.age_s)
         if local.store or local.providers:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from p2pnet.base.core import keep_latest
 from p2pnet.dht.routing_table import UNKNOWN_GROUP, K, RoundTrips, RoutingTable
@@ -13,8 +13,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.net.multiaddr import GroupOf, ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, peer_position, position
-from p2pnet.records.list_store import Lists
-from p2pnet.records.record import OpenRecord, open_set, serialise_set
+from p2pnet.records.record import OpenRecord, Validator, open_set, serialise_set
 
 # Rate limits: a token bucket per IP group
 
@@ -79,17 +78,29 @@ _SILENT_S = 30.0  # for this long, hints of a peer that did not answer are ignor
 _SILENT_MAX = 1024
 
 
+OnStored = Callable[[Sequence[OpenRecord], str], None]
+"""Called with the records that a peer has just stored here, and with that peer's IP group."""
+
+
 class Holder:
     """The state shared by all operations: table, stores, round trips, silent peers."""
 
-    def __init__(self, peer_id: str, *, server: bool, group_of: GroupOf = ip_group) -> None:
+    def __init__(
+        self,
+        peer_id: str,
+        validate: Validator,
+        *,
+        server: bool,
+        group_of: GroupOf = ip_group,
+        on_stored: OnStored | None = None,
+    ) -> None:
         self.peer_id = peer_id
         self.server = server
         self.group_of = group_of
         self.table = RoutingTable(peer_id)
         self.store = RecordStore(peer_position(peer_id))
         self.providers = ProviderStore()
-        self.lists = Lists()
+        self._validate, self._on_stored = validate, on_stored
         self.rates = SenderRates()
         self.round_trips = RoundTrips()
         self.records_refused = 0
@@ -155,7 +166,7 @@ class Holder:
         """
         if value is None:
             return []
-        records, refused = open_set(value, key, wall_ms, self._newer)
+        records, refused = open_set(value, key, wall_ms, self._validate, self._newer)
         self.records_refused += refused
         return records
 
@@ -188,7 +199,8 @@ class Holder:
             taken = [record.rank for record in records if self.store.put(record, now, source)]
             # Confirm only what was stored, read back from the store.
             kept = [record for record in self.store.get(key, now) if record.rank in taken]
-            self.lists.add_found(kept, source)
+            if self._on_stored is not None:
+                self._on_stored(kept, source)
             echo = serialise_set(kept) if kept else None
             return Message(kind, key, echo, self._closer(peer_id, key, REPLICAS))
         if kind is Kind.ADD_PROVIDER:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from p2pnet.base.keys import PEER_ID_CHARS_MAX, parse_canonical, peer_id_bytes
+from p2pnet.base.keys import PEER_ID_CHARS_MAX, peer_id_bytes
 from p2pnet.base.versioned_files import seal, unseal_message
 from p2pnet.dht.store import (
     ADDR_CHARS_MAX,
@@ -27,10 +27,8 @@ from p2pnet.dht.store import (
 from p2pnet.dht.wire import KEY_BYTES_MAX
 from p2pnet.errors import MalformedError, RemoteError
 from p2pnet.net.network import PeerInfo
-from p2pnet.records.proposals import open_any
-from p2pnet.records.record import PAYLOAD_BYTES_MAX, SERVICE, OpenRecord, open_record
-from p2pnet.records.service import parse_signed
-from p2pnet.v1 import common_pb2, records_pb2
+from p2pnet.records.record import COUNTER_MAX, OpenRecord, Validator
+from p2pnet.v1 import common_pb2
 from p2pnet.v1 import kept_pb2 as pb
 
 KIND = b"dht"
@@ -38,22 +36,20 @@ VERSION = 1
 FILE_BYTES_MAX = TOTAL_BYTES_MAX + (16 << 20)
 HINT_BYTES_MAX = 8 << 20
 _SOURCE_CHARS_MAX = 64
-_COUNTER_MAX = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
     """The content of a store at one time: records, marks, and provider hints.
 
-    Each record has the source that it is charged to; those nearest to us come first. `lists` are in
-    records that have expired since, but hold on themselves
-    (`p2pnet.records.list_store`).
+    Each record comes with the source that it is charged to; those closest to us come first.
+    `stale` has the unverified records that were not restored, whose content may outlive them.
     """
 
     records: Sequence[tuple[OpenRecord, str]] = ()
     marks: Sequence[Mark] = ()
     hints: Sequence[Hint] = ()
-    lists: Sequence[tuple[records_pb2.SignedService, str]] = ()
+    stale: Sequence[tuple[common_pb2.Signed, str]] = ()
     dropped: Counter[str] = field(default_factory=Counter)  # what was not restored, by reason
 
 
@@ -94,7 +90,11 @@ def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_
 
 
 def parse(
-    data: bytes, wall_ms: Callable[[], int], *, records_at_once: int = RECORDS_MAX
+    data: bytes,
+    wall_ms: Callable[[], int],
+    validate: Validator,
+    *,
+    records_at_once: int = RECORDS_MAX,
 ) -> Iterator[Held]:
     """Yields the still valid content of a file in parts, as verifying a record takes about 1 ms.
 
@@ -105,10 +105,12 @@ def parse(
         LocalError: says whether it is another kind of file or damaged.
     """
     kept = unseal_message(pb.KeptStore, KIND, VERSION, data, FILE_BYTES_MAX)
-    return _parts(kept, wall_ms, records_at_once)
+    return _parts(kept, wall_ms, validate, records_at_once)
 
 
-def _parts(kept: pb.KeptStore, wall_ms: Callable[[], int], at_once: int) -> Iterator[Held]:
+def _parts(
+    kept: pb.KeptStore, wall_ms: Callable[[], int], validate: Validator, at_once: int
+) -> Iterator[Held]:
     down_s = max(0, wall_ms() - kept.saved_at_ms) / 1000
     marks = [mark for mark in (_mark(m, down_s) for m in kept.marks[:MARKS_MAX]) if mark]
     hints = [hint for hint in (_hint(h, down_s) for h in kept.hints[:HINTS_MAX]) if hint]
@@ -122,7 +124,7 @@ def _parts(kept: pb.KeptStore, wall_ms: Callable[[], int], at_once: int) -> Iter
     room_bytes = TOTAL_BYTES_MAX
     for start in range(0, max(1, min(len(kept.records), RECORDS_MAX)), at_once):
         records: list[tuple[OpenRecord, str]] = []
-        lists: list[tuple[records_pb2.SignedService, str]] = []
+        stale: list[tuple[common_pb2.Signed, str]] = []
         now_ms = wall_ms()
         down_s = max(down_s, (now_ms - kept.saved_at_ms) / 1000)
         for entry in kept.records[start : min(start + at_once, RECORDS_MAX)]:
@@ -131,36 +133,24 @@ def _parts(kept: pb.KeptStore, wall_ms: Callable[[], int], at_once: int) -> Iter
                 dropped["a record beyond the limit"] += 1
                 continue
             try:
-                record = open_record(entry.record, entry.key, now_ms)
+                record = validate(entry.record, entry.key, now_ms)
                 source = _source(entry.source)
             except RemoteError:
-                if found := _list(entry.record):
-                    lists.append((found, entry.source))
-                else:
-                    dropped["a record that is forged or from long ago"] += 1
+                stale.append((entry.record, entry.source))
+                dropped["a record that is forged or from long ago"] += 1
                 continue
             record = replace(record, age_s=entry.age_ms / 1000 + down_s)
             if record.expires_in_s > 0:
                 records.append((record, source))
             else:
-                if isinstance(record.content, records_pb2.SignedService):
-                    lists.append((record.content, source))
+                stale.append((entry.record, source))
                 dropped["a record that has expired"] += 1
                 marks.append(
                     Mark(record.key, record.author, record.term, record.sequence, record.age_s,
                          source, record.subject)
                 )  # fmt: skip
-        yield Held(records, marks, hints[::-1], tuple(lists), +dropped)
+        yield Held(records, marks, hints[::-1], tuple(stale), +dropped)
         marks, hints, dropped = [], [], Counter()
-
-
-def _list(signed: common_pb2.Signed) -> records_pb2.SignedService | None:
-    """The list in a service's record, however old that is."""
-    try:
-        record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
-        return open_any(parse_signed(record.body)).signed if record.kind == SERVICE else None
-    except RemoteError:
-        return None
 
 
 def _mark(kept: pb.KeptMark, down_s: float) -> Mark | None:
@@ -169,7 +159,7 @@ def _mark(kept: pb.KeptMark, down_s: float) -> Mark | None:
         source = _source(kept.source)
     except MalformedError:
         return None
-    if max(kept.epoch, kept.sequence) > _COUNTER_MAX:
+    if max(kept.epoch, kept.sequence) > COUNTER_MAX:
         return None
     age_s = kept.age_ms / 1000 + down_s
     subject = kept.subject[:_SOURCE_CHARS_MAX] if kept.HasField("subject") else None

@@ -10,91 +10,13 @@ from __future__ import annotations
 import bisect
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
 
+from p2pnet.base.fair_table import FairTable
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import position
 from p2pnet.records.record import AUTHORS_MAX, OpenRecord, merge
-
-# A bounded table with fair eviction
-#
-# Identities are free, so a table that evicts its oldest item can be flushed by anybody who creates
-# enough of them. Here each item is charged to its source (an IP group, see `net.multiaddr`), and
-# the largest source loses its oldest item. So a source that floods the table evicts its own items;
-# evicting another source's m of n items takes n/m sources.
-
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-class Shares(Generic[K, V]):
-    """Items by key, latest last, each charged to a source."""
-
-    def __init__(self, items_max: int) -> None:
-        self._items_max = items_max
-        self._items: dict[K, tuple[V, str]] = {}
-        self._of: dict[str, dict[K, None]] = {}
-
-    def __len__(self) -> int:
-        return len(self._items)
-
-    def __contains__(self, key: K) -> bool:
-        return key in self._items
-
-    def get(self, key: K) -> V | None:
-        """The item under a key, or None."""
-        found = self._items.get(key)
-        return found[0] if found else None
-
-    def items(self) -> Iterator[tuple[K, V, str]]:
-        """Keys, values and sources, oldest first."""
-        for key, (value, source) in self._items.items():
-            yield key, value, source
-
-    def count(self, source: str) -> int:
-        """How many items are charged to a source."""
-        return len(self._of.get(source, ()))
-
-    def put(self, key: K, value: V, source: str) -> K | None:
-        """Stores an item as the latest; returns the key of the evicted item, if any.
-
-        An existing item stays charged to its first source: otherwise a peer could forward another's
-        items to bring them into its own share, and then evict them.
-        """
-        held = self._items.get(key)
-        if held is not None:
-            source = held[1]
-            self.pop(key)
-        self._items[key] = (value, source)
-        self._of.setdefault(source, {})[key] = None
-        if len(self._items) <= self._items_max:
-            return None
-        largest = max(self._of.values(), key=len)
-        oldest = next(iter(largest))
-        self.pop(oldest)
-        return oldest
-
-    def pop(self, key: K) -> V | None:
-        """Removes and returns an item; None if there is none."""
-        found = self._items.pop(key, None)
-        if found is None:
-            return None
-        value, source = found
-        of_source = self._of[source]
-        del of_source[key]
-        if not of_source:
-            del self._of[source]
-        return value
-
-    def check(self) -> None:
-        """Raises AssertionError if an invariant does not hold."""
-        assert len(self._items) <= self._items_max
-        assert sum(map(len, self._of.values())) == len(self._items)
-        assert all(self._items[key][1] == source for source in self._of for key in self._of[source])
-        assert all(self._of.values())
-
 
 # Provider hints: unsigned announcements
 
@@ -118,7 +40,7 @@ class Hint:
 
 
 class ProviderStore:
-    """One hint per key and peer, with fair eviction as in `Shares`.
+    """One hint per key and peer, with fair eviction as in `FairTable`.
 
     There are also limits per key and per peer: for a key, the source with the most hints loses
     one; a peer beyond its quota loses its own oldest.
@@ -133,7 +55,7 @@ class ProviderStore:
     ) -> None:
         self._provided_max = provided_max
         self._life_s = life_s
-        self._hints: Shares[tuple[bytes, str], tuple[PeerInfo, float]] = Shares(hints_max)
+        self._hints: FairTable[tuple[bytes, str], tuple[PeerInfo, float]] = FairTable(hints_max)
         self._by_key: dict[bytes, dict[str, str]] = {}  # peer -> source, latest last
         self._by_peer: dict[str, dict[bytes, None]] = {}
         self.changes = 0  # counts changes
@@ -211,8 +133,6 @@ class ProviderStore:
             del self._by_peer[peer_id]
 
 
-__all__ = ["PROVIDERS_MAX", "PROVIDER_LIFE_S", "Mark", "ProviderStore", "RecordStore"]
-
 RECORDS_MAX = 16384
 AUTHOR_BYTES_MAX = 4 << 20
 TOTAL_BYTES_MAX = 64 << 20
@@ -285,10 +205,10 @@ class RecordStore:
         self._size = 0
         # The highest (epoch, sequence) seen of records no longer stored, and when they began: an
         # expired record must not return as young, nor an older one at all.
-        self._marks: Shares[tuple[bytes, str], _Past] = Shares(marks_max)
+        self._marks: FairTable[tuple[bytes, str], _Past] = FairTable(marks_max)
         # The highest epoch seen of a subject, by any author: an orchestrator whose claim has ended
         # must not be believed again when its successor's records have expired.
-        self._fences: Shares[tuple[bytes, str], int] = Shares(marks_max)
+        self._fences: FairTable[tuple[bytes, str], int] = FairTable(marks_max)
         self.changes = 0  # counts changes
 
     @property
@@ -318,7 +238,7 @@ class RecordStore:
                 return held.born + record.ttl_s > now
             if record.rank < held.record.rank:
                 return False
-            source = held.source  # as in `Shares.put`
+            source = held.source  # as in `FairTable.put`
         sifted = self.sift([record], now, source)
         held = self._entries.get(record.key, {}).get(record.author)  # `sift` may have evicted it
         if not sifted or not self._make_room(record, held, source):

@@ -7,24 +7,27 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
+from p2pnet.base import clock
 from p2pnet.base.datadir import finished_files, read_whole, write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal, unseal, unusable
-from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError
+from p2pnet.dht.dht_shell import TIMEOUT_S, Dht
+from p2pnet.dht.lookup import QUORUM
+from p2pnet.dht.snapshot import Held
+from p2pnet.dht.wire import KAD_PROTOCOL
+from p2pnet.errors import LocalError, P2PNetError, RemoteError, ResourceError, UnreachableError
+from p2pnet.net.network import Network
 from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import Lists
 from p2pnet.records.proposals import ranks_by_key
-from p2pnet.records.record import SERVICE, OpenRecord, OwnRecords, open_record
+from p2pnet.records.record import SERVICE, OpenRecord, OwnRecords
 from p2pnet.records.service import SIGNED_BYTES_MAX, Service, parse_signed
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.dht.dht_shell import Dht
 
 # Nodes that know a list keep it in the DHT, but only as many as needed. Others look so often that
 # they see that a keeper has gone before its record expires.
@@ -35,13 +38,59 @@ PUBLISHED_TTL_S = 24 * 3600
 CHECK_S = 300.0  # plus up to 50 % jitter
 PAST_CHECKS = 12  # lists that only tell a charter's history are looked for so much less often
 _SAVE_S = 2.0
-_TIMEOUT_S = 10.0
 
 _KIND = b"serv"
 _VERSION = 1
 _FILE_BYTES_MAX = SIGNED_BYTES_MAX + HEAD_BYTES
 
 logger = logging.getLogger(__name__)
+
+
+class NodeDht(Dht):
+    """The DHT as a node runs it: with p2pnet's validators, and lists that outlive their records.
+
+    `directory` is where the lists are persisted; None keeps them in memory only.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        *,
+        rng: random.Random,
+        keypair: KeyPair,
+        directory: Path | None = None,
+        server: bool = True,
+        protocol: str = KAD_PROTOCOL,
+        now: Callable[[], float] = clock.now,
+        wall_ms: Callable[[], int] = clock.wall_ms,
+    ) -> None:
+        known = Lists()
+        super().__init__(
+            network, open_record, rng=rng, keypair=keypair, server=server, protocol=protocol,
+            now=now, wall_ms=wall_ms, on_stored=known.add_found,
+        )  # fmt: skip
+        self.lists = ListStoreShell(self, known, keypair, directory, rng=rng, wall_ms=wall_ms)
+        self.spawn(self.lists.run)
+
+    async def get(
+        self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
+    ) -> list[OpenRecord]:
+        """Like `Dht.get`, but adds the lists that this node knows and the DHT has lost."""
+        found: list[OpenRecord] = []
+        try:
+            found = await super().get(key, timeout_s, quorum=quorum)
+        except UnreachableError:
+            if not self.lists.lacking(key, ()):
+                raise
+        self.lists.known.add_found(found)
+        return found + self.lists.lacking(key, found)
+
+    def restore(self, held: Held) -> None:
+        """Like `Dht.restore`, but also recovers the lists in records, including expired ones."""
+        super().restore(held)
+        self.lists.known.add_found([record for record, _ in held.records], "restored")
+        for signed, source in held.stale:
+            self.lists.known.add_stale(signed, source or "restored")
 
 
 class ListStoreShell:
@@ -52,7 +101,7 @@ class ListStoreShell:
 
     def __init__(
         self,
-        dht: Dht,
+        dht: NodeDht,
         lists: Lists,
         keypair: KeyPair,
         directory: Path | None,
@@ -136,12 +185,12 @@ class ListStoreShell:
             self._kept[place] = known.payload
             key = service_key(place)
             make = partial(self.sign, key, known, PUBLISHED_TTL_S)
-            await self._dht.publish(key, make, _TIMEOUT_S)
+            await self._dht.publish(key, make, TIMEOUT_S)
 
     async def _check(self, service_id: str) -> None:
         key = service_key(service_id)
         try:
-            found = await self._dht.get_stored(key, _TIMEOUT_S)
+            found = await Dht.get(self._dht, key, TIMEOUT_S)  # without our own lists
         except P2PNetError as error:
             logger.info("the lookup of service %s failed: %s", service_id, error)
             found = []

@@ -213,7 +213,9 @@ class Remembered:
         data = read_whole(self._records_file, snapshot.FILE_BYTES_MAX)
         if data is None:
             return iter(())
-        return snapshot.parse(data, self._wall_ms, records_at_once=RESTORED_AT_ONCE)
+        return snapshot.parse(
+            data, self._wall_ms, self._dht.validate, records_at_once=RESTORED_AT_ONCE
+        )
 
     # While running
 

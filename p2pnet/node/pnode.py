@@ -35,7 +35,6 @@ from p2pnet.base import clock
 from p2pnet.base.datadir import DataDir
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.units import CPU, Device
-from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import P2PNetError
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
@@ -60,6 +59,7 @@ from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import what_to_lend
 from p2pnet.node.health import Health
+from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.local_record import LocalRecord, hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
 from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
@@ -159,11 +159,11 @@ class PNode:
         stack.callback(events.close)
 
         # What it knows of others, and they of it: on trio
-        dht = self.dht = Dht(
+        dht = self.dht = NodeDht(
             network,
             rng=rng,
             keypair=keypair,
-            lists=data.path / "services" if member else None,
+            directory=data.path / "services" if member else None,
             server=member,
             protocol=config.kad_protocol,
         )

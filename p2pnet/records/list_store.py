@@ -12,15 +12,26 @@ so that everybody sees it. Its proposals are here, too, until they lapse
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache
 
+from p2pnet.base.fair_table import FairTable
 from p2pnet.base.keys import parse_canonical, peer_id_of
-from p2pnet.dht.store import Shares
+from p2pnet.errors import RemoteError
 from p2pnet.records import proposals
 from p2pnet.records.keyspace import service_key
-from p2pnet.records.record import OpenRecord
-from p2pnet.records.service import PAYLOAD_BYTES_MAX, REVOKED, Newest, Service, id_in, missing
-from p2pnet.v1 import records_pb2
+from p2pnet.records.record import PAYLOAD_BYTES_MAX as RECORD_BYTES_MAX
+from p2pnet.records.record import SERVICE, OpenRecord
+from p2pnet.records.service import (
+    PAYLOAD_BYTES_MAX,
+    REVOKED,
+    Newest,
+    Service,
+    id_in,
+    missing,
+    parse_signed,
+)
+from p2pnet.v1 import common_pb2, records_pb2
 
 OURS_MAX = 256  # services that this node has asked for
 OTHERS_MAX = 1024  # that it has only stored for others
@@ -60,7 +71,7 @@ class Lists:
 
     def __init__(self) -> None:
         self._ours: dict[str, tuple[Service, ...]] = {}
-        self._others: Shares[str, tuple[Service, ...]] = Shares(OTHERS_MAX)
+        self._others: FairTable[str, tuple[Service, ...]] = FairTable(OTHERS_MAX)
         self._by_key: dict[bytes, str] = {}
         self.changed: dict[str, None] = {}  # services that are not on disk as they are here
 
@@ -120,10 +131,17 @@ class Lists:
             if isinstance(record.content, records_pb2.SignedService):
                 self.add(record.content, source)
 
+    def add_stale(self, signed: common_pb2.Signed, source: str) -> None:
+        """Adds the list in an unverified record of any age, if it contains a valid one."""
+        with suppress(RemoteError):
+            record = parse_canonical(records_pb2.Record, signed.payload, RECORD_BYTES_MAX)
+            if record.kind == SERVICE:
+                self.add(proposals.open_any(parse_signed(record.body)).signed, source)
+
     def add(self, signed: records_pb2.SignedService, source: str = "") -> bool:
         """Adds a list; returns whether it says anything new.
 
-        `source`: whom it is charged to, as in `Shares`; "": this node has asked for the service,
+        `source`: whom it is charged to, as in `FairTable`; "": this node has asked for the service,
         and never forgets it. Raises ForgedError, MalformedError as `open_service`.
         """
         said = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)

@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 import trio
-from dht.dht_samples import CLAIMANT, WALL_MS, allocation_record, keypair, manifest
+from dht_samples import CLAIMANT, WALL_MS, allocation_record, keypair, manifest
 from fault_proxy import PERFECT, Proxy, Quality
 
 from p2pnet.dht import routing_table
@@ -33,6 +33,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.libp2p import open_network
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of
+from p2pnet.records.validators import open_record
 
 pytestmark = pytest.mark.alone
 
@@ -124,7 +125,7 @@ class Rig:
         ):
             if server:
                 self.proxies[n].to(port)
-            dht = Dht(network, rng=Random(n), server=server, wall_ms=lambda: WALL_MS)
+            dht = Dht(network, open_record, rng=Random(n), server=server, wall_ms=lambda: WALL_MS)
             await nursery.start(dht.run)
             task_status.started(dht)
             await trio.sleep_forever()

@@ -47,7 +47,8 @@ from p2pnet.dht.wire import KAD_PROTOCOL, RECORD_PROTOCOL, Kind, Message
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.records import manifest
 from p2pnet.records import record as records
-from p2pnet.records.record import OpenRecord, open_record
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.validators import open_record
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -63,7 +64,7 @@ class Core:
     """A holder that is also a reader: the shipped core, to whom the only other peer lies."""
 
     def __init__(self) -> None:
-        self.core = Kademlia(keypair(100).peer_id, random.Random(0))
+        self.core = Kademlia(keypair(100).peer_id, random.Random(0), open_record)
         self.liar = keypair(101).peer_id
         self.now = 0.0
         self._last_id = 0
@@ -191,7 +192,13 @@ def judge_shell(count: int) -> Taken:
         fabric = MemoryFabric()
         addr, lairs = "/ip4/127.0.0.1/tcp/4000", "/ip4/127.0.0.1/tcp/4001"
         network = fabric.network(keypair(100), addr)
-        dht = Dht(network, rng=random.Random(0), now=trio.current_time, wall_ms=lambda: WALL_MS)
+        dht = Dht(
+            network,
+            open_record,
+            rng=random.Random(0),
+            now=trio.current_time,
+            wall_ms=lambda: WALL_MS,
+        )
         liar = fabric.network(keypair(101), lairs)
         lie = b""
 
@@ -349,7 +356,7 @@ def test_r17_mutant_without_one_check_fails_the_same_judge(
 
 def test_r17_mutant_without_rates_lets_a_flood_through(monkeypatch: pytest.MonkeyPatch) -> None:
     def flood() -> int:
-        core = Kademlia(keypair(100).peer_id, random.Random(0))
+        core = Kademlia(keypair(100).peer_id, random.Random(0), open_record)
         taken = 0
         cases = [good(random.Random(n)) for n in range(40)]
         for n in range(2600):

@@ -29,7 +29,8 @@ from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key, vnode_key
 from p2pnet.records.manifest import network_id_of
-from p2pnet.records.record import ALLOCATION, make_record, open_record
+from p2pnet.records.record import ALLOCATION, make_record
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio", limit_s=7200)
@@ -88,7 +89,7 @@ class Node:
             now=trio.current_time, config=config,
         )  # fmt: skip
         self.dht = Dht(
-            network, rng=random.Random(n), now=trio.current_time,
+            network, open_record, rng=random.Random(n), now=trio.current_time,
             wall_ms=wall_ms,
         )  # fmt: skip
         rendezvous = Rendezvous(

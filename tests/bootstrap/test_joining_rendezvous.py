@@ -17,6 +17,7 @@ from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import UnreachableError
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.statements import Capabilities
+from p2pnet.records.validators import open_record
 
 pytestmark = pytest.mark.runs_on("virtual trio")
 
@@ -46,7 +47,7 @@ class World:
     async def start(self) -> None:
         """Starts the peer that routes."""
         network, _ = self._network(0)
-        dht = Dht(network, rng=random.Random(0), now=trio.current_time)
+        dht = Dht(network, open_record, rng=random.Random(0), now=trio.current_time)
         await self.nursery.start(dht.run)
         self.stock_addr = f"{network.addrs()[0]}/p2p/{network.peer_id}"
 
@@ -54,7 +55,7 @@ class World:
         """A node that knows nobody yet."""
         network, keypair = self._network(n, client=client)
         rng = random.Random(n)
-        dht = Dht(network, rng=rng, server=not client, now=trio.current_time)
+        dht = Dht(network, open_record, rng=rng, server=not client, now=trio.current_time)
         gossip = Gossip(
             network,
             keypair,

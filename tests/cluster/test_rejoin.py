@@ -14,6 +14,7 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.dht import snapshot
 from p2pnet.gossip import snapshot as known
 from p2pnet.records.keyspace import key_of_cid, name_key
+from p2pnet.records.validators import open_record
 
 SAVED_S = 100.0  # files are written every half minute, or once all is quiet
 
@@ -62,7 +63,7 @@ def is_saved(node: Node, others: list[Node], keys: list[bytes]) -> bool:
     records, peers = node.data_dir / "records", node.data_dir / "peers"
     if not records.exists() or not peers.exists():
         return False
-    parts = snapshot.parse(records.read_bytes(), wall_ms)
+    parts = snapshot.parse(records.read_bytes(), wall_ms, open_record)
     held = [record.key for part in parts for record, _ in part.records]
     there = [peer.member_record.peer_id for peer in known.parse(peers.read_bytes())[0]]
     return all(key in held for key in [*keys, name_key("cut")]) and all(

@@ -18,6 +18,7 @@ from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.routing_table import Contact
 from p2pnet.dht.wire import Message
 from p2pnet.records.keyspace import peer_position, position
+from p2pnet.records.validators import open_record
 
 
 def addrs_of(peer_id: str) -> tuple[str, ...]:
@@ -60,7 +61,7 @@ class Swarm:
     def add(self, peer_id: str, *, server: bool = True) -> Kademlia:
         """A fresh core, also for one that was there before: a restart."""
         core = self.cores[peer_id] = Kademlia(
-            peer_id, random.Random(self.rng.random()), server=server
+            peer_id, random.Random(self.rng.random()), open_record, server=server
         )
         self._ticks.pop(peer_id, None)
         return core

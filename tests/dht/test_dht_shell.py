@@ -26,6 +26,7 @@ from p2pnet.errors import CancelledByUs, LocalError, MalformedError, Unreachable
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key, vnode_key
 from p2pnet.records.manifest import network_id_of
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio")
@@ -54,6 +55,7 @@ class World:
         network = self.fabric.network(keypair(n), *listen)
         dht = Dht(
             network,
+            open_record,
             rng=random.Random(n),
             server=server,
             now=trio.current_time,
@@ -249,6 +251,7 @@ async def test_everybody_frozen_is_unreachable_in_time() -> None:
 async def test_alone_it_keeps_its_own_records_and_needs_to_be_running() -> None:
     dht = Dht(
         MemoryFabric().network(keypair(0), addr(0)),
+        open_record,
         rng=random.Random(0),
         now=trio.current_time,
         wall_ms=lambda: WALL_MS,

@@ -18,7 +18,8 @@ from p2pnet.dht.store import PROVIDER_LIFE_S
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import record_key
-from p2pnet.records.record import OpenRecord, open_record, serialise_set
+from p2pnet.records.record import OpenRecord, serialise_set
+from p2pnet.records.validators import open_record
 
 TIMEOUT_S = 20.0
 
@@ -299,7 +300,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 def lone_core(*, server: bool = True) -> Kademlia:
     """A core that knows nobody."""
-    return Kademlia(keypair(0).peer_id, random.Random(0), server=server)
+    return Kademlia(keypair(0).peer_id, random.Random(0), open_record, server=server)
 
 
 def answer(core: Kademlia, asker: str, message: Message) -> ev.Effect:

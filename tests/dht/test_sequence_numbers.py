@@ -23,6 +23,7 @@ from p2pnet.records.record import (
     next_sequence,
 )
 from p2pnet.records.sequence_numbers import after_refusal
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("virtual trio")
@@ -73,7 +74,7 @@ class World:
         where = f"/ip4/127.0.0.1/tcp/{4000 + n}"
         network = self.fabric.network(NODES[n], where)
         dht = Dht(
-            network, rng=random.Random(n), keypair=NODES[n], now=trio.current_time,
+            network, open_record, rng=random.Random(n), keypair=NODES[n], now=trio.current_time,
             wall_ms=lambda: right_ms() + ahead_ms,
         )  # fmt: skip
         if held is not None:
@@ -117,12 +118,12 @@ async def test_others_take_its_records_within_seconds(minutes: int, pause_s: flo
             pass  # "it will be retried"
         await trio.sleep(10)
         for other in world.others:
-            (found,) = await other.get_stored(KEY)
+            (found,) = await other.get(KEY)
             assert abs(found.issued_at_ms - right_ms()) <= TTL_S * 1000
         with pytest.raises(UnreachableError):  # no exception was made for anything old
             await world.others[0].put(of_the_future)
         await trio.sleep(10 * TTL_S)  # and it goes on
-        assert await world.others[0].get_stored(KEY)
+        assert await world.others[0].get(KEY)
 
 
 @pytest.mark.parametrize("hours", [1, 24, 24 * 365], ids="ahead-{}-h".format)
@@ -134,7 +135,7 @@ async def test_a_lone_node_takes_its_own_record_at_once(hours: int) -> None:
         await trio.sleep(2 * TTL_S)
         now = await world.start(0, held=before.held())
         assert await now.publish(KEY, maker(right_ms)) == 1
-        assert len(await now.get_stored(KEY)) == 1
+        assert len(await now.get(KEY)) == 1
 
 
 def test_after_refusals_numbers_soon_pass_any_clock() -> None:

@@ -24,7 +24,8 @@ from p2pnet.errors import LocalError
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, vnode_key
 from p2pnet.records.manifest import network_id_of
-from p2pnet.records.record import REPLAY_MS, OpenRecord, open_record
+from p2pnet.records.record import REPLAY_MS, OpenRecord
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import kept_pb2 as pb
 
 OWN = peer_position(keypair(0).peer_id)
@@ -47,7 +48,7 @@ HELD = Held([(record, "house") for record in RECORDS], [MARK], [HINT])
 
 def read(data: bytes, wall_ms: int = WALL_MS, **limits: int) -> list[Held]:
     """All parts of a file."""
-    return list(parse(data, lambda: wall_ms, **limits))
+    return list(parse(data, lambda: wall_ms, open_record, **limits))
 
 
 def changed(change: Callable[[pb.KeptStore], object]) -> bytes:
@@ -101,7 +102,7 @@ def test_ages_never_shrink_however_often_a_node_restarts() -> None:
 def test_it_is_read_in_parts_and_time_passes_between_them() -> None:
     data = serialise(HELD, WALL_MS)
     times = iter([0, 0, 10, 20])
-    parts = list(parse(data, lambda: WALL_MS + 1000 * next(times), records_at_once=2))
+    parts = list(parse(data, lambda: WALL_MS + 1000 * next(times), open_record, records_at_once=2))
     assert [[r.age_s for r, _ in part.records] for part in parts] == [[0, 1], [12, 13], [24, 25]]
     assert [len(part.marks) for part in parts] == [1, 0, 0]
 
@@ -243,7 +244,7 @@ def test_a_store_is_after_a_restart_what_it_was(seed: int) -> None:
 
 
 def test_what_a_node_takes_back_it_passes_on_soon() -> None:
-    core = Kademlia(keypair(0).peer_id, random.Random(0))
+    core = Kademlia(keypair(0).peer_id, random.Random(0), open_record)
     core.restore(Held([(rec("v", age_s=20.0), "house")], [MARK], [HINT]), 100.0)
     core.check()
     assert [r.age_s for r in core.local.store.get(RECORDS[0].key, 100.0)] == []

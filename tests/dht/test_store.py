@@ -13,7 +13,8 @@ from p2pnet.dht.request_handler import SenderRates
 from p2pnet.dht.store import PROVIDER_LIFE_S, PROVIDERS_MAX, ProviderStore, RecordStore
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position, record_key
-from p2pnet.records.record import AUTHORS_MAX, OpenRecord, open_record
+from p2pnet.records.record import AUTHORS_MAX, OpenRecord
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 OWN = peer_position(keypair(0).peer_id)

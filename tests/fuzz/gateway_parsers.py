@@ -11,7 +11,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dht.dht_samples import OWNER, WALL_MS
+from dht_samples import OWNER, WALL_MS
 from fuzz.mutations import mutated, scrambled
 from fuzz.parsers import Parser, stateless, written
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

@@ -35,7 +35,8 @@ from p2pnet.net import multiaddr
 from p2pnet.net.identity import pem_of
 from p2pnet.net.network import MESSAGE_BYTES_MAX
 from p2pnet.net.varint import Unframer, encode_varint, frame
-from p2pnet.records.record import open_record, open_set
+from p2pnet.records.record import open_set
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, records_pb2
 
 PEAK_BYTES_MAX = 4 << 20  # beside the bytes themselves
@@ -85,7 +86,7 @@ def read_member_record(data: bytes) -> object:
 
 
 def read_set(data: bytes) -> object:
-    return open_set(data, VNODE_KEY, WALL_MS)
+    return open_set(data, VNODE_KEY, WALL_MS, open_record)
 
 
 def kad(**fields: object) -> bytes:

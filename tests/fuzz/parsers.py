@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from random import Random
 
-from dht.dht_samples import (
+from dht_samples import (
     CLAIMANT,
     OWNER,
     STRANGER,
@@ -75,7 +75,8 @@ from p2pnet.net.varint import Unframer, frame
 from p2pnet.orchestrator.training.journal import open_journal
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of, open_manifest
-from p2pnet.records.record import open_record, open_set, serialise_set
+from p2pnet.records.record import open_set, serialise_set
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import (
     common_pb2,
     gossip_pb2,
@@ -161,7 +162,7 @@ class DhtPeer:
         self.rng = rng
         self.now = 1000.0
         self.last_id = 0
-        self.core = Kademlia(keypair(0).peer_id, Random(rng.random()))
+        self.core = Kademlia(keypair(0).peer_id, Random(rng.random()), open_record)
         self.under_way: list[ev.SendRequest] = []
         self.operations = 0
         for peer in PEERS:
@@ -714,7 +715,7 @@ def disk_frame(kind: bytes, good: bytes, message: type[Message]) -> Callable[[Ra
 
 def read_snapshot(data: bytes) -> None:
     """All of its parts."""
-    for held in snapshot.parse(data, lambda: WALL_MS):
+    for held in snapshot.parse(data, lambda: WALL_MS, open_record):
         assert all(record.expires_in_s > 0 for record, _ in held.records)
 
 
@@ -780,7 +781,7 @@ PARSERS = (
     Parser("DHT reply", 5_000, kad_frame, lambda rng: DhtPeer(rng).answered, errors=()),
     Parser(
         "record set", 3_000, set_frame,
-        stateless(lambda data: open_set(data, VNODE_KEY, WALL_MS)),
+        stateless(lambda data: open_set(data, VNODE_KEY, WALL_MS, open_record)),
     ),
     Parser("record", 7_000, record_frame, stateless(read_record), (MalformedError, ForgedError)),
     Parser(

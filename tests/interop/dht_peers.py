@@ -15,6 +15,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.dht.dht_shell import Dht
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.network import PeerInfo
+from p2pnet.records.validators import open_record
 
 T = TypeVar("T")
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
@@ -59,7 +60,13 @@ async def peers(count: int, protocol: str) -> AsyncIterator[list[Peer]]:
             nursery = await stack.enter_async_context(trio.open_nursery())
             started: list[Peer] = []
             for n, (keypair, network) in enumerate(zip(keypairs, networks, strict=True)):
-                dht = Dht(network, rng=random.Random(n), protocol=protocol, wall_ms=lambda: WALL_MS)
+                dht = Dht(
+                    network,
+                    open_record,
+                    rng=random.Random(n),
+                    protocol=protocol,
+                    wall_ms=lambda: WALL_MS,
+                )
                 await nursery.start(dht.run)
                 started.append(Peer(keypair, network, dht))
             yield started

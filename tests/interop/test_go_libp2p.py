@@ -19,6 +19,7 @@ from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.streams import Conversation, propose
 from p2pnet.records.keyspace import record_key
+from p2pnet.records.validators import open_record
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -113,7 +114,7 @@ async def test_a_go_peer_that_took_us_for_a_client_learns_better(
         ):
             await network.connect(go.peer_id, (go.addr,), timeout_s=10)
             await asked.wait()  # it asks only once, and we serve nothing yet
-            await nursery.start(Dht(network, rng=random.Random(1), protocol=KAD).run)
+            await nursery.start(Dht(network, open_record, rng=random.Random(1), protocol=KAD).run)
             await until(taken_in)
             nursery.cancel_scope.cancel()
 

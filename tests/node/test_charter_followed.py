@@ -13,13 +13,13 @@ from community import DAY_MS, START_MS, begun, key_of
 from memory_wire import keypair_of
 from test_lists_for_good import Night
 
-from p2pnet.dht.dht_shell import Dht
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.charter import Changes
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, open_any
@@ -41,14 +41,13 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-def scope_of(dht: Dht, pin: Pin | None = None) -> Scope:
+def scope_of(dht: NodeDht, pin: Pin | None = None) -> Scope:
     """An open node's, or one that pins something."""
     return Scope(pin, dht, EventBus(), rng=random.Random(0))
 
 
-async def decide(night: Night, dht: Dht, changes: Changes, *names: str) -> None:
+async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> None:
     """The first proposes, the others sign, each through the DHT."""
-    assert dht.lists is not None
     for number, name in enumerate(names):
         if not name:  # somebody has proposed it elsewhere
             continue
@@ -86,7 +85,6 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
             nursery.start_soon(late.run)
             await trio.sleep(3 * list_store_shell.CHECK_S)
             assert late.serves(TWO, b"") == ""
-            assert new.lists is not None
             last = new.lists.known.newest(ID).service
             assert last is not None
             assert len(new.lists.known.history(last)) == 3, "all of them, from the others"
@@ -109,7 +107,6 @@ async def test_a_node_goes_on_when_what_it_had_proposed_is_decided(
         await decide(night, dhts[1], Changes(), "", "bob")
         await dhts[0].get(service_key(ID))
         await trio.sleep(1000)  # its record has to be renewed meanwhile
-        assert dhts[0].lists is not None
         seen = Governed(dhts[0].lists.known, ID)
         assert seen.standing[0].networks == (ONE, TWO)
         assert len(seen.proposals) == 1
@@ -126,7 +123,6 @@ async def test_a_proposal_waits_for_who_sleeps_until_it_lapses(tmp_path: Path) -
             await trio.sleep(2 * shell.REFRESH_S)
             nursery.cancel_scope.cancel()
     async with night.on(1) as (follower_alone,):  # who proposed it is away
-        assert follower_alone.lists is not None
         seen = Governed(follower_alone.lists.known, ID)
         signed = seen.sign(seen.proposals[0].signed, keypair_of("bob"), night.wall_ms())
         decided = await scope_of(follower_alone).publish(signed)
@@ -134,6 +130,5 @@ async def test_a_proposal_waits_for_who_sleeps_until_it_lapses(tmp_path: Path) -
         await decide(night, follower_alone, Changes(networks=("3" * 32,)), "ann")
     night.away_s += 30 * 86_400
     async with night.on(1) as (follower_alone,):
-        assert follower_alone.lists is not None
         await trio.sleep(10)
         assert Governed(follower_alone.lists.known, ID).proposals == ()

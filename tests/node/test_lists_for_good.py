@@ -15,15 +15,16 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
-from p2pnet.dht.dht_shell import Dht
 from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import credentials, service
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import OTHERS_MAX, REVOCATIONS_MAX, Lists
-from p2pnet.records.record import SERVICE, make_record, open_record
+from p2pnet.records.record import SERVICE, make_record
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import records_pb2
 
 virtual = pytest.mark.runs_on("virtual trio")
@@ -62,16 +63,16 @@ class Night:
         return START_MS + round((trio.current_time() + self.away_s) * 1000)
 
     @asynccontextmanager
-    async def on(self, *numbers: int) -> AsyncIterator[list[Dht]]:
+    async def on(self, *numbers: int) -> AsyncIterator[list[NodeDht]]:
         """These nodes run; afterwards they are off for three days."""
         fabric = MemoryFabric()
         dhts = []
         async with trio.open_nursery() as nursery:
             for n in numbers:
                 network = fabric.network(NODES[n], f"/ip4/127.0.0.1/tcp/{4000 + n}")
-                dht = Dht(
+                dht = NodeDht(
                     network, rng=random.Random(n), keypair=NODES[n],
-                    lists=self.directory / str(n), now=trio.current_time, wall_ms=self.wall_ms,
+                    directory=self.directory / str(n), now=trio.current_time, wall_ms=self.wall_ms,
                 )  # fmt: skip
                 if dhts:
                     first = (NODES[numbers[0]].peer_id, [f"/ip4/127.0.0.1/tcp/{4000 + numbers[0]}"])
@@ -84,7 +85,7 @@ class Night:
         self.away_s += 3 * DAY_S
 
 
-async def revoked(dht: Dht) -> frozenset[str]:
+async def revoked(dht: NodeDht) -> frozenset[str]:
     """What an orchestrator on this node believes."""
     return credentials.revoked(AUTHORITY.peer_id, await dht.get(KEY))
 
@@ -147,11 +148,13 @@ def test_a_list_in_a_record_that_expired_long_ago_is_found_again() -> None:
     held = snapshot.Held([(open_record(signed, KEY, START_MS), "house")])
     data = snapshot.serialise(held, START_MS)
     for days in (0.5, 1.05, 400):
-        (part,) = snapshot.parse(data, lambda days=days: START_MS + round(days * DAY_S * 1000))  # type: ignore[misc]
+        (part,) = snapshot.parse(
+            data, lambda days=days: START_MS + round(days * DAY_S * 1000), open_record
+        )  # type: ignore[misc]
         lists = Lists()
         lists.add_found([record for record, _ in part.records])
-        for found, source in part.lists:
-            lists.add(found, source)
+        for found, source in part.stale:
+            lists.add_stale(found, source)
         assert lists.owners(ID) == ids(A), days
 
 

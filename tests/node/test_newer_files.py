@@ -25,7 +25,7 @@ from p2pnet.log.entries import open_stored
 from p2pnet.log.replication.replica import LogReplica
 from p2pnet.net import identity
 from p2pnet.records import credentials
-from p2pnet.records.record import open_record
+from p2pnet.records.validators import open_record
 from p2pnet.storage.dataset_service import DatasetService
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 from p2pnet.vnode.hosting.claims import unseal_position
@@ -89,7 +89,7 @@ READERS: dict[str, Callable[[Path], object]] = {
     "entry": _stored_entry,
     "dataset": _dataset,
     "members": _sealed(members.KIND, members.parse),
-    "records": _sealed(snapshot.KIND, lambda data: snapshot.parse(data, lambda: 0)),
+    "records": _sealed(snapshot.KIND, lambda data: snapshot.parse(data, lambda: 0, open_record)),
     "state": _state,
     "hosting": _sealed(b"host", lambda data: unseal_position(NETWORK, data)),
 }
@@ -155,7 +155,7 @@ def test_messages_of_newer_peers_are_not_called_forged() -> None:
         open_record(record, b"k", 1)
     with pytest.raises(NewerError):
         open_record(signed(keys.RECORD, b""), b"k", 1)
-    holder = Holder(KEY.peer_id, server=True)
+    holder = Holder(KEY.peer_id, open_record, server=True)
     held = records_pb2.RecordSet(version=1, records=[records_pb2.HeldRecord(record=record)])
     assert holder.open(b"k", held.SerializeToString(), 1) == []
     assert (holder.records_refused, holder.records_newer) == (1, 1)

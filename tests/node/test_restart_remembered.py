@@ -27,6 +27,7 @@ from p2pnet.node.persistence import Ports, Remembered
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import ALLOCATION, make_record
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -67,7 +68,9 @@ class Life:
             network, OURS, grpc_targets=[], certificate_der=b"", capabilities=Capabilities(),
             incarnation=1, rng=random.Random(0), now=lambda: self.at_s,
         )  # fmt: skip
-        self.dht = Dht(network, rng=random.Random(0), now=lambda: self.at_s, wall_ms=self.wall_ms)
+        self.dht = Dht(
+            network, open_record, rng=random.Random(0), now=lambda: self.at_s, wall_ms=self.wall_ms
+        )
         self.remembered = Remembered(
             directory, OURS.peer_id, self.gossip, self.dht, rng=random.Random(0),
             now=lambda: self.at_s, wall_ms=self.wall_ms,

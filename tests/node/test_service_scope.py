@@ -18,7 +18,6 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import HEAD_BYTES, seal
-from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import ForgedError, LocalError, UsageError
 from p2pnet.features.governance import service_file
 from p2pnet.features.governance import service_policy as shell
@@ -26,6 +25,7 @@ from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import Scope
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import service as core
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.record import SERVICE, make_record
@@ -62,15 +62,15 @@ class World:
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.directory = directory
         self.nursery = nursery
-        self.dhts: list[Dht] = []
+        self.dhts: list[NodeDht] = []
 
     async def start(self) -> None:
         """They meet through the first."""
         fabric = MemoryFabric()
         for n, node in enumerate(NODES):
             network = fabric.network(node, f"/ip4/127.0.0.1/tcp/{4000 + n}")
-            dht = Dht(
-                network, rng=random.Random(n), keypair=node, lists=self.directory / f"n{n}",
+            dht = NodeDht(
+                network, rng=random.Random(n), keypair=node, directory=self.directory / f"n{n}",
                 now=trio.current_time, wall_ms=self.wall_ms,
             )  # fmt: skip
             if n:

@@ -39,11 +39,11 @@ from p2pnet.records.record import (
     make_record,
     merge,
     next_sequence,
-    open_record,
     open_set,
     parse_set,
     serialise_set,
 )
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 GRANT = manifest()
@@ -256,7 +256,7 @@ def test_the_manifest() -> None:
 
 @pytest.mark.parametrize("wrong", [{"ttl_s": 0}, {"ttl_s": 86401}, {"body": bytes(16385)}])
 def test_we_make_no_record_that_others_would_refuse(wrong: dict[str, object]) -> None:
-    fields: dict[str, object] = {"ttl_s": 60, "body": b"", "epoch": 1, "sequence": 1}
+    fields: dict[str, object] = {"ttl_s": 60, "body": b"", "term": 1, "sequence": 1}
     with pytest.raises(ValueError, match="record"):
         make_record(CLAIMANT, VNODE_KEY, ALLOCATION, issued_at_ms=0, **fields | wrong)  # type: ignore[arg-type]
 
@@ -322,7 +322,7 @@ def test_a_set_survives_and_what_is_bad_in_it_is_left_out() -> None:
     data = serialise_set([good, expired])
     forged = records_pb2.RecordSet.FromString(data)
     forged.records.add(record=by_another(), age_ms=0)
-    records, refused = open_set(forged.SerializeToString(), VNODE_KEY, WALL_MS)
+    records, refused = open_set(forged.SerializeToString(), VNODE_KEY, WALL_MS, open_record)
     assert refused == 2
     assert as_values(records) == as_values([good])
 
@@ -389,7 +389,7 @@ def test_any_bytes_as_body_manifest_record_or_set(data: bytes, author: keys.KeyP
         lambda: open_record(record(data), VNODE_KEY, WALL_MS),
         lambda: open_record(author.sign(keys.RECORD, data), VNODE_KEY, WALL_MS),
         lambda: open_manifest(author.sign(keys.MANIFEST, data)),
-        lambda: open_set(data, VNODE_KEY, WALL_MS),
+        lambda: open_set(data, VNODE_KEY, WALL_MS, open_record),
     ):
         try:
             attempt()

@@ -24,9 +24,9 @@ from p2pnet.records.record import (
     OpenRecord,
     make_record,
     merge,
-    open_record,
 )
 from p2pnet.records.service import Newest, Verdict, open_draft, open_service, service_id_of
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
 GOVERNORS = sorted((keypair(n) for n in range(101, 104)), key=lambda k: k.public_key)

@@ -33,7 +33,8 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.server import Method
-from p2pnet.records.record import OpenRecord, merge, open_record
+from p2pnet.records.record import OpenRecord, merge
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import Asks, common_pb2, gossip_pb2, log_pb2, orchestrator_pb2
 
 M = TypeVar("M", bound=Message)

@@ -35,7 +35,8 @@ from p2pnet.net.network import PeerInfo
 from p2pnet.net.varint import frame
 from p2pnet.records.keyspace import cid_of, network_key, vnode_key
 from p2pnet.records.manifest import network_id_of
-from p2pnet.records.record import ALLOCATION, make_record, open_record, serialise_set
+from p2pnet.records.record import ALLOCATION, make_record, serialise_set
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, session_pb2, vnode_pb2
 from p2pnet.vnode.hosting.claims import LogPosition, follow, unseal_position
 from p2pnet.vnode.layers.components import init_seed
@@ -200,7 +201,7 @@ def test_a_data_dir_of_then_is_opened_now() -> None:
     [member], dropped = known.parse(stored["file peers"])
     assert (member.member_record.peer_id, member.heard_at_ms, dropped) == (HOST.peer_id, WALL_MS, 0)
 
-    [held] = snapshot.parse(stored["file records"], lambda: WALL_MS)
+    [held] = snapshot.parse(stored["file records"], lambda: WALL_MS, open_record)
     assert [(record.author, source) for record, source in held.records] == [
         (CLAIMANT.peer_id, "10.0.0.0/24")
     ]

@@ -13,10 +13,10 @@ from typing import Any
 
 import trio
 
-from p2pnet.dht.dht_shell import Dht
 from p2pnet.errors import P2PNetError, RemoteError, UsageError
 from p2pnet.features.governance.service_file import Pin, to_json
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, id_of, open_any
 from p2pnet.records.record import OpenRecord
@@ -40,7 +40,7 @@ class Scope:
     def __init__(
         self,
         pin: Pin | None,
-        dht: Dht,
+        dht: NodeDht,
         events: EventBus,
         *,
         rng: random.Random,
@@ -53,7 +53,6 @@ class Scope:
         Raises:
             LocalError: the file cannot be read. It is not deleted.
         """
-        assert dht.lists is not None
         self._dht = dht
         self._lists = dht.lists
         self._events = events

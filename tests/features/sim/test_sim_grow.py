@@ -16,7 +16,7 @@ from p2pnet.features.sim.scenarios import SCENARIOS
 from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import common_prefix_bits, name_key, peer_position
-from p2pnet.records.record import open_record
+from p2pnet.records.validators import open_record
 
 
 def _joining(world: World, count: int, *, save_s: float | None = None) -> list[Peer]:

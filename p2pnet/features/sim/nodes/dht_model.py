@@ -15,7 +15,8 @@ from p2pnet.features.sim.environment.event_loop import running
 from p2pnet.features.sim.environment.machine import Machine
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.dht_node import DhtNode
-from p2pnet.records.record import OpenRecord, open_record
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2
 
 _SAY_AGAIN_S = 2.0

@@ -15,6 +15,7 @@ from p2pnet.features.sim.environment.machine import Machine
 from p2pnet.features.sim.nodes.core_driver import Driver
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import OpenRecord
+from p2pnet.records.validators import open_record
 
 DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
 RECORD_PROTOCOL = kad_wire.RECORD_PROTOCOL
@@ -119,10 +120,10 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         self._makers.clear()
         machine = self.machine
         rng = machine.world.rng_of("dht", machine.number, machine.boots)
-        self.core = Kademlia(machine.peer_id, rng, server=True)
+        self.core = Kademlia(machine.peer_id, rng, open_record, server=True)
         kept = self.machine.disk.get(_FILE)
         if kept is not None:
-            for part in snapshot.parse(kept, lambda: self.machine.wall_ms):
+            for part in snapshot.parse(kept, lambda: self.machine.wall_ms, open_record):
                 self.core.restore(part, self.machine.now)
         self.booted()
         self._save_later()

@@ -24,7 +24,7 @@ from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import name_key, peer_position, position
-from p2pnet.records.record import open_record
+from p2pnet.records.validators import open_record
 
 _NAME = "digits"
 _TIMEOUT_S = 20.0

@@ -30,7 +30,8 @@ from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, settle
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import name_key
-from p2pnet.records.record import OpenRecord, open_record
+from p2pnet.records.record import OpenRecord
+from p2pnet.records.validators import open_record
 
 _NODES_MIN = 4
 _NODES_USUAL = 6  # at least so many, unless fewer are asked for
