@@ -31,7 +31,7 @@ TOGETHER := $(BIN)/pytest -n 3 --dist loadfile --no-loadscope-reorder
 marked = $(sort $(shell grep -rlE --include='test_*.py' '$(1)' tests))
 
 # Tests that compute with torch or compare with it, other than those over processes.
-NUMERIC = $(filter-out tests/cluster/% tests/gateway/% tests/packaging/%, \
+NUMERIC = $(filter-out tests/cluster/% tests/features/hivemind/% tests/packaging/%, \
   $(call marked,torch|plain_|three_models|by_hand|talkative))
 
 .PHONY: demo test more other-cpus s3 pythons lint bar bench programs gpu dist docs clean setup

@@ -30,7 +30,7 @@ import trio.testing
 from scale import SCALE, Scale
 
 _FIGURE = "figure"
-_FORKING = ("tests/cluster/", "tests/gateway/processes/")
+_FORKING = ("tests/cluster/", "tests/features/hivemind/processes/")
 
 Test = Callable[[], Coroutine[Any, Any, None]]
 

@@ -195,7 +195,7 @@ def without(tmp_path: Path) -> tuple[list[str], dict[str, str]]:
         for entry in sorted(folder.iterdir()):
             if not entry.name.startswith("hivemind"):
                 (packages / entry.name).symlink_to(entry)
-    here = Path(__file__).parents[3]  # an editable install is no folder there
+    here = Path(__file__).parents[4]  # an editable install is no folder there
     path = os.pathsep.join([str(here), str(packages)])
     return [sys.executable, "-S"], {**os.environ, "HOME": str(tmp_path), "PYTHONPATH": path}
 
