@@ -1,15 +1,16 @@
-"""The manual's table of verbs says what each example prints."""
+"""The examples in the table of commands in docs/cli.md work."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from manual import table_of_verbs
-from verbs import made, shape
+from command_examples import run_all
 
 pytestmark = pytest.mark.more
 
 
-def test_each_example_prints_what_the_table_says(tmp_path: Path) -> None:
-    assert shape(made(tmp_path)) == shape(table_of_verbs())
+def test_each_example_succeeds_and_prints_its_result(tmp_path: Path) -> None:
+    for example, output in run_all(tmp_path):
+        assert output.strip(), example
+        assert example.shows in output, example
