@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import click
 
 from p2pnet import __version__
 from p2pnet.cli.log import TextLines, dated, plain, print_error
-from p2pnet.cli.options import CommandGroup, Debug
+from p2pnet.cli.options import CommandGroup, Debug, help_all_option, shows_all
 from p2pnet.cli.terminal import accept_any_locale
 from p2pnet.errors import P2PNetError
 from p2pnet.wiring import Slot
@@ -22,9 +23,41 @@ from p2pnet.wiring import Slot
 _SERVERS = ("join", "gateway", "api", "dashboard", "top", "demo", "sim")
 COMMANDS: Slot[click.Command] = Slot("command")
 
+#: The commands that --help lists. Each summary must fit on one line.
+_COMMON = {
+    "Run a swarm": "demo join members top",
+    "Train": "submit train status whereis export",
+    "Run inference": "infer import chat api",
+}
+#: The commands that --help-all lists.
+_ALL = {
+    "Run a swarm": "demo join members top dashboard doctor",
+    "Manage the local node": "pause resume drain leave config service-file purge",
+    "Train": "plan submit train status whereis evaluate export jobs attach stop revert cancel",
+    "Data and stored state": "data state",
+    "Run inference": "infer import chat api generate serve",
+    "Inspect": "networks explain events trace dht audit credits",
+    "Permissions and trust": "access ticket trust quarantine service",
+    "Governance": "charter propose proposals sign object fork",
+    "Other": "gateway sim",
+}
+
+
+class _Root(CommandGroup):
+    """The `p2pnet` command. It imports a subcommand only to list or run it."""
+
+    def sections(self, context: click.Context) -> Mapping[str, Sequence[str]]:
+        installed = set(COMMANDS)
+        return {
+            heading: listed
+            for heading, names in (_ALL if shows_all(context) else _COMMON).items()
+            if (listed := [name for name in names.split() if name in installed])
+        }
+
 
 @click.group(
-    cls=CommandGroup,
+    cls=_Root,
+    params=[help_all_option("commands")],
     commands=COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
@@ -32,10 +65,9 @@ COMMANDS: Slot[click.Command] = Slot("command")
 @click.option("--debug", is_flag=True, help="Log everything and show tracebacks.")
 @click.pass_context
 def cli(context: click.Context, debug: bool) -> None:
-    """Train and serve neural networks on a peer-to-peer swarm of volunteers' machines.
+    """Train and serve neural networks on a peer-to-peer swarm.
 
-    `p2pnet join` adds this machine to a swarm; `p2pnet demo` runs a whole swarm on
-    this machine.
+    Try `p2pnet demo`, or add this machine to a swarm with `p2pnet join`.
     """
     Debug.on = debug
     handler = logging.StreamHandler()
@@ -55,28 +87,22 @@ def main() -> None:
     accept_any_locale()
     try:
         sys.exit(cli.main(prog_name="p2pnet", standalone_mode=False))
-    except click.exceptions.Abort:
+    except (click.exceptions.Abort, KeyboardInterrupt):
         click.echo("p2pnet: interrupted", err=True)
         sys.exit(130)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)
-    except KeyboardInterrupt:
-        click.echo("p2pnet: interrupted", err=True)
-        sys.exit(130)
     except BrokenPipeError:
         sys.stderr.close()
-        sys.exit(1)
-    except P2PNetError as error:
-        if Debug.on:
-            raise
-        print_error(str(error))
         sys.exit(1)
     except Exception as error:
         if Debug.on:
             raise
         print_error(
-            f"internal error ({type(error).__name__}: {error}); "
+            str(error)
+            if isinstance(error, P2PNetError)
+            else f"internal error ({type(error).__name__}: {error}); "
             "run `p2pnet --debug …` for a traceback"
         )
         sys.exit(1)

@@ -301,7 +301,7 @@ def release_option(command: F) -> F:
 
 def traces_option(command: F, **more: Any) -> F:
     """--traces, whose value is for `begin_tracing`."""
-    return click.option(
+    return option(
         "--traces", metavar="URL", default="", **more,
         help="Send traces of steps and answers to this OpenTelemetry collector, such as "
         "http://127.0.0.1:4318. Default: $OTEL_EXPORTER_OTLP_ENDPOINT.",
@@ -317,7 +317,7 @@ def traced(command: F) -> F:
 
             begin_tracing(url)
 
-    return traces_option(command, expose_value=False, callback=begin)
+    return traces_option(command, advanced=True, expose_value=False, callback=begin)
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,8 +356,9 @@ def client_options(verb: Callable[..., Any]) -> Callable[..., Any]:
         return verb(common=CommonOptions(data_dir, bootstrap, as_json), **given)
 
     command = json_option(call)
-    command = click.option(
+    command = option(
         "--kad-protocol",
+        advanced=True,
         envvar="P2PNET_KAD_PROTOCOL",
         show_envvar=True,
         metavar="ID",

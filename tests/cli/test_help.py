@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import click
 import pytest
 from click.testing import CliRunner, Result
 
+from p2pnet import wiring
+from p2pnet.cli import cli
 from p2pnet.cli.options import CommandGroup, Integer, option
 
 
@@ -66,3 +70,31 @@ def test_usage_errors_with_aliases(line: str, message: str) -> None:
     result = invoke(line)
     assert result.exit_code == 2
     assert message in result.stderr
+
+
+def listed_commands(flag: str) -> tuple[list[str], list[str]]:
+    """The lines of the top-level help on a terminal of 80 columns, and the commands in them."""
+    result = CliRunner().invoke(cli, [flag], terminal_width=78)  # click leaves 2 columns free
+    assert result.exit_code == 0
+    return result.output.splitlines(), re.findall(r"^  ([a-z][\w-]*)  ", result.output, re.M)
+
+
+def test_help_fits_one_screen() -> None:
+    lines, commands = listed_commands("--help")
+    assert max(map(len, lines)) <= 80
+    assert {"join", "train"} < set(commands) < set(cli.commands)
+
+
+def test_help_all_lists_each_command_once() -> None:
+    assert sorted(listed_commands("--help-all")[1]) == sorted(cli.commands)
+
+
+def test_commands_of_missing_features_are_unlisted_and_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(wiring, "find_spec", lambda package: None)
+    lines, commands = listed_commands("--help-all")
+    assert "join" in commands
+    assert "chat" not in commands
+    assert "Governance:" not in lines
+    assert "p2pnet.features.language" in str(CliRunner().invoke(cli, ["chat"]).exception)

@@ -86,7 +86,7 @@ def test_a_number_that_no_message_holds_is_no_error_of_ours(line: str) -> None:
     assert "use fewer digits" in str(result.exception)
 
 
-@pytest.mark.parametrize("group", ["", "data", "ticket", "trust"])
+@pytest.mark.parametrize("group", ["data", "ticket", "state"])
 def test_the_list_of_verbs_has_whole_sentences(group: str) -> None:
     shown = CliRunner().invoke(cli, [*group.split(), "--help"], terminal_width=80).output
     assert "..." not in shown.partition("Commands:")[2]
