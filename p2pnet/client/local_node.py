@@ -96,7 +96,7 @@ def _node_of_our_own(
     import trio
 
     from p2pnet.dht.wire import KAD_PROTOCOL
-    from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
+    from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
     from p2pnet.node.pnode import run_node
 
     ready = threading.Event()
@@ -104,7 +104,7 @@ def _node_of_our_own(
     failed: list[BaseException] = []
     handle: list[tuple[trio.lowlevel.TrioToken, trio.Event]] = []
 
-    class Ready(Notices):
+    class Ready(NodeListener):
         def ready(self, info: NodeInfo) -> None:
             found.append(info)
             ready.set()

@@ -40,7 +40,7 @@ _KEPT = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Timed:
+class Measurement:
     """An empty message took `empty_s` to a peer and back; one of `size_bytes` took `sent_s`, and
     `echoed_s` if it came back, too."""
 
@@ -57,7 +57,7 @@ class Line:
         self._up_max, self._down_max = up_max, down_max
         self._up, self._down, self._near = (deque[float](maxlen=_KEPT) for _ in range(3))
 
-    def timed(self, found: Timed) -> None:
+    def timed(self, found: Measurement) -> None:
         """A measurement is done."""
         sending_s = max(1e-6, found.sent_s - found.empty_s)
         # The way back is often so much faster that it is lost in the noise.
@@ -78,7 +78,7 @@ class Line:
         )
 
 
-class LineService:
+class BandwidthProbe:
     """Echoes messages of peers that measure theirs, and times its own. On the gRPC thread."""
 
     def __init__(self, peers: NodePeers, bandwidth: Bandwidth | None) -> None:
@@ -94,7 +94,7 @@ class LineService:
             raise MalformedError(f"an echo is for at most {SIZES[-1]} bytes")
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 
-    async def measure(self, peer_id: str) -> Timed:
+    async def measure(self, peer_id: str) -> Measurement:
         """Raises RemoteError if the peer cannot be reached, or knows no echo."""
         await self._took_s(peer_id, 0, back=False)  # connects
         empty_s = min([await self._took_s(peer_id, 0, back=False) for _ in range(3)])
@@ -102,7 +102,7 @@ class LineService:
             sent_s = await self._took_s(peer_id, size, back=False)
             if sent_s >= LONG_S:
                 break
-        return Timed(empty_s, size, sent_s, await self._took_s(peer_id, size, back=True))
+        return Measurement(empty_s, size, sent_s, await self._took_s(peer_id, size, back=True))
 
     async def _took_s(self, peer_id: str, size: int, *, back: bool) -> float:
         if self._bandwidth is not None:
@@ -117,7 +117,7 @@ async def keep_measured(node: PNode) -> None:
     """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
     config, gossip, member_record, rng = node.config, node.gossip, node.member_record, node.rng
     line, me = Line(config.up_bytes_per_s, config.down_bytes_per_s), node.keypair.peer_id
-    choice, pause_s, again_at = Choice(rng), SOON_S, 0.0
+    choice, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
     while True:
         await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
         others = [it.peer_id for it in gossip.members() if it.state.live and it.peer_id != me]
@@ -141,7 +141,7 @@ async def keep_measured(node: PNode) -> None:
             member_record.change(said)
 
 
-class Choice:
+class ProbeTargets:
     """Which peer is to be measured with; pure."""
 
     def __init__(self, rng: random.Random) -> None:

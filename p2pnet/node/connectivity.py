@@ -14,9 +14,9 @@ from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.port_mapping import Router
 from p2pnet.net.nat.relay import Pace, Relay, Relayed
 from p2pnet.net.nat.tunnel import LIBP2P
-from p2pnet.node.dial_back import PORTS, DialBack, serve_dialling
-from p2pnet.node.port_forwarding import Doors
-from p2pnet.node.reachability import DIRECT, THROUGH, Reach
+from p2pnet.node.dial_back import PORTS, DialBack, serve_dial_back
+from p2pnet.node.port_forwarding import PortForwarder
+from p2pnet.node.reachability import DIRECT, THROUGH, Reachability
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 if TYPE_CHECKING:
@@ -35,15 +35,15 @@ class Connectivity:
         network, config = node.network, node.config
         self._node = node
         self._dial_back = DialBack(network, node.gossip, node.rng)
-        self.reach: Reach | None = None
-        serve_dialling(network)
+        self.reach: Reachability | None = None
+        serve_dial_back(network)
         host, _, port = node.grpc.rpartition(":")
         ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
         self._ports = ports
         self.meetings = Meetings(
             network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
         )
-        self.doors = Doors(nursery, self.meetings, node.gossip.member_record_of)
+        self.doors = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
         self._relaying = Pace(config.relayed_bytes_per_s)
         Relay(network, nursery, self._relaying, self._why_not_relay)
         if config.announce:  # its user says how others reach it
@@ -52,7 +52,7 @@ class Connectivity:
         if config.maps_ports:
             pcp = PcpClient(secret=node.keypair.seed)
             router = Router(lambda: reachable_addrs(network.listening), pcp)
-        reach = self.reach = Reach(
+        reach = self.reach = Reachability(
             network,
             node.gossip,
             Relayed(network, nursery, ports),

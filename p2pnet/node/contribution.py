@@ -25,7 +25,7 @@ BUSY = "it is busy with other programs"
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
+class MachineState:
     """What this machine does now.
 
     `busy`: the share of all CPUs that other programs use. `others`: whether hosts on other
@@ -43,22 +43,22 @@ class Machine:
 
 
 @dataclass(frozen=True, slots=True)
-class PauseAsked:
+class PauseRequested:
     """The owner needs the machine, for so long."""
 
     for_s: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeAsked:
+class ResumeRequested:
     """The owner lends the machine again, whatever else it does."""
 
 
 @dataclass(frozen=True, slots=True)
-class Looked:
+class MachineObserved:
     """What the machine does now; comes every few seconds."""
 
-    machine: Machine
+    machine: MachineState
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class Broken:
     why: str
 
 
-Event = PauseAsked | ResumeAsked | Looked | Broken | Tick
+Event = PauseRequested | ResumeRequested | MachineObserved | Broken | Tick
 
 
 # Effects
@@ -83,11 +83,11 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
-class Lend:
+class Resume:
     """Lend again."""
 
 
-class Lending:
+class Contribution:
     """Whether this machine lends.
 
     Args:
@@ -106,17 +106,17 @@ class Lending:
         self._busy = False
         self._differs_since: float | None = None  # from `_busy`
 
-    def handle(self, event: Event, now: float) -> list[Pause | Lend]:
+    def handle(self, event: Event, now: float) -> list[Pause | Resume]:
         """See `Core`."""
         match event:
-            case PauseAsked():
+            case PauseRequested():
                 self._paused_until, self._waived = now + event.for_s, ()
-            case ResumeAsked():
+            case ResumeRequested():
                 self._paused_until, self._waived = None, self._reasons
                 self._broken = ""
             case Broken():
                 self._broken = event.why
-            case Looked():
+            case MachineObserved():
                 self._reasons = self._reasons_to_pause(event.machine, now)
                 self._waived = tuple(why for why in self._waived if why in self._reasons)
         if self._paused_until is not None and now >= self._paused_until:
@@ -126,7 +126,7 @@ class Lending:
         before, self.why = self.why, BY_OWNER if by_owner else next(iter(left), "")
         if self.why == before:
             return []
-        return [Pause(self.why, at_once=by_owner or bool(self._broken))] if self.why else [Lend()]
+        return [Pause(self.why, at_once=by_owner or bool(self._broken))] if self.why else [Resume()]
 
     def deadline(self) -> float | None:
         """See `Core`."""
@@ -138,7 +138,7 @@ class Lending:
         assert all(why in self._reasons for why in self._waived)
         assert self._paused_until is None or self.why == BY_OWNER
 
-    def _reasons_to_pause(self, machine: Machine, now: float) -> tuple[str, ...]:
+    def _reasons_to_pause(self, machine: MachineState, now: float) -> tuple[str, ...]:
         reasons = []
         if self._hours is not None and not self._hours.has(machine.minute):
             reasons.append(f"it lends only at {self._hours}")

@@ -1,4 +1,4 @@
-"""Carries out what `Lending` decides: moves everything away from this node, or hosts again."""
+"""Carries out what `Contribution` decides: moves everything away from this node, or hosts again."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.node.contribution import (
     Broken,
+    Contribution,
     Event,
-    Lend,
-    Lending,
-    Looked,
+    MachineObserved,
     Pause,
-    PauseAsked,
-    ResumeAsked,
+    PauseRequested,
+    Resume,
+    ResumeRequested,
 )
-from p2pnet.node.draining import Drained
-from p2pnet.node.system_load import MachineWatch
+from p2pnet.node.draining import DrainResult
+from p2pnet.node.system_load import MachineMonitor
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode
@@ -29,39 +29,39 @@ LOOK_EVERY_S = 5.0
 PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
 
 
-class LendingShell:
+class ContributionShell:
     """Pauses and resumes a node. Runs on the gRPC thread."""
 
     def __init__(self, node: PNode) -> None:
         self._node = node
-        self._core = Lending(node.config.hours, dedicated=node.config.dedicated)
-        self._driver: Driver[Event, Pause | Lend, None] = Driver(self._core, self._carry_out)
+        self._core = Contribution(node.config.hours, dedicated=node.config.dedicated)
+        self._driver: Driver[Event, Pause | Resume, None] = Driver(self._core, self._carry_out)
         self._tasks = TaskSet("pausing")
-        self._drained = Drained(0, 0, (), ())  # by the last pause
+        self._drained = DrainResult(0, 0, (), ())  # by the last pause
         self._under_way: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Begins to look at the machine, unless only its owner pauses it."""
         config = self._node.config
         if not (config.client or (config.dedicated and config.hours is None)):
-            self._tasks.spawn(self._watch(MachineWatch(self._node.peers.members)))
+            self._tasks.spawn(self._watch(MachineMonitor(self._node.peers.members)))
 
     async def close(self) -> None:
         """Stops looking."""
         self._driver.close()
         await self._tasks.close()
 
-    async def pause(self, for_s: float) -> Drained:
+    async def pause(self, for_s: float) -> DrainResult:
         """Frees the machine for its owner, and returns once everything has moved away."""
-        self._drained = Drained(0, 0, (), ())
-        self._driver.feed(PauseAsked(for_s))
+        self._drained = DrainResult(0, 0, (), ())
+        self._driver.feed(PauseRequested(for_s))
         await self._done()
         return self._drained
 
     async def resume(self) -> None:
         """Hosts again, also after `drain`."""
         if self._core.why:
-            self._driver.feed(ResumeAsked())
+            self._driver.feed(ResumeRequested())
         else:
             self._start(self._host_again())
         await self._done()
@@ -74,12 +74,12 @@ class LendingShell:
         if self._under_way is not None:
             await asyncio.wait([self._under_way])
 
-    async def _watch(self, look: MachineWatch) -> None:
+    async def _watch(self, look: MachineMonitor) -> None:
         while True:
-            self._driver.feed(Looked(await asyncio.to_thread(look)))
+            self._driver.feed(MachineObserved(await asyncio.to_thread(look)))
             await asyncio.sleep(LOOK_EVERY_S)
 
-    def _carry_out(self, effect: Pause | Lend) -> None:
+    def _carry_out(self, effect: Pause | Resume) -> None:
         if isinstance(effect, Pause):
             self._announce(False, True)
             self._node.events.emit("paused", reason=effect.why)

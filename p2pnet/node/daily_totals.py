@@ -53,7 +53,7 @@ class Tally:
         return json.dumps({"day": self._day, "done": self.done}).encode()
 
 
-class Today:
+class DailyTotals:
     """Keeps the tally of a running node. Runs on trio.
 
     Args:

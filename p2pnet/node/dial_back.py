@@ -24,7 +24,7 @@ PORTS_MAX = 4
 PORTS = range(1024, 65536)  # that members dial
 
 
-def serve_dialling(network: Network) -> None:
+def serve_dial_back(network: Network) -> None:
     """Tells peers whether they can be dialled, at the address that they come from."""
 
     async def dial(peer_id: str, message: bytes) -> bytes:

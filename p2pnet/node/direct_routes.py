@@ -23,7 +23,7 @@ LOCAL, RELAYED = "local", "relayed"
 AT_ONCE = 4  # peers that we look for
 
 
-class NodeWays:
+class DirectRoutes:
     """Implements `net.dialer.Ways`.
 
     Args:

@@ -21,7 +21,7 @@ from p2pnet.net.interfaces import reachable_addrs
 from p2pnet.net.mdns import Lan
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
-from p2pnet.node.persistence import Remembered
+from p2pnet.node.persistence import SavedState
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode
@@ -33,7 +33,7 @@ PROBES_MAX = 4
 logger = logging.getLogger(__name__)
 
 
-class SwarmFinder:
+class Discovery:
     """Starts `Joining` with all that a node knows. Runs on trio."""
 
     def __init__(self, node: PNode) -> None:
@@ -53,7 +53,7 @@ class SwarmFinder:
             client=config.client,
             joined_near=joined.send_nowait,
         )
-        self.remembered = Remembered(node.data.path, node.network.peer_id, gossip, dht, rng=rng)
+        self.remembered = SavedState(node.data.path, node.network.peer_id, gossip, dht, rng=rng)
         self._known: Sequence[Known] = ()
         self._lan: Lan | None = None
 

@@ -23,7 +23,7 @@ LET_GO_S = 6.0  # shorter than an orchestrator waits for a step that stands stil
 
 
 @dataclass(frozen=True, slots=True)
-class Drained:
+class DrainResult:
     """The result: numbers of VNodes, and names of networks, that were moved or stay.
 
     `alone`: there was nobody to move them to.
@@ -72,7 +72,7 @@ class Draining:
         self._stop_hosting = stop_hosting
         self._one_at_a_time = asyncio.Lock()
 
-    async def drain(self) -> Drained:
+    async def drain(self) -> DrainResult:
         """Asks all orchestrators to move our VNodes, then hands over our own networks.
 
         In this order, so that our own networks can still move their VNodes gracefully. What
@@ -89,7 +89,7 @@ class Draining:
                 await self._emptied()
             names = self._orchestrator.names()
             left_behind = await self._orchestrator.resign()
-            return Drained(
+            return DrainResult(
                 moved=moved,
                 left=self._host.usage.vnodes,
                 handed_over=tuple(name for name in names if name not in left_behind),
@@ -97,7 +97,7 @@ class Draining:
                 alone=alone,
             )
 
-    async def pause(self, patience_s: float) -> Drained:
+    async def pause(self, patience_s: float) -> DrainResult:
         """Like `drain`, but VNodes compute only for `patience_s` more, and none stays.
 
         Those that have not moved within LET_GO_S are dropped. Their orchestrators place them from

@@ -126,7 +126,7 @@ _dump = json.JSONEncoder(default=str).encode
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class StoredEvent:
     """An event as one line of JSON. `network` and `network_id` may be ""."""
 
     at: Timestamp
@@ -155,10 +155,10 @@ class EventBus:
         self.causality = causality or Causality()
         self.causality.on_apart = self._note_apart
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._followers: list[asyncio.Queue[Kept]] = []
+        self._followers: list[asyncio.Queue[StoredEvent]] = []
         self._lock = threading.Lock()
-        self._kept: deque[Kept] = deque(maxlen=KEPT_MAX)
-        self._frequent: deque[Kept] = deque(maxlen=FREQUENT_KEPT_MAX)
+        self._kept: deque[StoredEvent] = deque(maxlen=KEPT_MAX)
+        self._frequent: deque[StoredEvent] = deque(maxlen=FREQUENT_KEPT_MAX)
         self._counts: Counter[str] = Counter()
         self._decided: dict[str, str] = {}  # by network id
         self._file: EventFile | None = None
@@ -203,7 +203,7 @@ class EventBus:
         with self._lock:
             return self._stamped(event, {}).line
 
-    def kept(self, since: str = "", network: str = "") -> list[Kept]:
+    def kept(self, since: str = "", network: str = "") -> list[StoredEvent]:
         """The kept events in order; optionally after a timestamp, or of a network (name or id).
 
         Raises:
@@ -231,7 +231,7 @@ class EventBus:
             for kept in before:
                 yield kept.line
             return
-        queue: asyncio.Queue[Kept] = asyncio.Queue(maxsize=_WAITING_MAX)
+        queue: asyncio.Queue[StoredEvent] = asyncio.Queue(maxsize=_WAITING_MAX)
         self._followers.append(queue)
         try:
             with self._lock:  # later events arrive through the queue
@@ -247,22 +247,24 @@ class EventBus:
         finally:
             self._followers.remove(queue)
 
-    def _count(self, event: str, kept: Kept) -> None:
+    def _count(self, event: str, kept: StoredEvent) -> None:
         self._counts[event] += 1
         if event == "decided":
             keep_latest(self._decided, kept.network_id, kept.line, NETWORKS_MAX)
         elif event in ("over", "closed"):
             self._decided.pop(kept.network_id, None)
 
-    def _stamped(self, event: str, fields: dict[str, Any]) -> Kept:
+    def _stamped(self, event: str, fields: dict[str, Any]) -> StoredEvent:
         at, wall_ms = self.causality.stamp()
         stamped = {"event": event, "at": str(at), "wall_ms": wall_ms, **fields}
         line = _dump(stamped)
         if len(line) > EVENT_BYTES_MAX:
             line = _dump(_shortened(stamped))
-        return Kept(at, line, str(fields.get("network", "")), str(fields.get("network_id", "")))
+        return StoredEvent(
+            at, line, str(fields.get("network", "")), str(fields.get("network_id", ""))
+        )
 
-    def _deliver(self, kept: Kept) -> None:
+    def _deliver(self, kept: StoredEvent) -> None:
         for waiting in self._followers:
             if not waiting.full():
                 waiting.put_nowait(kept)
@@ -277,7 +279,7 @@ class EventBus:
         self.emit("clock_apart", peer=peer_id, ahead_s=round(ahead_s, 3))
 
 
-def _parsed(lines: Sequence[str]) -> list[Kept]:
+def _parsed(lines: Sequence[str]) -> list[StoredEvent]:
     """The events among the lines; a crash or a full disk may have left broken ones."""
     found = []
     for line in lines[-KEPT_MAX:]:
@@ -287,7 +289,7 @@ def _parsed(lines: Sequence[str]) -> list[Kept]:
         except (ValueError, KeyError, TypeError, RecursionError, MalformedError):
             continue
         network, network_id = event.get("network", ""), event.get("network_id", "")
-        found.append(Kept(at, line, str(network), str(network_id)))
+        found.append(StoredEvent(at, line, str(network), str(network_id)))
     return found
 
 
@@ -327,7 +329,7 @@ class _Room:
         self._left -= size
 
 
-class Tracing:
+class TraceCollector:
     """Serves `PNode/Events`, and collects traces. Runs on the gRPC thread."""
 
     def __init__(self, swarm: Peers, events: EventBus) -> None:

@@ -34,7 +34,7 @@ _NVIDIA_PROC = Path("/proc/driver/nvidia/gpus")
 log = logging.getLogger(__name__)
 
 
-async def what_to_lend(config: NodeConfig) -> tuple[Capabilities, Device]:
+async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     """What a node with this configuration lends, and the device that it computes on.
 
     Raises:
@@ -52,7 +52,7 @@ async def what_to_lend(config: NodeConfig) -> tuple[Capabilities, Device]:
             "choose fewer with --threads"
         )
     device = await choose_device(config.device, found.devices)
-    lent_bytes, why = lendable(device, found.memory_bytes)
+    lent_bytes, why = usable_memory(device, found.memory_bytes)
     if config.memory_bytes is not None and lent_bytes < config.memory_bytes:
         log.warning("lending only %s of memory: %s", format_size(lent_bytes), why)
     return replace(
@@ -87,7 +87,7 @@ def local_capabilities(
     )
 
 
-def lendable(device: Device, memory_bytes: int) -> tuple[int, str]:
+def usable_memory(device: Device, memory_bytes: int) -> tuple[int, str]:
     """How much of this memory can be lent, and why not all; on a CPU the machine's total counts."""
     if device.name != CPU:
         return device.lends(memory_bytes), f"no more is free on {device.title}"

@@ -11,7 +11,7 @@ from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.multiaddr import in_url, parse
 from p2pnet.node.hardware import measure_matmul_gflops
-from p2pnet.node.reachability import Reach
+from p2pnet.node.reachability import Reachability
 
 
 class LocalRecord:
@@ -21,7 +21,7 @@ class LocalRecord:
         self.capabilities = capabilities
         self._network = network
         self._gossip = gossip
-        self._reach: Reach | None = None
+        self._reach: Reachability | None = None
         self._grpc = ""
 
     @property
@@ -46,7 +46,7 @@ class LocalRecord:
         self._gossip.update_grpc_targets((*relayed, *own))
         self.change(self.capabilities)
 
-    def reach_changed(self, reach: Reach) -> None:
+    def reach_changed(self, reach: Reachability) -> None:
         """Others reach this node in another way."""
         self._reach = reach
         self._network.announce_relays(reach.addrs())

@@ -111,7 +111,7 @@ class NodeInfo:
     """The one service that it serves, see `Scope.describe`; None: any network."""
 
 
-class Notices:
+class NodeListener:
     """What a running node says to whoever started it. Override what is of interest."""
 
     def ready(self, info: NodeInfo) -> None:

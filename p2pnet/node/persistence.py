@@ -132,7 +132,7 @@ class _Pace:
         return changes == self._written
 
 
-class Remembered:
+class SavedState:
     """One node's stored members and records, in a directory that only it writes to."""
 
     def __init__(

@@ -37,7 +37,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.units import CPU, Device
 from p2pnet.errors import P2PNetError
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import Scope
+from p2pnet.features.governance.service_policy import ServicePolicy
 from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.statements import Capabilities
 from p2pnet.net import identity
@@ -50,19 +50,19 @@ from p2pnet.net.rpc.server import RpcServer
 from p2pnet.node.bandwidth_probe import keep_measured
 from p2pnet.node.closed_swarm import ClosedSwarm
 from p2pnet.node.connectivity import Connectivity
-from p2pnet.node.contribution_shell import LendingShell
+from p2pnet.node.contribution_shell import ContributionShell
 from p2pnet.node.control import Control
-from p2pnet.node.daily_totals import Today
-from p2pnet.node.direct_routes import NodeWays
-from p2pnet.node.discovery import SwarmFinder
+from p2pnet.node.daily_totals import DailyTotals
+from p2pnet.node.direct_routes import DirectRoutes
+from p2pnet.node.discovery import Discovery
 from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
-from p2pnet.node.hardware import what_to_lend
+from p2pnet.node.hardware import detect_resources
 from p2pnet.node.health import Health
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.local_record import LocalRecord, hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
-from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
+from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.peers import NodePeers
 from p2pnet.node.persistence import Ports
 from p2pnet.node.roles import Roles
@@ -81,7 +81,7 @@ GRACE_S = 0.5
 START_TIMEOUT_S = 20.0
 
 
-async def run_node(config: NodeConfig, notices: Notices, stop: trio.Event) -> None:
+async def run_node(config: NodeConfig, notices: NodeListener, stop: trio.Event) -> None:
     """Runs a node until `stop` is set, or its user makes it leave; then drains and leaves.
 
     Raises:
@@ -96,7 +96,7 @@ async def run_node(config: NodeConfig, notices: Notices, stop: trio.Event) -> No
         keypair = identity.load_or_create(data.path / "identity")
         closed = ClosedSwarm(keypair.peer_id, config.members, config.authorities)
         closed.check_own(config.credentials)
-        lent = await what_to_lend(config)
+        lent = await detect_resources(config)
         ports = Ports(data.path / "ports")
         network = await stack.enter_async_context(
             open_network(
@@ -126,7 +126,7 @@ class PNode:
     def __init__(
         self,
         config: NodeConfig,
-        notices: Notices,
+        notices: NodeListener,
         stop: trio.Event,
         data: DataDir,
         keypair: KeyPair,
@@ -178,9 +178,11 @@ class PNode:
             client=config.client,
         )
         self.member_record = LocalRecord(network, gossip, capabilities)
-        self.scope = Scope(config.service, dht, events, rng=rng)
+        self.scope = ServicePolicy(config.service, dht, events, rng=rng)
         self.revoked = {
-            it: Scope(Pin(revocations_id(it)), dht, events, rng=rng, every_s=REVOKED_EVERY_S)
+            it: ServicePolicy(
+                Pin(revocations_id(it)), dht, events, rng=rng, every_s=REVOKED_EVERY_S
+            )
             for it in config.authorities
         }
         closed.revoked = lambda authority: self.revoked[authority].owners
@@ -205,7 +207,7 @@ class PNode:
         stack.push_async_callback(self._end_on_grpc_thread, self._close)
 
         # How it finds its swarm, and who is told of members
-        self.finder = SwarmFinder(self)
+        self.finder = Discovery(self)
         self.watcher = MemberWatcher(self)
 
         # When it lends, and what that has done today
@@ -216,11 +218,11 @@ class PNode:
             self.roles.orchestrators,
             partial(self._trio.run_sync_soon, self.member_record.hosting_changed, False),
         )
-        self.lending = LendingShell(self)
+        self.lending = ContributionShell(self)
         stack.push_async_callback(self._end_on_grpc_thread, self.lending.close)
         self.health = Health(self.lending.broken)
         stack.push_async_callback(self._end_on_grpc_thread, self.health.close)
-        self.today = Today(
+        self.today = DailyTotals(
             data.path / "today",
             self._done,
             lambda: self.member_record.lends,
@@ -318,7 +320,7 @@ class PNode:
         """Starts what a client does not do."""
         self.connectivity = Connectivity(self, nursery)
         meetings, sockets = self.connectivity.meetings, self.socket.parent
-        self.dialer.use_ways(NodeWays(meetings, self.bridge, self.events, sockets))
+        self.dialer.use_ways(DirectRoutes(meetings, self.bridge, self.events, sockets))
         if self.device.name == CPU:  # a GPU is already measured
             nursery.start_soon(self.member_record.measure, self.data.path)
         nursery.start_soon(keep_measured, self)

@@ -25,14 +25,14 @@ from p2pnet.node.direct_routes import near_targets
 
 logger = logging.getLogger(__name__)
 
-DOORS_MAX = 64
+FORWARDS_MAX = 64
 # Together less than a caller waits for a target.
 DIAL_S, MEET_S = 0.5, 1.5
 AGAIN_S = 60.0  # until it tries again to meet a peer that it did not
 LOOPBACK = "127.0.0.1"
 
 
-class Doors:
+class PortForwarder:
     """Opens such ports when they are needed.
 
     Args:
@@ -64,7 +64,7 @@ class Doors:
             self._open[peer_id] = target, scope
             self._nursery.start_soon(self._serve, peer_id, listeners, scope)
         self._open.move_to_end(peer_id)
-        while len(self._open) > DOORS_MAX:
+        while len(self._open) > FORWARDS_MAX:
             _, (_, oldest) = self._open.popitem(last=False)
             oldest.cancel()
         return self._open[peer_id][0]
@@ -99,7 +99,7 @@ class Doors:
                     return (await self._meetings.meet(peer_id, GRPC))[0]
                 except RemoteError as error:
                     logger.info("%s", error)
-            keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, DOORS_MAX)
+            keep_latest(self._meet_at, peer_id, trio.current_time() + AGAIN_S, FORWARDS_MAX)
         if (stream := await _first(peer_id, member_record.grpc_targets[:relays])) is None:
             raise UnreachableError("its relays do not answer")
         return stream

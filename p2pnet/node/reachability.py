@@ -37,7 +37,7 @@ CLOSED_S, CLOSED_MAX = 600.0, 1024
 DIRECT, THROUGH, UNKNOWN = "direct", "relayed", ""
 
 
-class Reach:
+class Reachability:
     """How this node is reached. Runs on trio.
 
     Args:

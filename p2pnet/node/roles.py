@@ -10,8 +10,8 @@ from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.log.jobs import OpenJob
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.server import Method
-from p2pnet.node.bandwidth_probe import LineService
-from p2pnet.node.event_bus import Tracing
+from p2pnet.node.bandwidth_probe import BandwidthProbe
+from p2pnet.node.event_bus import TraceCollector
 from p2pnet.orchestrator.leader_takeover import known_networks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
 from p2pnet.storage.blob_service import BlobService
@@ -63,8 +63,8 @@ class Roles:
             lends=not config.client and config.memory_bytes != 0,
             serves=scope.serves,
         )
-        self.tracing = Tracing(peers, events)
-        self.line = LineService(peers, node.bandwidth)
+        self.tracing = TraceCollector(peers, events)
+        self.line = BandwidthProbe(peers, node.bandwidth)
 
     def services(self) -> Iterator[tuple[str, Mapping[str, Method]]]:
         """The methods that peers may call, by service."""

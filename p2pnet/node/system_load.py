@@ -15,7 +15,7 @@ from p2pnet.base import system
 from p2pnet.hops.peers import MemberView
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
-from p2pnet.node.contribution import Machine
+from p2pnet.node.contribution import MachineState
 
 _SUPPLIES = Path("/sys/class/power_supply")
 _ASK_S = 2
@@ -26,7 +26,7 @@ NICENESS_MAX = 19  # the lowest priority
 NICENESS = 10
 
 
-def let_others_go_first() -> None:
+def lower_priority() -> None:
     """Gives this process a low priority for the CPU, and the lowest for the disk.
 
     Call it before starting any thread: on Linux each has its own.
@@ -36,7 +36,7 @@ def let_others_go_first() -> None:
     system.let_disk_go_first()
 
 
-class MachineWatch:
+class MachineMonitor:
     """Each call says what the machine has done since the last one.
 
     Programs of a low priority, such as this one, do not count as busy. `members`: of the swarm.
@@ -47,13 +47,13 @@ class MachineWatch:
         self._line = _Line()
         self._before = _cpu_s()
 
-    def __call__(self) -> Machine:
+    def __call__(self) -> MachineState:
         """See the class."""
         before, now = self._before, _cpu_s()
         self._before = now
         others, passed = (late - early for early, late in zip(before, now, strict=True))
         at = time.localtime()
-        return Machine(
+        return MachineState(
             on_battery=_is_on_battery(),
             busy=min(1.0, max(0.0, others) / passed) if passed > 0 else 0.0,
             minute=60 * at.tm_hour + at.tm_min,

@@ -50,7 +50,7 @@ def test_what_linux_tells_is_not_asked_for_elsewhere() -> None:
     interfaces.machine_ips()
     system.let_disk_go_first()
     system.lower_thread(19)
-    assert system_load.MachineWatch(list)().metered is False
+    assert system_load.MachineMonitor(list)().metered is False
 
 
 @pytest.mark.usefixtures("mac")
@@ -60,7 +60,7 @@ def test_a_node_does_not_take_its_own_work_for_its_owners(monkeypatch: pytest.Mo
     monkeypatch.setattr(os, "times", lambda: SimpleNamespace(user=next(own)))
     total = iter([(100.0, 100.0), (115.0, 105.0), (130.0, 110.0)])
     monkeypatch.setattr(psutil, "cpu_times", lambda: MacTimes(*next(total)))
-    watch = system_load.MachineWatch(list)
+    watch = system_load.MachineMonitor(list)
     assert (watch().busy, watch().busy) == (0.0, 0.5)
 
 

@@ -69,7 +69,7 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     monkeypatch.setattr(join_module, "_run", run)
     # These would change the process that runs the tests.
     monkeypatch.setattr(join_module, "begin_log", lambda *_: None)
-    monkeypatch.setattr(system_load, "let_others_go_first", lambda: None)
+    monkeypatch.setattr(system_load, "lower_priority", lambda: None)
     monkeypatch.setattr(executor, "share_heap", lambda: None)
 
     def join(*flags: str) -> tuple[NodeConfig, str]:

@@ -11,7 +11,7 @@ import pytest
 from p2pnet.base.units import Device
 from p2pnet.node import hardware
 from p2pnet.node.cgroups import Limits, own_limits
-from p2pnet.node.hardware import lendable, local_capabilities
+from p2pnet.node.hardware import local_capabilities, usable_memory
 
 GIB = 1 << 30
 V2 = "30 23 0:26 {root} /sys/fs/cgroup rw,relatime - cgroup2 cgroup2 rw,nsdelegate\n"
@@ -98,9 +98,9 @@ def test_without_limits_there_are_none(tmp_path: Path) -> None:
 
 def test_a_node_lends_what_its_container_has(monkeypatch: pytest.MonkeyPatch) -> None:
     total = psutil.virtual_memory().total
-    assert lendable(Device(), 1 << 50) == (total, "this machine has no more")
+    assert usable_memory(Device(), 1 << 50) == (total, "this machine has no more")
     monkeypatch.setattr(hardware, "own_limits", lambda: Limits(0.5, 64 << 20, 32 << 20))
     assert (local_capabilities().cpus, local_capabilities().memory_bytes) == (0.5, 16 << 20)
-    assert lendable(Device(), 8 * GIB) == (64 << 20, "this container has no more")
+    assert usable_memory(Device(), 8 * GIB) == (64 << 20, "this container has no more")
     gpu = Device("cuda:0", "cuda:0 A", 4 * GIB)
-    assert lendable(gpu, 8 * GIB) == (4 * GIB, "no more is free on cuda:0 A")
+    assert usable_memory(gpu, 8 * GIB) == (4 * GIB, "no more is free on cuda:0 A")

@@ -16,7 +16,7 @@ from test_lists_for_good import Night
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import Scope
+from p2pnet.features.governance.service_policy import ServicePolicy
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -41,9 +41,9 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
 
 
-def scope_of(dht: NodeDht, pin: Pin | None = None) -> Scope:
+def scope_of(dht: NodeDht, pin: Pin | None = None) -> ServicePolicy:
     """An open node's, or one that pins something."""
-    return Scope(pin, dht, EventBus(), rng=random.Random(0))
+    return ServicePolicy(pin, dht, EventBus(), rng=random.Random(0))
 
 
 async def decide(night: Night, dht: NodeDht, changes: Changes, *names: str) -> None:

@@ -15,7 +15,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.nat.hole_punching import Meetings
 from p2pnet.node import port_forwarding
-from p2pnet.node.port_forwarding import Doors
+from p2pnet.node.port_forwarding import PortForwarder
 
 pytestmark = pytest.mark.runs_on("trio")
 
@@ -48,7 +48,9 @@ async def is_open(target: str) -> bool:
 
 
 @asynccontextmanager
-async def a_node() -> AsyncIterator[tuple[Doors, Libp2pNetwork, trio.Nursery, dict[str, Any]]]:
+async def a_node() -> AsyncIterator[
+    tuple[PortForwarder, Libp2pNetwork, trio.Nursery, dict[str, Any]]
+]:
     """A node's doors, the network of the peer at home, and the adverts that the node knows."""
     async with (
         open_network(KeyPair.from_seed(b"n" * 32), listen=LOOPBACK) as network,
@@ -60,7 +62,7 @@ async def a_node() -> AsyncIterator[tuple[Doors, Libp2pNetwork, trio.Nursery, di
         relay = f"127.0.0.1:{await port_of(nursery, b'by a relay')}"
         lent = SimpleNamespace(relays=("relay",))
         member_records = {home.peer_id: SimpleNamespace(grpc_targets=(relay,), capabilities=lent)}
-        yield Doors(nursery, meetings, member_records.get), home, nursery, member_records
+        yield PortForwarder(nursery, meetings, member_records.get), home, nursery, member_records
         nursery.cancel_scope.cancel()
 
 

@@ -19,7 +19,7 @@ from p2pnet.client.inspection.timeline import parse_happening, timeline_of
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.rpc.server import Caller
 from p2pnet.node import event_bus
-from p2pnet.node.event_bus import PAGE_EVENTS_MAX, EventBus, Tracing
+from p2pnet.node.event_bus import PAGE_EVENTS_MAX, EventBus, TraceCollector
 from p2pnet.v1 import control_pb2, pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -36,7 +36,7 @@ class World:
         self.dead = dead
         self.asked: list[tuple[str, str]] = []
         self.answers: dict[str, Callable[[pnode_pb2.NetworkEventsRequest], Any]] = {}
-        self.tracing = {name: Tracing(self._swarm(name), self.buses[name]) for name in names}
+        self.tracing = {name: TraceCollector(self._swarm(name), self.buses[name]) for name in names}
 
     def _swarm(self, name: str) -> Any:
         return SimpleNamespace(keypair=keypair_of(name), members=self._members, call=self._call)

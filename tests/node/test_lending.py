@@ -22,16 +22,16 @@ from p2pnet.node.contribution import (
     METERED,
     ON_BATTERY,
     Broken,
+    Contribution,
     Event,
-    Lend,
-    Lending,
-    Looked,
-    Machine,
+    MachineObserved,
+    MachineState,
     Pause,
-    PauseAsked,
-    ResumeAsked,
+    PauseRequested,
+    Resume,
+    ResumeRequested,
 )
-from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineWatch
+from p2pnet.node.system_load import NICENESS, NICENESS_MAX, MachineMonitor
 
 NOON = 12 * 60
 
@@ -43,8 +43,8 @@ def looked(
     minute: int = NOON,
     others: bool = True,
     metered: bool = False,
-) -> Looked:
-    return Looked(Machine(on_battery, busy, minute, others, metered))
+) -> MachineObserved:
+    return MachineObserved(MachineState(on_battery, busy, minute, others, metered))
 
 
 @pytest.fixture(autouse=True)
@@ -53,9 +53,9 @@ def nobody_to_ask(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", f"unix:path={tmp_path / 'none'}")
 
 
-def play(core: Lending, *events: tuple[float, Event]) -> list[Pause | Lend]:
+def play(core: Contribution, *events: tuple[float, Event]) -> list[Pause | Resume]:
     """All effects of events at their times."""
-    effects: list[Pause | Lend] = []
+    effects: list[Pause | Resume] = []
     for now, event in events:
         effects += core.handle(event, now)
         core.check()
@@ -63,35 +63,35 @@ def play(core: Lending, *events: tuple[float, Event]) -> list[Pause | Lend]:
 
 
 def test_its_owner_pauses_and_resumes() -> None:
-    core = Lending()
-    assert play(core, (0, PauseAsked()), (1, looked())) == [Pause(BY_OWNER, at_once=True)]
+    core = Contribution()
+    assert play(core, (0, PauseRequested()), (1, looked())) == [Pause(BY_OWNER, at_once=True)]
     assert core.deadline() is None
     assert play(core, (1e8, Tick())) == []
-    assert play(core, (1e9, ResumeAsked())) == [Lend()]
+    assert play(core, (1e9, ResumeRequested())) == [Resume()]
 
 
 def test_a_pause_with_an_end_ends() -> None:
-    core = Lending()
-    play(core, (10, PauseAsked(for_s=60)))
+    core = Contribution()
+    play(core, (10, PauseRequested(for_s=60)))
     assert core.deadline() == 70
     assert play(core, (69, looked())) == []
-    assert play(core, (70, Tick())) == [Lend()]
+    assert play(core, (70, Tick())) == [Resume()]
     assert core.deadline() is None
 
 
 def test_it_pauses_on_battery() -> None:
-    core = Lending()
+    core = Contribution()
     assert play(core, (0, looked(on_battery=True))) == [Pause(ON_BATTERY, at_once=False)]
-    assert play(core, (5, looked())) == [Lend()]
+    assert play(core, (5, looked())) == [Resume()]
 
 
 def test_it_pauses_by_a_metered_connection() -> None:
-    core = Lending()
+    core = Contribution()
     metered = looked(metered=True)
     assert play(core, (0, metered), (5, metered)) == [Pause(METERED, at_once=False)]
     both = looked(on_battery=True, metered=True)
-    assert play(core, (10, both), (15, looked())) == [Pause(ON_BATTERY, at_once=False), Lend()]
-    assert play(Lending(dedicated=True), (0, metered)) == []
+    assert play(core, (10, both), (15, looked())) == [Pause(ON_BATTERY, at_once=False), Resume()]
+    assert play(Contribution(dedicated=True), (0, metered)) == []
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there NetworkManager is asked")
@@ -115,7 +115,7 @@ def test_networkmanager_says_whether_the_connection_is_metered(
         program.write_text(f'#!/bin/sh\n[ "$8" = Metered ] || exit 2\n{answer}\n')
         program.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert MachineWatch(list)().metered is metered
+    assert MachineMonitor(list)().metered is metered
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there NetworkManager is asked")
@@ -126,7 +126,7 @@ def test_a_metered_connection_stays_so_while_networkmanager_starts_again(
     program = tmp_path / "busctl"
     program.write_text("#!/bin/sh\necho u 1\n")
     program.chmod(0o755)
-    watch = MachineWatch(list)
+    watch = MachineMonitor(list)
     assert watch().metered
     program.unlink()
     assert watch().metered
@@ -175,7 +175,7 @@ def test_batteries_as_linux_shows_them(
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     monkeypatch.setattr("p2pnet.node.system_load._SUPPLIES", tmp_path)
-    assert MachineWatch(list)().on_battery is on_battery
+    assert MachineMonitor(list)().on_battery is on_battery
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only there guests are counted twice")
@@ -185,35 +185,35 @@ def test_virtual_machines_are_programs_like_others(monkeypatch: pytest.MonkeyPat
     busy = idle._replace(user=idle.user + 40.0, guest=40.0)  # 4 CPUs, for 10 s
     times = iter([idle, busy, busy._replace(idle=busy.idle + 40.0)])
     monkeypatch.setattr(psutil, "cpu_times", lambda: next(times))
-    watch = MachineWatch(list)
+    watch = MachineMonitor(list)
     assert (watch().busy, watch().busy) == (1.0, 0.0)
 
 
 def test_its_owner_overrules_a_reason_until_it_has_ended() -> None:
-    core = Lending()
+    core = Contribution()
     on, off = looked(on_battery=True), looked()
-    assert play(core, (0, on), (1, ResumeAsked()), (2, on))[1:] == [Lend()]
+    assert play(core, (0, on), (1, ResumeRequested()), (2, on))[1:] == [Resume()]
     assert play(core, (3, off), (4, on)) == [Pause(ON_BATTERY, at_once=False)]
 
 
 def test_an_owner_who_asks_does_not_wait_for_good_order() -> None:
-    core = Lending()
+    core = Contribution()
     play(core, (0, looked(on_battery=True)))
-    assert play(core, (1, PauseAsked())) == [Pause(BY_OWNER, at_once=True)]
+    assert play(core, (1, PauseRequested())) == [Pause(BY_OWNER, at_once=True)]
 
 
 def test_only_a_machine_that_stays_busy_pauses() -> None:
-    core = Lending()
+    core = Contribution()
     busy, calm = looked(busy=0.9), looked(busy=0.1)
     assert play(core, (0, busy), (BUSY_S - 1, busy), (BUSY_S, calm), (BUSY_S + 1, busy)) == []
     began = BUSY_S + 1
     assert play(core, (began + BUSY_S, busy)) == [Pause(BUSY, at_once=False)]
     assert play(core, (100, calm), (101, busy), (102, calm), (101 + CALM_S, calm)) == []
-    assert play(core, (102 + CALM_S, calm)) == [Lend()]
+    assert play(core, (102 + CALM_S, calm)) == [Resume()]
 
 
 def test_nothing_stands_still_for_want_of_another_machine() -> None:
-    core = Lending()
+    core = Contribution()
     alone = looked(on_battery=True, busy=1.0, others=False)
     assert play(core, (0, alone), (BUSY_S, alone), (2 * BUSY_S, alone)) == []
     away = looked(on_battery=True, busy=1.0)
@@ -221,7 +221,7 @@ def test_nothing_stands_still_for_want_of_another_machine() -> None:
 
 
 def test_a_dedicated_machine_keeps_only_its_hours() -> None:
-    core = Lending(parse_hours("22:00-07:00"), dedicated=True)
+    core = Contribution(parse_hours("22:00-07:00"), dedicated=True)
     night = looked(on_battery=True, busy=1.0, minute=3 * 60)
     assert play(core, (0, night), (BUSY_S, night)) == []
     (pause,) = play(core, (100, looked(minute=NOON)))
@@ -258,7 +258,7 @@ def test_this_machine_can_be_looked_at() -> None:
         return MemberView("peer", True, True, addrs, 1.0, 0, 0, 0.0, 0)
 
     members = [member("/ip4/127.0.0.1/tcp/4001", "/ip6/::1/tcp/4001")]
-    watch = MachineWatch(lambda: members)
+    watch = MachineMonitor(lambda: members)
     sum(range(100_000))
     machine = watch()
     assert not machine.others
@@ -294,9 +294,9 @@ def test_other_programs_go_first() -> None:
 
 
 def test_broken_node_pauses_until_its_owner_resumes_it() -> None:
-    core = Lending(dedicated=True)
+    core = Contribution(dedicated=True)
     for _ in range(2):
         assert core.handle(Broken("no torch"), 0.0) == [Pause("no torch", at_once=True)]
         assert core.handle(Broken("no torch"), 1.0) == core.handle(looked(), 2.0) == []
         core.check()
-        assert core.handle(ResumeAsked(), 3.0) == [Lend()]
+        assert core.handle(ResumeRequested(), 3.0) == [Resume()]

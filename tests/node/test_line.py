@@ -6,7 +6,7 @@ import math
 import random
 
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.node.bandwidth_probe import AT_FIRST, SIZES, Choice, Line, Timed
+from p2pnet.node.bandwidth_probe import AT_FIRST, SIZES, Line, Measurement, ProbeTargets
 
 MBIT = 125_000
 
@@ -16,9 +16,9 @@ def rates(line: Line) -> tuple[int, int, int]:
     return said.up_bytes_per_s, said.down_bytes_per_s, said.near_bytes_per_s
 
 
-def timed(up: float, down: float, round_trip_s: float, size: int = SIZES[2]) -> Timed:
+def timed(up: float, down: float, round_trip_s: float, size: int = SIZES[2]) -> Measurement:
     sent_s = round_trip_s + size / up
-    return Timed(round_trip_s, size, sent_s, sent_s + size / down)
+    return Measurement(round_trip_s, size, sent_s, sent_s + size / down)
 
 
 def test_a_home_line_is_measured_each_way() -> None:
@@ -53,12 +53,12 @@ def test_what_its_owner_lends_is_the_most_that_is_said() -> None:
 
 def test_noise_never_gives_nonsense() -> None:
     line = Line(math.inf, math.inf)
-    line.timed(Timed(0.05, SIZES[0], 0.04, 0.03))
+    line.timed(Measurement(0.05, SIZES[0], 0.04, 0.03))
     assert all(0 <= rate < 1 << 62 for rate in rates(line))
 
 
 def test_the_first_peer_elsewhere_is_measured_soon() -> None:
-    choice, near = Choice(random.Random(1)), {"a": 0.001, "b": 0.002}
+    choice, near = ProbeTargets(random.Random(1)), {"a": 0.001, "b": 0.002}
     asked = [choice.peer(near, is_time=False) for _ in range(AT_FIRST + 1)]
     assert "" not in asked[:-1]
     assert asked[-1] == "", "all is known for now"

@@ -16,7 +16,7 @@ from memory_network import MemoryFabric
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import Scope
+from p2pnet.features.governance.service_policy import ServicePolicy
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -108,7 +108,7 @@ def files_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_who_was_revoked_stays_so_while_nodes_run_and_after_nights(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1, 2) as dhts:
-        scope = Scope(None, dhts[0], EventBus(), rng=random.Random(0))
+        scope = ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0))
         await scope.publish(revocation(1, A))
         await trio.sleep(1000)  # without anybody who asks
         assert await revoked(dhts[2]) == ids(A)
@@ -125,16 +125,18 @@ async def test_who_was_revoked_stays_so_while_nodes_run_and_after_nights(tmp_pat
 async def test_an_authority_that_begins_an_empty_list_pardons_nobody(tmp_path: Path) -> None:
     night = Night(tmp_path)
     async with night.on(0, 1) as dhts:
-        await Scope(None, dhts[0], EventBus(), rng=random.Random(0)).publish(revocation(5, A, B))
+        await ServicePolicy(None, dhts[0], EventBus(), rng=random.Random(0)).publish(
+            revocation(5, A, B)
+        )
         await trio.sleep(200)
     async with night.on(2) as (other,):  # nobody whom it asks has seen the list
-        await Scope(None, other, EventBus(), rng=random.Random(0)).publish(revocation(1, C))
+        await ServicePolicy(None, other, EventBus(), rng=random.Random(0)).publish(revocation(1, C))
     async with night.on(0, 1, 2, 3) as dhts:
         await trio.sleep(300)
         pin = Pin(ID)
         for n, dht in enumerate(dhts):
             assert await revoked(dht) == ids(A, B, C)
-            member = Scope(pin, dht, EventBus(), rng=random.Random(n), every_s=5)
+            member = ServicePolicy(pin, dht, EventBus(), rng=random.Random(n), every_s=5)
             assert member.owners == ids(A, B, C)
     async with night.on(3) as (alone,):
         assert await revoked(alone) == ids(A, B, C)

@@ -19,7 +19,7 @@ from p2pnet.net.nat.relay import RELAY, RELAYED, Relayed
 from p2pnet.net.network import ConnectionChange
 from p2pnet.node import dial_back
 from p2pnet.node.dial_back import REACH
-from p2pnet.node.reachability import DIRECT, THROUGH, Reach
+from p2pnet.node.reachability import DIRECT, THROUGH, Reachability
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")
@@ -118,7 +118,7 @@ class Router:
         self.closed = True
 
 
-async def settled(members: Members, router: Router, how: str, relays: int) -> Reach:
+async def settled(members: Members, router: Router, how: str, relays: int) -> Reachability:
     """What a node finds out."""
     async with trio.open_nursery() as nursery:
         told = trio.Event()
@@ -128,7 +128,7 @@ async def settled(members: Members, router: Router, how: str, relays: int) -> Re
                 told.set()
 
         network: Any = members
-        found = Reach(
+        found = Reachability(
             network, network, Relayed(network, nursery, PORTS), router,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None, tell=tell,
             can_meet=members.can_meet, leads_here=members.leads_here,
@@ -171,7 +171,7 @@ async def test_a_router_is_asked_again_before_its_lease_ends(lease_s: int, again
     members = Members(*MAPPED.ports)
     async with trio.open_nursery() as nursery:
         network: Any = members
-        found = Reach(
+        found = Reachability(
             network, network, Relayed(network, nursery, PORTS), router,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
@@ -213,7 +213,7 @@ async def test_tunnels_pass_firewalls_until_open_ports_are_found(
     members.firewalls, members.tunnels = ("11.0.1.2", "11.0.2.2"), True
     async with trio.open_nursery() as nursery:
         network: Any = members
-        found = Reach(
+        found = Reachability(
             network, network, Relayed(network, nursery, PORTS), None,
             rng=random.Random(1), changed=lambda: None, tell=lambda text, relays: None,
             can_meet=members.can_meet, leads_here=members.leads_here,
@@ -239,7 +239,7 @@ async def test_the_user_is_told_once_that_nobody_relays() -> None:
     told: list[str] = []
     async with trio.open_nursery() as nursery:
         network: Any = members
-        found = Reach(
+        found = Reachability(
             network, network, Relayed(network, nursery, PORTS), None,
             rng=random.Random(1), changed=lambda: None, tell=lambda text, _: told.append(text),
             can_meet=members.can_meet, leads_here=members.leads_here,
@@ -257,7 +257,7 @@ async def test_a_relay_that_goes_is_replaced_at_once(monkeypatch: pytest.MonkeyP
     send, told = trio.open_memory_channel[set[str]](9)
     async with trio.open_nursery() as nursery:
         network: Any = members
-        found = Reach(
+        found = Reachability(
             network, network, Relayed(network, nursery, PORTS), None,  # type: ignore[arg-type]
             rng=random.Random(1), changed=lambda: None,
             tell=lambda text, relays: send.send_nowait(set(relays)),

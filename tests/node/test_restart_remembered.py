@@ -23,7 +23,7 @@ from p2pnet.gossip.snapshot import Known, serialise
 from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.net.network import PeerInfo
 from p2pnet.node import persistence
-from p2pnet.node.persistence import Ports, Remembered
+from p2pnet.node.persistence import Ports, SavedState
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import ALLOCATION, make_record
@@ -71,7 +71,7 @@ class Life:
         self.dht = Dht(
             network, open_record, rng=random.Random(0), now=lambda: self.at_s, wall_ms=self.wall_ms
         )
-        self.remembered = Remembered(
+        self.remembered = SavedState(
             directory, OURS.peer_id, self.gossip, self.dht, rng=random.Random(0),
             now=lambda: self.at_s, wall_ms=self.wall_ms,
         )  # fmt: skip

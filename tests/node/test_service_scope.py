@@ -22,7 +22,7 @@ from p2pnet.errors import ForgedError, LocalError, UsageError
 from p2pnet.features.governance import service_file
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.service_file import Pin
-from p2pnet.features.governance.service_policy import Scope
+from p2pnet.features.governance.service_policy import ServicePolicy
 from p2pnet.node import list_store_shell
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
@@ -85,11 +85,11 @@ class World:
         """The same second for all."""
         return WALL_MS
 
-    def scope(self, n: int, pin: Pin | None = PIN) -> Scope:
+    def scope(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
         """Node n's, as its data dir and the pin say."""
-        return Scope(pin, self.dhts[n], EventBus(), rng=random.Random(n))
+        return ServicePolicy(pin, self.dhts[n], EventBus(), rng=random.Random(n))
 
-    async def run(self, n: int, pin: Pin | None = PIN) -> Scope:
+    async def run(self, n: int, pin: Pin | None = PIN) -> ServicePolicy:
         """The same, looking for newer manifests from now on."""
         scope = self.scope(n, pin)
         self.nursery.start_soon(scope.run)
@@ -106,7 +106,7 @@ async def a_world(directory: Path) -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-async def has_come_to_serve(scope: Scope, network_id: str) -> bool:
+async def has_come_to_serve(scope: ServicePolicy, network_id: str) -> bool:
     """After the next refresh at the latest."""
     await trio.sleep(2 * shell.REFRESH_S)
     return not scope.serves(network_id, OWNER)

@@ -47,7 +47,9 @@ async def test_only_time_in_which_others_may_ask_is_lent(
         return {"steps": 7}
 
     for lends in (True, False):
-        here = daily_totals.Today(tmp_path / "today", look, lambda lends=lends: lends, lambda: 512)
+        here = daily_totals.DailyTotals(
+            tmp_path / "today", look, lambda lends=lends: lends, lambda: 512
+        )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(here.run)
             await enough.wait()

@@ -32,7 +32,7 @@ _SOURCES = "p2pnet.sources"  # in a context's `meta`
 
 
 def config_option(command: F) -> F:
-    """--config and --forget, for a `Configured` command."""
+    """--config and --forget, for a `ConfigurableCommand` command."""
     command = click.option(
         "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.KEYS]), multiple=True,
         metavar="FLAG|all", expose_value=False,
@@ -59,7 +59,7 @@ class _Sources:
         return str(self.path) if name in self.in_file else REMEMBERED
 
 
-class Configured(click.Command):
+class ConfigurableCommand(click.Command):
     """A command whose options may also be in the file, or remembered."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -207,7 +207,7 @@ class Setting:
 
 
 def settings_of(context: click.Context) -> list[Setting]:
-    """The value of each flag of a `Configured` command; of --config only if there is one."""
+    """The value of each flag of a `ConfigurableCommand` command; of --config only if there is one."""
     sources: _Sources = context.meta[_SOURCES]
     found = []
     if "config" in sources.given or "config" in sources.last_run:

@@ -13,7 +13,7 @@ from click.core import ParameterSource
 
 from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli.log import begin_log, log_options
-from p2pnet.cli.node.config_file import Configured, config_option, settings_of
+from p2pnet.cli.node.config_file import ConfigurableCommand, config_option, settings_of
 from p2pnet.cli.options import AnyPath, FiniteFloat, Integer, Parsed, data_dir_option, traces_option
 from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
 from p2pnet.errors import UsageError, root_of
@@ -28,7 +28,7 @@ MEMORY_BYTES_MIN = 64 << 10
 RATE_MIN = 1e6 / 8  # bytes a second
 
 
-@click.command(cls=Configured)
+@click.command(cls=ConfigurableCommand)
 @config_option
 @click.option(
     "--bootstrap",
@@ -255,7 +255,7 @@ def join(
     from p2pnet.hops.otlp import begin_tracing
     from p2pnet.net.interfaces import everywhere
     from p2pnet.node.node_config import NodeConfig
-    from p2pnet.node.system_load import let_others_go_first
+    from p2pnet.node.system_load import lower_priority
     from p2pnet.records.credentials import read_credential
     from p2pnet.vnode.executor import share_heap
 
@@ -311,7 +311,7 @@ def join(
         log_event=log_event,
     )
     if not dedicated:
-        let_others_go_first()
+        lower_priority()
     try:
         trio.run(_run, config, output, as_json, until_eof)
     except BaseExceptionGroup as group:

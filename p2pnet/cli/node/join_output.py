@@ -18,7 +18,7 @@ from p2pnet.cli.terminal import print_last
 from p2pnet.dht.wire import KAD_PROTOCOL
 from p2pnet.log.jobs import OpenJob
 from p2pnet.net.multiaddr import is_loopback, is_private, parse
-from p2pnet.node.node_config import NodeConfig, NodeInfo, Notices
+from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 
 if TYPE_CHECKING:
     from p2pnet.cli.node.join_flags import JoinFlags
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from p2pnet.features.language.api.in_node import NodeApi
 
 
-class JoinOutput(Notices):
+class JoinOutput(NodeListener):
     """Says what the node does, in sentences or JSON. Close it when the node has left.
 
     Args:
@@ -61,7 +61,7 @@ class JoinOutput(Notices):
         self._feeder: Feeder | None = None
 
     def ready(self, info: NodeInfo) -> None:
-        """See `Notices`. Flags with which a node has started are worth remembering."""
+        """See `NodeListener`. Flags with which a node has started are worth remembering."""
         self._flags.remember(info.service["id"] if info.service else "")
         if self._live is not None:
             self._live.begin(info.socket)
@@ -72,18 +72,18 @@ class JoinOutput(Notices):
         self._print(self._ready_row(info), self._introduction(info))
 
     def neighbour_joined(self, peer_id: str) -> None:
-        """See `Notices`."""
+        """See `NodeListener`."""
         text = f"Joined PNode {short(peer_id)}, which is on the local network."
         self._print({"event": "joined", "peer_id": peer_id}, text)
 
     def addrs_changed(self, addrs: Sequence[str]) -> None:
-        """See `Notices`."""
+        """See `NodeListener`."""
         heading, *commands = self._own_invitation(addrs)
         text = f"This machine has other addresses now. {heading}"
         self._print({"event": "moved", "addrs": list(addrs)}, [text, *commands])
 
     def reach_changed(self, text: str, relays: Sequence[str], invitation: Sequence[str]) -> None:
-        """See `Notices`."""
+        """See `NodeListener`."""
         lines = [text]
         if invitation and set(invitation) != set(self._invitation):
             lines += ["From anywhere, others can join with:", *self._commands(invitation)]
@@ -93,7 +93,7 @@ class JoinOutput(Notices):
             self._print(row, lines)
 
     def lending_changed(self, why_not: str) -> None:
-        """See `Notices`."""
+        """See `NodeListener`."""
         row, text = {"event": "resumed"}, "Lending again."
         if why_not:
             row = {"event": "paused", "reason": why_not}
@@ -101,7 +101,7 @@ class JoinOutput(Notices):
         print_last(json.dumps(row) if self._as_json else text)
 
     def jobs_changed(self, jobs: Sequence[OpenJob]) -> None:
-        """See `Notices`. Loads what feeding takes once there is a job."""
+        """See `NodeListener`. Loads what feeding takes once there is a job."""
         from p2pnet.base.datadir import DataDir
         from p2pnet.client.training.job_feeder import Feeder
         from p2pnet.net import identity
@@ -112,7 +112,7 @@ class JoinOutput(Notices):
         self._feeder.feed(jobs)
 
     def event(self, name: str, line: str) -> None:
-        """See `Notices`."""
+        """See `NodeListener`."""
         if self._log_event is not None:
             self._log_event(name, line)
 

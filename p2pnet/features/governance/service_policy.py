@@ -31,7 +31,7 @@ GET_TIMEOUT_S = 10.0
 PAST_AT_ONCE = 16
 
 
-class Scope:
+class ServicePolicy:
     """Decides which networks this node takes part in.
 
     Runs on trio, except for `serves` and `describe`, which are thread-safe.
