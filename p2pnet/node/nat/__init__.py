@@ -1,0 +1,1 @@
+"""NAT traversal as a node runs it: reachability tests, relays and direct routes."""
