@@ -50,7 +50,7 @@ class Measurement:
     echoed_s: float
 
 
-class Line:
+class BandwidthEstimate:
     """What has been measured; pure. `up_max`, `down_max`: bytes a second that its owner lends."""
 
     def __init__(self, up_max: float, down_max: float) -> None:
@@ -116,7 +116,10 @@ class BandwidthProbe:
 async def keep_measured(node: PNode) -> None:
     """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
     config, gossip, member_record, rng = node.config, node.gossip, node.member_record, node.rng
-    line, me = Line(config.up_bytes_per_s, config.down_bytes_per_s), node.keypair.peer_id
+    line, me = (
+        BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s),
+        node.keypair.peer_id,
+    )
     choice, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
     while True:
         await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)

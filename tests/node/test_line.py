@@ -6,12 +6,18 @@ import math
 import random
 
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.node.bandwidth_probe import AT_FIRST, SIZES, Line, Measurement, ProbeTargets
+from p2pnet.node.bandwidth_probe import (
+    AT_FIRST,
+    SIZES,
+    BandwidthEstimate,
+    Measurement,
+    ProbeTargets,
+)
 
 MBIT = 125_000
 
 
-def rates(line: Line) -> tuple[int, int, int]:
+def rates(line: BandwidthEstimate) -> tuple[int, int, int]:
     said = line.said(Capabilities())
     return said.up_bytes_per_s, said.down_bytes_per_s, said.near_bytes_per_s
 
@@ -22,20 +28,20 @@ def timed(up: float, down: float, round_trip_s: float, size: int = SIZES[2]) -> 
 
 
 def test_a_home_line_is_measured_each_way() -> None:
-    line = Line(math.inf, math.inf)
+    line = BandwidthEstimate(math.inf, math.inf)
     assert rates(line) == (0, 0, 0)
     line.timed(timed(20 * MBIT, 100 * MBIT, 0.05))
     assert rates(line) == (2_500_000, 12_000_000, 0)
 
 
 def test_peers_in_one_place_say_nothing_of_the_way_out() -> None:
-    line = Line(math.inf, math.inf)
+    line = BandwidthEstimate(math.inf, math.inf)
     line.timed(timed(900 * MBIT, 900 * MBIT, 0.001, SIZES[3]))
     assert rates(line) == (0, 0, 110_000_000)
 
 
 def test_the_best_of_the_last_counts_until_it_is_long_past() -> None:
-    line = Line(math.inf, math.inf)
+    line = BandwidthEstimate(math.inf, math.inf)
     for mbit in (10, 20, 8):
         line.timed(timed(mbit * MBIT, 100 * MBIT, 0.05))
     assert rates(line)[0] == 2_500_000
@@ -45,14 +51,14 @@ def test_the_best_of_the_last_counts_until_it_is_long_past() -> None:
 
 
 def test_what_its_owner_lends_is_the_most_that_is_said() -> None:
-    line = Line(5 * MBIT, 50 * MBIT)
+    line = BandwidthEstimate(5 * MBIT, 50 * MBIT)
     line.timed(timed(20 * MBIT, 100 * MBIT, 0.05))
     line.timed(timed(900 * MBIT, 900 * MBIT, 0.001))
     assert rates(line) == (620_000, 6_200_000, 620_000)
 
 
 def test_noise_never_gives_nonsense() -> None:
-    line = Line(math.inf, math.inf)
+    line = BandwidthEstimate(math.inf, math.inf)
     line.timed(Measurement(0.05, SIZES[0], 0.04, 0.03))
     assert all(0 <= rate < 1 << 62 for rate in rates(line))
 
