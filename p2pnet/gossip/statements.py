@@ -43,9 +43,9 @@ class Capabilities:
     `neighbours` are the other networks that its gateway reaches. `copies`: it shares steps with
     other copies of its VNodes; earlier versions do not. `serving`: ids of the networks here that it
     answers for as a whole. `fingerprint`: of how it rounds; "" until it computes. `credentials`:
-    see `p2pnet.records.credentials`. `reach`, `relays`: see `p2pnet.node.reachability`. `meets`:
-    although relayed, it can meet others that are; see `p2pnet.net.nat.hole_punching`. `guards`: it
-    gives states only to whom their owner lets have them; earlier versions do not ask.
+    see `p2pnet.records.credentials`. `reach`, `relays`: see `p2pnet.node.nat.reachability`.
+    `meets`: although relayed, it can meet others that are; see `p2pnet.net.nat.hole_punching`.
+    `guards`: it gives states only to whom their owner lets have them; earlier versions do not ask.
     `relayed_bytes_per_s`: what its relays lend; 0: not said. `up`, `down`, `near`: its line to
     other places, and within its own; 0: not measured. `paused`: its owner needs the machine.
     `resumes`: how often it has hosted again after a pause.

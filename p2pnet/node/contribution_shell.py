@@ -17,8 +17,8 @@ from p2pnet.node.contribution import (
     Resume,
     ResumeRequested,
 )
-from p2pnet.node.draining import DrainResult
 from p2pnet.node.system_load import MachineMonitor
+from p2pnet.vnode.hosting.draining import DrainResult
 
 if TYPE_CHECKING:
     from p2pnet.node.pnode import PNode

@@ -11,7 +11,7 @@ from p2pnet.gossip.statements import Capabilities
 from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.multiaddr import in_url, parse
 from p2pnet.node.hardware import measure_matmul_gflops
-from p2pnet.node.reachability import Reachability
+from p2pnet.node.nat.reachability import Reachability
 
 
 class LocalRecord:

@@ -49,19 +49,18 @@ from p2pnet.net.rpc.dialer import TcpDialer
 from p2pnet.net.rpc.server import RpcServer
 from p2pnet.node.bandwidth_probe import keep_measured
 from p2pnet.node.closed_swarm import ClosedSwarm
-from p2pnet.node.connectivity import Connectivity
 from p2pnet.node.contribution_shell import ContributionShell
 from p2pnet.node.control import Control
 from p2pnet.node.daily_totals import DailyTotals
-from p2pnet.node.direct_routes import DirectRoutes
 from p2pnet.node.discovery import Discovery
-from p2pnet.node.draining import Draining
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.hardware import detect_resources
 from p2pnet.node.health import Health
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.node.local_record import LocalRecord, hosts_of
 from p2pnet.node.member_watcher import MemberWatcher
+from p2pnet.node.nat.connectivity import Connectivity
+from p2pnet.node.nat.direct_routes import DirectRoutes
 from p2pnet.node.node_config import NodeConfig, NodeInfo, NodeListener
 from p2pnet.node.peers import NodePeers
 from p2pnet.node.persistence import Ports
@@ -69,6 +68,7 @@ from p2pnet.node.roles import Roles
 from p2pnet.node.system_load import NICENESS_MAX
 from p2pnet.records.credentials import revocations_id
 from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.draining import Draining
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Shells complete verbs and flags, as docs/lending.md sets it up."""
+"""Shells complete verbs and flags, as docs/resources.md sets it up."""
 
 from __future__ import annotations
 

@@ -26,8 +26,8 @@ from p2pnet.errors import P2PNetError, RemoteError, ResourceError
 from p2pnet.net.interfaces import machine_ips
 from p2pnet.net.multiaddr import Endpoint, is_loopback, parse
 from p2pnet.node.cgroups import own_limits
-from p2pnet.node.dial_back import accepts
 from p2pnet.node.hardware import choose_device, local_capabilities
+from p2pnet.node.nat.dial_back import accepts
 from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 
 DISK_BYTES_MIN = 1 << 30

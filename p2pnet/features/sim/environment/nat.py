@@ -1,9 +1,10 @@
 """Machines behind home routers, and the members that relay to them. Pure.
 
-Nobody can dial such a machine at its own address. As `node/reachability.py` does, it asks members
-for ports that lead to it, and announces these. What others send there passes through the relay, and
-is lost or breaks off with it. Where a caller is public, or both routers let their machines meet,
-calls (not the DHT's and the membership's messages) need no relay from their second second on.
+Nobody can dial such a machine at its own address. As `node/nat/reachability.py` does, it asks
+members for ports that lead to it, and announces these. What others send there passes through the
+relay, and is lost or breaks off with it. Where a caller is public, or both routers let their
+machines meet, calls (not the DHT's and the membership's messages) need no relay from their second
+second on.
 """
 
 from __future__ import annotations

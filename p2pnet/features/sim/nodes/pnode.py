@@ -28,7 +28,6 @@ from p2pnet.log.replication.replica import Forget, LogReplica, Persist
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.node.draining import Draining
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.leader_takeover import known_networks
 from p2pnet.orchestrator.orchestrator_shell import Orchestrator
@@ -42,6 +41,7 @@ from p2pnet.storage.transfers import Transfers
 from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.draining import Draining
 from p2pnet.vnode.hosting.host_shell import Host
 from p2pnet.vnode.hosting.hosted_vnodes import Usage
 from p2pnet.vnode.hosting.tenancy_events import Persist as PersistTenancy

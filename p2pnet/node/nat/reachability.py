@@ -24,7 +24,7 @@ from p2pnet.net.nat.relay import Relayed, Way
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, RELAYS, SOON_S, to_ask
 from p2pnet.net.nat.tunnel import GRPC, LIBP2P
 from p2pnet.net.network import ConnectionChange, Network
-from p2pnet.node.dial_back import DialBack
+from p2pnet.node.nat.dial_back import DialBack
 
 logger = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ from p2pnet.errors import UnreachableError
 from p2pnet.net.nat.port_mapping import Mapped
 from p2pnet.net.nat.relay import RELAY, RELAYED, Relayed
 from p2pnet.net.network import ConnectionChange
-from p2pnet.node import dial_back
-from p2pnet.node.dial_back import REACH
-from p2pnet.node.reachability import DIRECT, THROUGH, Reachability
+from p2pnet.node.nat import dial_back
+from p2pnet.node.nat.dial_back import REACH
+from p2pnet.node.nat.reachability import DIRECT, THROUGH, Reachability
 from p2pnet.v1 import reach_pb2
 
 pytestmark = pytest.mark.runs_on("trio")

@@ -11,7 +11,7 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import submit, train
 
-from p2pnet.node.draining import Draining
+from p2pnet.vnode.hosting.draining import Draining
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

@@ -21,7 +21,7 @@ from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.nat.hole_punching import Meetings
 from p2pnet.net.nat.relay import join
 from p2pnet.net.nat.tunnel import GRPC, TARGET_PREFIX, open_stream
-from p2pnet.node.direct_routes import near_targets
+from p2pnet.node.nat.direct_routes import near_targets
 
 logger = logging.getLogger(__name__)
 

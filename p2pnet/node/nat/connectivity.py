@@ -14,9 +14,9 @@ from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.port_mapping import Router
 from p2pnet.net.nat.relay import Pace, Relay, Relayed
 from p2pnet.net.nat.tunnel import LIBP2P
-from p2pnet.node.dial_back import PORTS, DialBack, serve_dial_back
-from p2pnet.node.port_forwarding import PortForwarder
-from p2pnet.node.reachability import DIRECT, THROUGH, Reachability
+from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
+from p2pnet.node.nat.port_forwarding import PortForwarder
+from p2pnet.node.nat.reachability import DIRECT, THROUGH, Reachability
 from p2pnet.v1.control_pb2 import CheckReachReply
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import trio.lowlevel
 from p2pnet.base.keys import KeyPair
 from p2pnet.net.libp2p import Libp2pNetwork, open_network
 from p2pnet.net.nat.hole_punching import Meetings
-from p2pnet.node import port_forwarding
-from p2pnet.node.port_forwarding import PortForwarder
+from p2pnet.node.nat import port_forwarding
+from p2pnet.node.nat.port_forwarding import PortForwarder
 
 pytestmark = pytest.mark.runs_on("trio")
 
