@@ -26,6 +26,10 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "training strategy": {},
     # How hosts' results are verified.
     "verifier": {},
+    # The host's side of training in rounds, of verification, and of layers that other systems run.
+    "round worker": {"diloco": "p2pnet.features.diloco.worker:Trainer"},
+    "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},
+    "remote layer": {"hivemind": "p2pnet.features.hivemind.remote_stages:RemoteStages"},
     # Which networks a node hosts.
     "host policy": {},
     # What the client's methods delegate to.

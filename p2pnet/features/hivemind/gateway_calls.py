@@ -22,6 +22,7 @@ from p2pnet.errors import MalformedError, RefusedError, ResourceError, Unreachab
 from p2pnet.graph.catalogue.components import HIVEMIND
 from p2pnet.hops.refusals import FAILED, Meaning, meaning
 from p2pnet.v1 import common_pb2, control_pb2
+from p2pnet.vnode.hosting.extensions import Gateways
 
 if TYPE_CHECKING:
     from p2pnet.hops.tensors import Array
@@ -46,7 +47,7 @@ class _Gateway:
     has_unsent: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-class AttachedGateways:
+class AttachedGateways(Gateways):
     """The gateways of this node. Lives on the gRPC thread.
 
     Args:

@@ -15,11 +15,11 @@ import numpy as np
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.errors import MalformedError, RefusedError, ResourceError, UnreachableError, UsageError
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.graph.compiled import CompiledGraph, Node
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.tensors import LOSSY, Array, through
 from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.extensions import Gateways, RemoteLayers
 from p2pnet.vnode.inference.batch_runner import Failure, Result
 from p2pnet.vnode.inference.batching import BatchItem
 
@@ -30,7 +30,7 @@ RETRY_S = 0.1  # before the second try; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 1.0
 
 
-class RemoteStages:
+class RemoteStages(RemoteLayers):
     """A network's stages on this host that experts compute. Lives on the gRPC thread."""
 
     def __init__(
@@ -38,7 +38,7 @@ class RemoteStages:
         graph: CompiledGraph,
         stages: Sequence[Stage],
         compute: ComputeThread,
-        neighbours: AttachedGateways,
+        neighbours: Gateways,
     ) -> None:
         self._graph = graph
         self._stages = tuple(stages)

@@ -5,72 +5,47 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from p2pnet.errors import ForgedError, MalformedError, RefusedError
 from p2pnet.features.verification import comparison
 from p2pnet.graph.attestations import result_name, sum_name
-from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, decode, short_digest
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.training.stage_runner import StageRunner
+from p2pnet.vnode.hosting.extensions import ResultComparison
 
 FETCHES_MAX = 16  # at a time
 FETCH_TIMEOUT_S = 20.0
 
 
-class Comparison:
-    """The comparison of one host's part of a step, which is not applied yet.
+@dataclass
+class Comparison(ResultComparison):
+    """Fetches the other host's tensors where digests differ, and compares within a tolerance."""
 
-    Args:
-        runner: has a copy of the same VNodes, after the step before.
-        parts: where the parts of a VNode's gradients begin and end.
-        kept: a tensor of the step that is here already, such as the sums that copies exchange.
-    """
-
-    def __init__(
-        self,
-        request: vnode_pb2.CompareRequest,
-        runner: StageRunner,
-        parts: Callable[[str], Sequence[tuple[int, int]]],
-        kept: Callable[[str], Array | None],
-        compute: ComputeThread,
-        swarm: Peers,
-    ) -> None:
-        self._request = request
-        self._stated = dict(request.stated)
-        self._runner = runner
-        self._parts = parts
-        self._kept = kept
-        self._compute = compute
-        self._swarm = swarm
-        self._at_a_time = asyncio.Semaphore(FETCHES_MAX)
+    def __post_init__(self) -> None:
+        self._stated = dict(self.request.stated)
+        self._fetches = asyncio.Semaphore(FETCHES_MAX)
 
     async def wrong(self) -> list[str]:
-        """What is not right, by the names of tensors; of a VNode if the host does not show it.
-
-        Raises:
-            RemoteError: it cannot be reached.
-            LocalError: this host cannot repeat the step.
-        """
+        """See `ResultComparison.wrong`."""
         found: list[str] = []
-        for part in self._request.parts:
+        for part in self.request.parts:
             task = comparison.Task(
-                self._request.step, part.vnode, tuple(part.lanes), self._request.answers
+                self.request.step, part.vnode, tuple(part.lanes), self.request.answers
             )
             try:
                 given = await self._fetch(
-                    task.vnode, comparison.input_names(self._runner.graph, task)
+                    task.vnode, comparison.input_names(self.runner.graph, task)
                 )
-                made = await self._compute.run(comparison.do_recompute, self._runner, task, given)
+                made = await self.compute.run(comparison.do_recompute, self.runner, task, given)
                 found += await self._compare(task, made)
             except (MalformedError, ForgedError):
                 found.append(task.vnode)
         return found
 
     async def _compare(self, task: comparison.Task, made: comparison.Recomputed) -> list[str]:
-        graph, mine = self._runner.graph, self._compute.fingerprint
+        graph, mine = self.runner.graph, self.compute.fingerprint
         found = [
             name
             for shard, metrics in made.results.items()
@@ -86,7 +61,7 @@ class Comparison:
                 found.append(name)
         for span, row in made.sums.items():
             rows: list[dict[str, Array]] = [{}, {}]  # gradients, and statistics
-            for number, (begin, end) in enumerate(self._parts(task.vnode)):
+            for number, (begin, end) in enumerate(self.parts(task.vnode)):
                 kind = begin >= graph.gradient_values(task.vnode) > 0
                 rows[kind][sum_name(task.vnode, number, span)] = row[begin:end]
             for named in rows:
@@ -114,7 +89,7 @@ class Comparison:
 
     async def _fetch_one(self, vnode: str, name: str) -> Array:
         """Raises ForgedError if the host shows something else than it has stated."""
-        it, here = self._request, self._kept(name)
+        it, here = self.request, self.kept(name)
         if here is not None and await self._is_stated(name, here):
             return here
         request = vnode_pb2.StatedRequest(
@@ -124,10 +99,8 @@ class Comparison:
             vnode=vnode,
             name=name,
         )
-        async with self._at_a_time:
-            reply, payload = await self._swarm.hop(
-                it.host, request, None, timeout_s=FETCH_TIMEOUT_S
-            )
+        async with self._fetches:
+            reply, payload = await self.swarm.hop(it.host, request, None, timeout_s=FETCH_TIMEOUT_S)
         if reply.HasField("refusal"):
             raise RefusedError(reply.refusal.detail, code=reply.refusal.code)
         array = decode(reply.tensor, payload)

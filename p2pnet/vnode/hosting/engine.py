@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 
 from p2pnet.errors import RefusedError
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
 from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
 from p2pnet.hops.peers import Peers
@@ -20,6 +19,7 @@ from p2pnet.hops.traffic import Traffic
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.extensions import Gateways
 from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
 from p2pnet.vnode.hosting.reservations import Reservations
@@ -167,7 +167,7 @@ class Engine:
         forward: Callable[
             [vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]
         ],
-        neighbours: AttachedGateways,
+        neighbours: Gateways | None,
         traffic: Traffic,
     ) -> None:
         courier = Courier(swarm, traffic)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.hops.hops_shell import HopsServer
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NO_MEMORY, STATE_LOST, refused
@@ -28,6 +27,7 @@ from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.claims import leaving
+from p2pnet.vnode.hosting.extensions import ROUND_WORKERS, Gateways, RoundWorker
 from p2pnet.vnode.hosting.hop_handlers import HopHandlers
 from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting, Usage
@@ -36,7 +36,6 @@ from p2pnet.vnode.hosting.tenancy_shell import TenancyFiles
 from p2pnet.vnode.inference.serving import Serving
 
 if TYPE_CHECKING:
-    from p2pnet.features.diloco.worker import Trainer
     from p2pnet.vnode.hosting.engine import Engine
     from p2pnet.vnode.hosting.loading import LoadedVNodes
     from p2pnet.vnode.training.step_shell import TrainingVNodes
@@ -70,7 +69,7 @@ class Host:
         directory: Path | TenancyFiles,
         serves: Serves = anything,
         service: Callable[[], str] = str,
-        neighbours: AttachedGateways | None = None,
+        neighbours: Gateways | None = None,
     ) -> None:
         """Reads from `directory` what this host knew of networks before a restart.
 
@@ -87,14 +86,10 @@ class Host:
         self.faults = faults
         self.traffic = Traffic()
         self._engine: Engine | None = None
-        self._neighbours = neighbours or AttachedGateways()
-        limits = Limits(
-            swarm.keypair.peer_id,
-            memory_bytes,
-            hosting,
-            state_url,
-            serves,
-            self._neighbours.kinds,
+        self._neighbours = neighbours
+        kinds = tuple if neighbours is None else neighbours.kinds
+        self._limits = limits = Limits(
+            swarm.keypair.peer_id, memory_bytes, hosting, state_url, serves, kinds
         )
         files = TenancyFiles(directory) if isinstance(directory, Path) else directory
         self._hosted = hosted = Hosting(swarm, self._start_network, limits, files, self._ended)
@@ -102,16 +97,7 @@ class Host:
         self.drain, self.drop_all = hosted.drain, hosted.drop_all
         self._memory = hosted.memory
         self._serving = Serving(swarm, blobs, limits, self._memory, self._load_whole, self._dropped)
-
-        def make_trainer() -> Trainer:
-            from p2pnet.features.diloco.worker import (
-                Trainer,  # and numpy, without which nodes are light
-            )
-
-            return Trainer(swarm, blobs, limits, compute, self._memory, faults)
-
-        self._make_trainer = make_trainer
-        self._trainer: Trainer | None = None  # once it trains in rounds
+        self._worker: RoundWorker | None = None  # created for the first round
         answers = HopHandlers(self._hosted, self._serving, compute, self._tensors)
         self.hop, self._deliver = answers.hop, answers.deliver_forward
         self._hops = HopsServer(answers.hop, answers.bytes_max)
@@ -140,8 +126,8 @@ class Host:
         if self._engine is not None:
             await self._engine.inference.close()
         await self._serving.close()
-        if self._trainer is not None:
-            await self._trainer.close()
+        if self._worker is not None:
+            await self._worker.close()
         await self._hosted.close()
 
     @property
@@ -183,8 +169,8 @@ class Host:
         """Computes no more steps and answers until `accept_again`, but still stores states."""
         self.compute.paused = True
         self._serving.end_all("this peer has paused")
-        if self._trainer is not None:
-            self._trainer.end_all()
+        if self._worker is not None:
+            self._worker.end_all()
 
     def accept_again(self) -> None:
         """Accepts new VNodes again, after `drain` or `pause`."""
@@ -311,9 +297,11 @@ class Host:
     async def _round(self, request: pnode_pb2.RoundRequest, caller: Caller) -> pnode_pb2.RoundReply:
         if self._hosted.draining:
             raise leaving()
-        if self._trainer is None:
-            self._trainer = self._make_trainer()
-        return await self._trainer.round(request, caller.peer_id)
+        if self._worker is None:
+            self._worker = ROUND_WORKERS["diloco"](
+                self._swarm, self._blobs, self._limits, self.compute, self._memory, self.faults
+            )
+        return await self._worker.round(request, caller.peer_id)
 
     # VNode: requests from the orchestrator
 

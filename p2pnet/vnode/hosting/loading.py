@@ -9,13 +9,12 @@ import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cached_property
 
 from p2pnet.base.keys import STEP
 from p2pnet.base.units import CPU, format_size
 from p2pnet.errors import ForgedError, P2PNetError
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
-from p2pnet.features.hivemind.remote_stages import RemoteStages
 from p2pnet.graph.attestations import norms_name, pack_norms, pack_result, result_name
 from p2pnet.graph.draft import OFF
 from p2pnet.graph.memory import KERNEL_BYTES, uses_kernels
@@ -25,6 +24,7 @@ from p2pnet.hops.refusals import clip
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 from p2pnet.vnode.router import Courier
@@ -47,7 +47,7 @@ class HostContext:
     faults: Breakpoints
     fetch: FetchState
     memory: Reservations
-    neighbours: AttachedGateways = field(default_factory=AttachedGateways)
+    neighbours: Gateways | None = None
 
 
 class LoadedVNodes:
@@ -57,7 +57,6 @@ class LoadedVNodes:
         net: their network.
         errors: VNode -> why it cannot continue.
         inference_stages: the stages for inference.
-        elsewhere: stages that other systems compute.
         session_bytes: the memory that is set aside for sessions here.
     """
 
@@ -77,9 +76,6 @@ class LoadedVNodes:
         self._hosted: StageRunner = make(net.graph, vnodes, around.compute.device)
         self._hosted.terms = net.terms
         self._hosted.kernels = self._reserve_kernels()
-        self.elsewhere = RemoteStages(
-            net.graph, self._hosted.stages, around.compute, around.neighbours
-        )
         self._made = False
         self._released = False
         self._loading = asyncio.Lock()
@@ -88,6 +84,14 @@ class LoadedVNodes:
     def hosted(self) -> StageRunner | None:
         """The components; None until they are in memory."""
         return self._hosted if self._made else None
+
+    @cached_property
+    def elsewhere(self) -> RemoteLayers:
+        """Computes the stages whose layers run in other systems."""
+        around = self._around
+        assert around.neighbours is not None  # without gateways, such VNodes are not admitted
+        remote = REMOTE_LAYERS["hivemind"]
+        return remote(self.net.graph, self._hosted.stages, around.compute, around.neighbours)
 
     async def ready(self) -> StageRunner:
         """Loads the components with their states at first use; raises P2PNetError."""

@@ -16,13 +16,13 @@ from typing import Any
 
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import LocalError, MalformedError, P2PNetError, RefusedError, ResourceError
-from p2pnet.features.verification.comparison_shell import Comparison
 from p2pnet.graph.compiled import INPUT_GRADIENTS_KEPT
 from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, STATE_LOST, clip
 from p2pnet.hops.tensors import Array, Buffer
 from p2pnet.v1 import pnode_pb2, vnode_pb2
+from p2pnet.vnode.hosting.extensions import COMPARISONS
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
 from p2pnet.vnode.state import InputGradients
@@ -302,7 +302,7 @@ class TrainingVNodes(LoadedVNodes):
         return found
 
     async def compare(self, request: vnode_pb2.CompareRequest) -> list[str]:
-        """See `Comparison.wrong`; raises P2PNetError if it cannot be said."""
+        """See `ResultComparison.wrong`; raises P2PNetError if it cannot be said."""
         statements, exchange, around = self._statements, self._exchange, self._around
         if exchange is None or statements is None or not await self.settled(request.step - 1):
             raise LocalError(f"this host is not at step {request.step}")
@@ -311,7 +311,9 @@ class TrainingVNodes(LoadedVNodes):
             return statements.kept(request.repeats, request.step, name)
 
         runner = await self.ready()
-        comparison = Comparison(request, runner, exchange.parts, kept, around.compute, around.swarm)
+        comparison = COMPARISONS["tolerant"](
+            request, runner, exchange.parts, kept, around.compute, around.swarm
+        )
         return await comparison.wrong()
 
     def _stages_in(self, shard: int) -> Sequence[int]:
