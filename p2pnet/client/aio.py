@@ -17,14 +17,15 @@ from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import DataDir, default_data_dir
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets as kept_datasets
-from p2pnet.client import names, tickets
+from p2pnet.client import names, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import limited
-from p2pnet.client.session import Session, name_taken
+from p2pnet.client.session import Session
+from p2pnet.client.submission import name_taken
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.errors import LocalError, UsageError
@@ -281,7 +282,9 @@ class AsyncClient(CharterCalls):
         else:
             graph, _ = await limited(choose(self.session, finished), SUBMIT_TIMEOUT_S)
             terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
-            submitting = self.session.submit(graph, self.owner(), states, orchestrator, terms)
+            submitting = submission.submit(
+                self.session, graph, self.owner(), states, orchestrator, terms
+            )
             network = AsyncNetwork(self, await limited(submitting, SUBMIT_TIMEOUT_S))
         if charter:
             await limited(
@@ -360,8 +363,8 @@ class AsyncClient(CharterCalls):
         owner = self.owner()
         dataset, upload = await import_export.prepare_files(self.session, owner, files)
         graph = replace(graph, tokenizer=dataset)
-        info = await self.session.submit(
-            graph, owner, states, orchestrator, stored=kept, after_upload=upload
+        info = await submission.submit(
+            self.session, graph, owner, states, orchestrator, stored=kept, after_upload=upload
         )
         return AsyncNetwork(self, info, tokenizer)
 

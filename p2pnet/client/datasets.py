@@ -10,9 +10,10 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256, short
-from p2pnet.base.tasks import all_of
+from p2pnet.base.tasks import all_of, ask_each
 from p2pnet.client.connection import raise_refusal
-from p2pnet.client.session import ASKED_MAX, Session, ask_each
+from p2pnet.client.replicated_logs import ASKED_MAX
+from p2pnet.client.session import Session
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.shards import Assembled, divide, part_samples
 from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError

@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import is_peer_id
-from p2pnet.client import names, tickets
+from p2pnet.client import names, ownership, tickets
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.networks import check_owner
 from p2pnet.client.open_network import OpenNetwork, limited
@@ -32,7 +32,7 @@ class OwnedNetwork(OpenNetwork):
         """
         await self.abandon()
         session, owner = self._client.session, self._client.owner()
-        await limited(session.cancel(self.info, owner, reason))
+        await limited(ownership.cancel(session, self.info, owner, reason))
         await names.forget(session, self.info.network_id, owner)
 
     async def access(self, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
@@ -45,7 +45,7 @@ class OwnedNetwork(OpenNetwork):
             UsageError: somebody else submitted it.
         """
         session, owner = self._client.session, self._client.owner()
-        return (await limited(session.change_access(self.info, owner, change))).shown()
+        return (await limited(ownership.change_access(session, self.info, owner, change))).shown()
 
     async def ticket(self, peer_id: str, uses: Sequence[str], for_s: float) -> str:
         """Lets a peer `train`, `infer` or `export` the network for so many seconds.
@@ -78,7 +78,9 @@ class OwnedNetwork(OpenNetwork):
         owner = self._client.owner()
         check_owner(self.info, owner, "revoke tickets")
         _check_peer_id(peer_id)
-        await limited(self._client.session.change_access(self.info, owner, {}, revoked=peer_id))
+        await limited(
+            ownership.change_access(self._client.session, self.info, owner, {}, revoked=peer_id)
+        )
 
     async def quarantined(self) -> list[dict[str, Any]]:
         """Hosts that get no VNodes because they have lied, as `p2pnet quarantine list`."""
@@ -92,7 +94,7 @@ class OwnedNetwork(OpenNetwork):
         """Lets a host that has lied get VNodes again; raises UsageError unless the owner asks."""
         await self.lies(peer_id)
         session, owner = self._client.session, self._client.owner()
-        await limited(session.change_access(self.info, owner, {}, pardoned=(peer_id,)))
+        await limited(ownership.change_access(session, self.info, owner, {}, pardoned=(peer_id,)))
 
     async def credits(self) -> list[dict[str, Any]]:
         """What each host has computed, as `p2pnet credits`."""

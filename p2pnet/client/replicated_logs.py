@@ -7,18 +7,15 @@ of the log's keepers is back. Until then they say what they know, and whom they 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from p2pnet.base.keys import short
 from p2pnet.base.tasks import ask_each
+from p2pnet.client.connection import Connection
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import majority
 from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.keyspace import by_distance, name_key, network_key
-from p2pnet.v1 import log_pb2, orchestrator_pb2, pnode_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.client.connection import Connection
+from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 
 ASKED_MAX = 256  # members
 NEAREST = 8  # those whose ids are closest to a network's name or id keep its log
@@ -59,7 +56,7 @@ async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog
         member_record.peer_id for member_record in member_records if member_record.grpc_targets
     )
     if name:
-        info = await connection.info()
+        info = await connection.ask_node(control_pb2.InfoRequest())
         near = [info.peer_id] if info.peer_id in asked else []
         for key in (name_key(name), network_key(name)):
             near += by_distance(key, asked)[:NEAREST]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from p2pnet.client.connection import Connection
 from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
@@ -14,9 +14,6 @@ from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of
 from p2pnet.records.service import Service
 from p2pnet.v1 import records_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.client.connection import Connection
 
 _HISTORY_MAX = 10_000
 NAMES_MAX = 64

@@ -19,7 +19,7 @@ from test_released import Node
 from test_training_jobs import FedSwarm, data, ended
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client import AsyncClient, AsyncNetwork
+from p2pnet.client import AsyncClient, AsyncNetwork, submission
 from p2pnet.client.network import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
@@ -187,7 +187,7 @@ async def test_a_first_orchestrator_cannot_swap_the_pinned_states(tmp_path: Path
         graph = releases.frozen(await club.network.graph(), "release")
         terms = Terms(pin=Pin(bytes(32), "0" * 64).nonce)
         with pytest.raises(UsageError, match="does not name the states that its manifest pins"):
-            await session.submit(graph, club.ann.owner(), {}, terms=terms, kept=states)
+            await submission.submit(session, graph, club.ann.owner(), {}, terms=terms, kept=states)
 
 
 async def test_the_digest_of_states_does_not_depend_on_how_vnodes_are_named(tmp_path: Path) -> None:

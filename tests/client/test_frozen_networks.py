@@ -15,6 +15,7 @@ from small_network import batch, plain, plain_output, plain_weights, small_graph
 from test_training_jobs import User
 
 from p2pnet.base.keys import sha256
+from p2pnet.client import submission
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
@@ -44,7 +45,7 @@ def states_after(steps: int) -> dict[str, bytes]:
 async def imported(swarm: MemorySwarm) -> AsyncNetwork:
     user = User(swarm)
     graph, first = small_graph(trainable=False), swarm["a"].peer_id
-    info = await user.session.submit(graph, user.owner(), states_after(RIGHT), first)
+    info = await submission.submit(user.session, graph, user.owner(), states_after(RIGHT), first)
     return AsyncNetwork(user, info)
 
 

@@ -17,6 +17,7 @@ from small_network import small_graph
 from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
+from p2pnet.client import submission
 from p2pnet.client.inference.routing import LONG_AT_ONCE, BatchItem, NotReached, Passes
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.data.corpora import decode, encode, pick
@@ -50,7 +51,9 @@ def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str,
 
 async def submit(swarm: MemorySwarm, **terms: Any) -> tuple[MemorySession, NetworkInfo]:
     session = MemorySession(swarm)
-    network = await session.submit(GRAPH, keypair_of("owner"), {}, swarm["a"].peer_id, **terms)
+    network = await submission.submit(
+        session, GRAPH, keypair_of("owner"), {}, swarm["a"].peer_id, **terms
+    )
     return session, network
 
 

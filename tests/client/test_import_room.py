@@ -12,7 +12,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 
 from p2pnet.base.keys import MANIFEST, KeyPair
-from p2pnet.client.session import BLOB_COPIES, Session
+from p2pnet.client import submission
+from p2pnet.client.session import Session
+from p2pnet.client.submission import BLOB_COPIES
 from p2pnet.errors import RefusedError, UnreachableError
 from p2pnet.features.language.import_export import has_states
 from p2pnet.graph.spec import load_spec
@@ -67,9 +69,9 @@ async def test_what_peers_have_is_not_sent_again(tmp_path: Path) -> None:
     }
     async with MemorySwarm(tmp_path, "abc") as swarm:
         with pytest.raises(KeyboardInterrupt):
-            await BreakingOff(swarm, 2).submit(graph, owner, states)
+            await submission.submit(BreakingOff(swarm, 2), graph, owner, states)
         session = BreakingOff(swarm, 100)
-        network = await session.submit(graph, owner, states, stored=stored.append)
+        network = await submission.submit(session, graph, owner, states, stored=stored.append)
         assert session.sent == 1, "of each, one copy goes over this line"
         assert stored == ["a", "b", "c"]
         assert await has_states(session, network, states)
@@ -92,7 +94,7 @@ class Members(Session):
     async def ship(self, *vnodes: str) -> list[list[str]]:
         hosting = [gossip_pb2.Advert(peer_id=name) for name in self.names]
         states = dict.fromkeys(vnodes, b"data")
-        refs = await self._store_states(SIGNED, states, hosting, "", guarded=False)
+        refs = await submission._store_states(self, SIGNED, states, hosting, "", guarded=False)
         return [list(refs[vnode].holders) for vnode in vnodes]
 
 

@@ -14,6 +14,7 @@ from memory_wire import Letter, keypair_of
 from small_network import plain_output, small_graph, submit
 from virtual_time import InlineCompute
 
+from p2pnet.client import submission
 from p2pnet.client.inference import batched as client
 from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.client.inference.routing import Passes
@@ -171,7 +172,9 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "ab") as swarm:
         session = MemorySession(swarm)
-        network = await session.submit(graph, keypair_of("owner"), {}, swarm["a"].peer_id)
+        network = await submission.submit(
+            session, graph, keypair_of("owner"), {}, swarm["a"].peer_id
+        )
         rng = np.random.default_rng(1)
         tokens = rng.integers(0, 9, (300, 4)).astype(np.int32)  # a width that fits is taken
         x = rng.standard_normal((300, 4, 6)).astype(np.float32)

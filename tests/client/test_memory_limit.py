@@ -17,6 +17,7 @@ from test_serving import serve
 from test_training_jobs import FedSwarm, submitted
 from tiny_language import CONTEXT, language_graph, plain_greedy
 
+from p2pnet.client import submission
 from p2pnet.client.inference.routing import Passes
 from p2pnet.data.corpora import decode, encode
 from p2pnet.features.diloco.inner_loop import TrainsAlone
@@ -122,7 +123,7 @@ async def hosting_the_model(
 ) -> Writer:
     swarm.add("a", lent_bytes=size_of(graph) + spare_bytes)
     session = MemorySession(swarm)
-    network = await session.submit(graph, keypair_of("owner"), {}, swarm["a"].peer_id)
+    network = await submission.submit(session, graph, keypair_of("owner"), {}, swarm["a"].peer_id)
     return Writer(Passes(session, network, graph), Bytes(), together=True)
 
 

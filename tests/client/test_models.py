@@ -14,6 +14,7 @@ from memory_wire import keypair_of
 from small_network import Trained, batch, train
 from torch import nn
 
+from p2pnet.client import submission
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import Passes
@@ -134,7 +135,9 @@ async def submitted(
     session = MemorySession(swarm)
     graph = load_spec(spec(model, **settings))
     states, terms = states_of(model, graph), Terms(hosts_min=2)
-    network = await session.submit(graph, keypair_of("owner"), states, swarm["a"].peer_id, terms)
+    network = await submission.submit(
+        session, graph, keypair_of("owner"), states, swarm["a"].peer_id, terms
+    )
     return session, network
 
 

@@ -14,7 +14,8 @@ from memory_swarm import MemorySwarm, Records
 from memory_wire import Letter, keypair_of
 from small_network import batch, plain, plain_output, small_graph, submit, train
 
-from p2pnet.client import networks as module
+from p2pnet.client import ownership, submission
+from p2pnet.client import session as module
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import Passes
 from p2pnet.client.network import fetch_weights
@@ -119,15 +120,15 @@ async def test_only_the_owner_cancels_and_only_once(tmp_path: Path) -> None:
         await submit(session, swarm["a"].peer_id)
         network = await session.find("small")
         with pytest.raises(UsageError, match="only its owner can cancel it"):
-            await session.cancel(network, keypair_of("another"))
+            await ownership.cancel(session, network, keypair_of("another"))
         with pytest.raises(UsageError, match="at most 200"):
-            await session.cancel(network, OWNER, "x" * 201)
+            await ownership.cancel(session, network, OWNER, "x" * 201)
         assert (await session.status(network)).state == "ready"
-        await session.cancel(network, OWNER, "it is done")
+        await ownership.cancel(session, network, OWNER, "it is done")
         for verb in (
             session.status(network),
             session.cut(network),
-            session.cancel(network, OWNER),
+            ownership.cancel(session, network, OWNER),
             MemorySession(swarm).status(replace(network, orchestrator=swarm["b"].peer_id)),
         ):
             with pytest.raises(UsageError, match="owner has closed small: it is done"):
@@ -156,7 +157,7 @@ async def test_the_name_of_a_closed_network_is_soon_free_again(
         assert all(SETTLED_TTL_S_MAX > ttl_s(key) > CLOSED_TTL_S for key in keys)
         await asyncio.sleep(2 * SETTLED_TTL_S_MAX)
         assert [ttl_s(key) for key in keys] == [SETTLED_TTL_S_MAX] * 2, "it has held for long"
-        await session.cancel(network, OWNER)
+        await ownership.cancel(session, network, OWNER)
         await asyncio.sleep(PUBLISH_TIMEOUT_S)
         assert [ttl_s(key) for key in keys] == [CLOSED_TTL_S, CLOSED_TTL_S]
 
@@ -166,7 +167,7 @@ async def test_the_owners_word_is_taken_to_a_new_orchestrator_too(tmp_path: Path
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
         swarm.kill(swarm["a"].peer_id)
-        await session.cancel(network, OWNER)
+        await ownership.cancel(session, network, OWNER)
         assert (await swarm.log_of(network.network_id)).closing is not None
 
 
@@ -174,14 +175,16 @@ async def test_the_terms_are_in_the_manifest_and_hold(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcde") as swarm:
         session = MemorySession(swarm)
         terms = Terms((swarm["b"].peer_id, swarm["c"].peer_id), hosts_max=2)
-        network = await session.submit(small_graph(), OWNER, {}, terms=terms)
+        network = await submission.submit(session, small_graph(), OWNER, {}, terms=terms)
         assert network.orchestrator in terms.allow
         status = await session.status(network)
         assert len({location.host for location in status.locations}) <= 2
         manifest = open_manifest(submissions(swarm)[0].request.manifest)
         assert len(manifest.keepers) == 5
         with pytest.raises(UsageError, match="not in the list of allowed ones"):
-            await session.submit(small_graph(name="second"), OWNER, {}, swarm["a"].peer_id, terms)
+            await submission.submit(
+                session, small_graph(name="second"), OWNER, {}, swarm["a"].peer_id, terms
+            )
 
 
 async def test_with_a_store_the_manifest_says_where_it_is(tmp_path: Path) -> None:

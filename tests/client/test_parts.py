@@ -19,6 +19,7 @@ from torch import nn
 from virtual_time import InlineCompute
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.client import submission
 from p2pnet.client.inference.routing import NotReached, Passes
 from p2pnet.client.inference.subgraphs import PartCalls
 from p2pnet.client.network import AsyncNetwork
@@ -50,7 +51,7 @@ class Connected:
 
 
 async def submit(session: Session, graph: CompiledGraph, orchestrator: str) -> NetworkInfo:
-    return await session.submit(graph, keypair_of("owner"), {}, orchestrator)
+    return await submission.submit(session, graph, keypair_of("owner"), {}, orchestrator)
 
 
 @asynccontextmanager

@@ -15,6 +15,7 @@ from memory_wire import Letter, keypair_of
 from small_network import SNAPSHOT_EVERY, submit, train
 
 from p2pnet.base.keys import sha256
+from p2pnet.client import ownership, submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
@@ -76,14 +77,16 @@ async def switch_on(swarm: MemorySwarm, name: str) -> None:
 async def submit_base(
     session: MemorySession, swarm: MemorySwarm, name: str = "base"
 ) -> NetworkInfo:
-    return await session.submit(replace(GRAPH, name=name), OWNER, STATES, swarm["a"].peer_id)
+    return await submission.submit(
+        session, replace(GRAPH, name=name), OWNER, STATES, swarm["a"].peer_id
+    )
 
 
 async def derive(session: MemorySession, swarm: MemorySwarm, base: NetworkInfo) -> NetworkInfo:
     """Refers to two of the base's states, as adapters and releases do."""
     kept = {vnode: (await session.cut(base))[vnode] for vnode in "uv"}
     graph, new = replace(GRAPH, name="derived"), {"w": state_of(9)}
-    return await session.submit(graph, OWNER, new, swarm["a"].peer_id, kept=kept)
+    return await submission.submit(session, graph, OWNER, new, swarm["a"].peer_id, kept=kept)
 
 
 async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -> None:
@@ -93,9 +96,9 @@ async def test_cancel_deletes_every_state_of_a_trained_network(tmp_path: Path) -
         network = await submit(session, swarm["a"].peer_id)
         await train(session, network, 3 * SNAPSHOT_EVERY)
         assert stored_anywhere(swarm) > DIGESTS
-        await session.cancel(network, OWNER)
+        await ownership.cancel(session, network, OWNER)
         assert stored_anywhere(swarm) == DIGESTS
-        await session.cancel(other, OWNER)
+        await ownership.cancel(session, other, OWNER)
         assert not stored_anywhere(swarm)
 
 
@@ -115,10 +118,10 @@ async def test_shared_states_are_deleted_with_their_last_network(
             for ref in (await session.cut(network)).values()
             if ref.size_bytes > WIDTH
         }
-        await session.cancel(base, OWNER)
+        await ownership.cancel(session, base, OWNER)
         for node in swarm.nodes.values():
             assert stored(node) & (DIGESTS | needed) == needed
-        await session.cancel(network, OWNER)
+        await ownership.cancel(session, network, OWNER)
         assert not stored_anywhere(swarm)
 
 
@@ -137,11 +140,11 @@ async def test_node_that_was_off_deletes_only_what_no_open_network_needs(
         elif owners_file == "damaged":
             file.write_bytes(file.read_bytes()[:-1])
         derived = await derive(session, swarm, base)
-        await session.cancel(base, OWNER)
+        await ownership.cancel(session, base, OWNER)
         assert stored(swarm["c"]) >= DIGESTS
         await switch_on(swarm, "c")
         assert stored(swarm["c"]) & DIGESTS == {sha256(STATES[vnode]).hex() for vnode in "uv"}
-        await session.cancel(derived, OWNER)
+        await ownership.cancel(session, derived, OWNER)
         assert not stored(swarm["c"]) & DIGESTS
 
 
@@ -151,7 +154,7 @@ async def test_nothing_is_deleted_while_an_open_log_cannot_be_read(tmp_path: Pat
         base = await submit_base(session, swarm)
         await switch_off(swarm, "c")
         derived = await derive(session, swarm, base)
-        await session.cancel(base, OWNER)
+        await ownership.cancel(session, base, OWNER)
 
         def cut(letter: Letter) -> None:
             if letter.method == "Keeper/ReadLog" and derived.network_id in str(letter.request):
@@ -169,7 +172,7 @@ async def test_hint_about_an_open_network_deletes_nothing(tmp_path: Path) -> Non
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         base = await submit_base(session, swarm)
-        await session.reclaim(base.network_id)  # from its uploader
+        await ownership.reclaim(session, base.network_id)  # from its uploader
         reply = await swarm.ask("b", vnode_pb2.ReclaimRequest(network_id=base.network_id))
         assert "just checked" in reply.refusal.detail
         assert all(stored(node) >= DIGESTS for node in swarm.nodes.values())
@@ -186,7 +189,9 @@ async def test_nothing_is_uploaded_to_a_swarm_that_is_too_small(tmp_path: Path) 
 async def test_upload_is_deleted_when_the_orchestrator_refuses_the_network(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         with pytest.raises(UsageError, match="3 hosts at least"):
-            await MemorySession(swarm).submit(GRAPH, OWNER, STATES, terms=Terms(hosts_min=3))
+            await submission.submit(
+                MemorySession(swarm), GRAPH, OWNER, STATES, terms=Terms(hosts_min=3)
+            )
         assert [letter for letter in swarm.letters if letter.method == "Blob/Put"]
         assert not stored_anywhere(swarm)
 
@@ -215,7 +220,9 @@ async def test_interrupted_upload_is_kept_for_an_hour_also_across_a_restart(
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         with pytest.raises(KeyboardInterrupt):
-            await MemorySession(swarm).submit(GRAPH, OWNER, STATES, after_upload=interrupt)
+            await submission.submit(
+                MemorySession(swarm), GRAPH, OWNER, STATES, after_upload=interrupt
+            )
         await switch_off(swarm, "a")
         await switch_on(swarm, "a")
         await swarm["a"].run(swarm["a"].orchestrator.close())  # its timers make hours slow

@@ -14,8 +14,8 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import submit
 
-from p2pnet.client.connection import Connection
 from p2pnet.client.inference.serving import serve
+from p2pnet.client.session import Session
 from p2pnet.client.signed_lists import released
 from p2pnet.errors import NotFoundError
 from p2pnet.records.keyspace import service_key
@@ -27,13 +27,13 @@ DIGEST, TRAINED = "0" * 64, "f" * 32
 class Node:
     """Answers with what one person knows."""
 
-    dht_records = Connection.dht_records
+    dht_records = Session.dht_records
 
     def __init__(self, person: Person) -> None:
         self.lists = person.lists
 
     async def ask_node(self, request: control_pb2.GetRecordsRequest) -> control_pb2.GetRecordsReply:
-        """See `Connection`."""
+        """See `Session`."""
         bodies = [
             known.signed.SerializeToString(deterministic=True)
             for place in self.lists.services()

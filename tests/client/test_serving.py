@@ -15,6 +15,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import plain_output, small_graph, submit, train
 
+from p2pnet.client import ownership
 from p2pnet.client.inference import batched, serving
 from p2pnet.client.inference.routing import FAILED_S, Passes, RouteChooser
 from p2pnet.client.inference.serving import LEASE_S, Serving, Volunteer, choose
@@ -181,7 +182,7 @@ async def test_a_closed_network_is_served_no_longer(tmp_path: Path) -> None:
         network = await submit(session, swarm["a"].peer_id)
         states = serving.serve(session, network, 1)
         await anext(states)
-        await session.cancel(network, keypair_of("owner"))
+        await ownership.cancel(session, network, keypair_of("owner"))
         with pytest.raises(UsageError, match="small is closed: the network's owner has closed it"):
             async for _ in states:
                 pass

@@ -13,6 +13,7 @@ from memory_wire import keypair_of
 from s3_server import serving
 from small_network import SNAPSHOT_EVERY, plain, submit, train
 
+from p2pnet.client import ownership
 from p2pnet.errors import LocalError
 from p2pnet.log import compaction
 from p2pnet.log.entries import parse_entry
@@ -66,11 +67,11 @@ async def test_states_of_a_cancelled_network_are_deleted(url: str, tmp_path: Pat
         for network in networks:  # to the same states
             await train(session, network, SNAPSHOT_EVERY)
         later = time.time() + 2 * GRACE_S
-        await session.cancel(networks[0], keypair_of("owner"))
+        await ownership.cancel(session, networks[0], keypair_of("owner"))
         clean(url, now=later)
         assert [damaged(url, network) for network in stored_networks(url)] == [[], []]
         assert open_state(url, 1 << 30).written_at()
-        await session.cancel(networks[1], keypair_of("owner"))
+        await ownership.cancel(session, networks[1], keypair_of("owner"))
         clean(url, now=later)
         assert not open_state(url, 1 << 30).written_at()
 

@@ -12,6 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import submit, train
 
+from p2pnet.client import ownership
 from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.training import jobs
 from p2pnet.errors import UsageError
@@ -77,7 +78,7 @@ async def test_a_cancelled_network_is_not_known(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abc") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        await session.cancel(network, keypair_of("owner"))
+        await ownership.cancel(session, network, keypair_of("owner"))
         swarm.records.clear()
         assert await session.networks() == []
         assert await session.look_up("small") is None

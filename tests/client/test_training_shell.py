@@ -15,6 +15,7 @@ from memory_wire import Letter, keypair_of
 from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
+from p2pnet.client import ownership, submission
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import COPYING, TrainingRun
@@ -158,7 +159,7 @@ async def test_a_network_that_its_owner_closes_ends_the_run(tmp_path: Path) -> N
         session, network = await started(swarm)
         run = TrainingRun(session, network)
         await run.step(*fed(1))
-        await session.cancel(network, keypair_of("owner"), "the data was wrong")
+        await ownership.cancel(session, network, keypair_of("owner"), "the data was wrong")
         for _ in range(2):
             with pytest.raises(UsageError, match="closed small: the data was wrong"):
                 await run.step(*fed(2))
@@ -170,7 +171,9 @@ async def test_a_network_that_its_owner_closes_ends_the_run(tmp_path: Path) -> N
 async def test_the_only_one_that_may_orchestrate_is_waited_for(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session, a = MemorySession(swarm), swarm["a"].peer_id
-        network = await session.submit(small_graph(), keypair_of("owner"), {}, a, Terms(allow=(a,)))
+        network = await submission.submit(
+            session, small_graph(), keypair_of("owner"), {}, a, Terms(allow=(a,))
+        )
         running = asyncio.ensure_future(train(session, network, STEPS))
         await swarm.until(lambda: len(swarm.emitted("decided")) == 4)
         swarm.hang_up(a)

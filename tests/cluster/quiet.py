@@ -12,6 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from virtual_time import play
 
+from p2pnet.client import submission
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.compiled import CompiledGraph
@@ -43,7 +44,7 @@ def live_quietly(
         async with MemorySwarm(directory) as swarm:
             session = MemorySession(swarm)
             owner, orchestrator = keypair_of("owner"), swarm["a"].peer_id
-            network = await session.submit(graph, owner, states or {}, orchestrator)
+            network = await submission.submit(session, graph, owner, states or {}, orchestrator)
             (name,) = graph.inputs
             run = TrainingRun(session, network)
             losses = [(await run.step({name: x}, y)).loss for x, y in batches]

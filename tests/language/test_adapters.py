@@ -16,6 +16,7 @@ from memory_wire import keypair_of
 from test_families import MODELS, TOKENS, outputs, saved
 from test_tuning import batch
 
+from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RefusedError, SpecError, UsageError
@@ -208,7 +209,7 @@ async def test_peers_have_the_weights_already(trained: Sequence[str], tmp_path: 
     async with MemorySwarm(tmp_path / "swarm", "abc") as swarm:
         session = MemorySession(swarm)
         states = States(graph, checkpoint, plan)
-        network = await session.submit(graph, owner, states, swarm["a"].peer_id)
+        network = await submission.submit(session, graph, owner, states, swarm["a"].peer_id)
         if trained:
             await learn(network, 2)
         else:
@@ -236,7 +237,7 @@ async def test_an_adapter_of_a_network_whose_weights_are_not_for_all(tmp_path: P
     async with MemorySwarm(tmp_path / "swarm", "abc") as swarm:
         session = MemorySession(swarm, "owner")
         states = States(graph, checkpoint, plan)
-        network = await session.submit(graph, owner, states, swarm["a"].peer_id)
+        network = await submission.submit(session, graph, owner, states, swarm["a"].peer_id)
         adapter = await adapt(session, owner, network, graph, Adaptation(2))
         run = TrainingRun(session, adapter)
         x, y = batch(1)

@@ -18,6 +18,7 @@ from memory_wire import Letter, keypair_of
 from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
+from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import P2PNetError, UnreachableError
@@ -222,8 +223,8 @@ async def test_of_those_whom_the_owner_allows_one_succeeds_and_nobody_else(tmp_p
         session = MemorySession(swarm)
         a = swarm["a"].peer_id
         allowed = (a, swarm["b"].peer_id, swarm["c"].peer_id)
-        network = await session.submit(
-            small_graph(), keypair_of("owner"), {}, a, Terms(allow=allowed)
+        network = await submission.submit(
+            session, small_graph(), keypair_of("owner"), {}, a, Terms(allow=allowed)
         )
         running = asyncio.ensure_future(train(session, network, STEPS, pause_s=1.0))
         await swarm.until(lambda: 4 in [e["step"] for e in swarm.emitted("decided")])

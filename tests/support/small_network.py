@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from memory_wire import keypair_of
 
+from p2pnet.client import submission
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_events import StepResult
@@ -101,7 +102,7 @@ async def submit(
     if hosts_min is None:
         hosts_min = min(len(await session.hosting_member_records()), len(units_of(graph)))
     terms = Terms(hosts_min=hosts_min)
-    return await session.submit(graph, keypair_of("owner"), {}, orchestrator, terms)
+    return await submission.submit(session, graph, keypair_of("owner"), {}, orchestrator, terms)
 
 
 async def train(

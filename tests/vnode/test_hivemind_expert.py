@@ -20,6 +20,7 @@ from memory_swarm import MemorySwarm, Node
 from memory_wire import keypair_of
 from torch import nn
 
+from p2pnet.client import submission
 from p2pnet.client.inference.routing import NotReached, Passes
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
@@ -158,7 +159,7 @@ def plainly(steps: int, expert: nn.Module) -> tuple[dict[str, Array], list[float
 
 
 async def submit(session: Session, orchestrator: str, **changes: Any) -> NetworkInfo:
-    return await session.submit(mixed(**changes), keypair_of("owner"), {}, orchestrator)
+    return await submission.submit(session, mixed(**changes), keypair_of("owner"), {}, orchestrator)
 
 
 async def train(session: Session, network: NetworkInfo, steps: int) -> tuple[Any, list[float], Any]:

@@ -15,6 +15,7 @@ from memory_wire import keypair_of
 from small_network import batch, train
 from torch import nn
 
+from p2pnet.client import submission
 from p2pnet.client.from_torch.models import spec_of, states_of
 from p2pnet.client.network import fetch_weights
 from p2pnet.errors import SpecError
@@ -82,8 +83,8 @@ async def test_the_rest_trains_as_in_torch(name: str, tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         states, terms = states_of(model, graph), Terms(hosts_min=3)
-        network = await session.submit(
-            graph, keypair_of("owner"), states, swarm["a"].peer_id, terms
+        network = await submission.submit(
+            session, graph, keypair_of("owner"), states, swarm["a"].peer_id, terms
         )
         trained = await train(session, network, 4)
         hosts = {it.host for it in (await session.status(network)).locations}

@@ -12,7 +12,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import Letter, keypair_of
 from small_network import small_graph
 
-from p2pnet.client import session
+from p2pnet.client import submission
 from p2pnet.client.session import NetworkInfo
 from p2pnet.errors import UnreachableError
 from p2pnet.storage.dataset_service import DatasetService
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 @pytest.fixture(autouse=True)
 def _all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "SMALL_BYTES", 0)
+    monkeypatch.setattr(submission, "SMALL_BYTES", 0)
 
 
 async def submit(swarm: MemorySwarm) -> tuple[NetworkInfo, Sequence[common_pb2.BlobRef]]:
@@ -36,7 +36,7 @@ async def submit(swarm: MemorySwarm) -> tuple[NetworkInfo, Sequence[common_pb2.B
         if graph.node(vnode).param_shapes
     }
     own = MemorySession(swarm)
-    network = await own.submit(graph, keypair_of("owner"), states, swarm["a"].peer_id)
+    network = await submission.submit(own, graph, keypair_of("owner"), states, swarm["a"].peer_id)
     genesis = (await swarm.log_of(network.network_id)).genesis
     assert genesis is not None
     return network, [genesis.states[vnode] for vnode in states]
@@ -103,5 +103,5 @@ async def test_members_of_an_earlier_version_get_them_at_once(tmp_path: Path) ->
 
         swarm.before.append(refuse)
         _, refs = await submit(swarm)
-        assert len(sent(swarm, "Blob/Put")) == session.BLOB_COPIES * len(refs)
-        assert all(len(ref.holders) == session.BLOB_COPIES for ref in refs)
+        assert len(sent(swarm, "Blob/Put")) == submission.BLOB_COPIES * len(refs)
+        assert all(len(ref.holders) == submission.BLOB_COPIES for ref in refs)

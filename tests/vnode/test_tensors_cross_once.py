@@ -15,6 +15,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import batch
 
+from p2pnet.client import submission
 from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.graph.spec import load_spec
@@ -51,7 +52,9 @@ async def trained(directory: Path, names: str) -> tuple[str, Counter[tuple[str, 
     async with MemorySwarm(directory, names) as swarm:
         session = MemorySession(swarm)
         owner, terms = keypair_of("owner"), Terms(hosts_min=len(names))
-        network = await session.submit(load_spec(SPEC), owner, {}, swarm["a"].peer_id, terms)
+        network = await submission.submit(
+            session, load_spec(SPEC), owner, {}, swarm["a"].peer_id, terms
+        )
         run = TrainingRun(session, network)
         for step in range(1, STEPS + 1):
             x, y = batch(step)

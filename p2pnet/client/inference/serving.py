@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.keys import sha256
-from p2pnet.client.networks import NetworkInfo, Networks
+from p2pnet.client.networks import NetworkInfo
 from p2pnet.client.session import Session
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
 from p2pnet.features.governance.release_checks import check_hosted
@@ -151,7 +151,7 @@ async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo |
 
 
 async def ask_to_serve(
-    session: Networks, network: NetworkInfo, peer: str, lease_s: int = LEASE_S
+    session: Session, network: NetworkInfo, peer: str, lease_s: int = LEASE_S
 ) -> pnode_pb2.ServeReply:
     """Has a peer answer for a network so long; 0: no longer."""
     request = pnode_pb2.ServeRequest(
@@ -164,5 +164,5 @@ async def ask_to_serve(
         return pnode_pb2.ServeReply(refusal=no)
 
 
-async def _release(session: Networks, network: NetworkInfo, peers: Sequence[str]) -> None:
+async def _release(session: Session, network: NetworkInfo, peers: Sequence[str]) -> None:
     await asyncio.gather(*(ask_to_serve(session, network, peer, 0) for peer in peers))

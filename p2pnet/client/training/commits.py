@@ -9,10 +9,12 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import ask_each
+from p2pnet.client import ownership
 from p2pnet.client.connection import Patience
 from p2pnet.client.inspection.explain import history_of, read_log
 from p2pnet.client.networks import NetworkInfo, check_owner
-from p2pnet.client.session import Session, ask_each
+from p2pnet.client.session import Session
 from p2pnet.client.training import jobs
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -66,7 +68,7 @@ async def revert(
     job = history.job
     if job is not None and job.end is None and step < job.begin.after_step:
         await jobs.stop(session, network, owner)
-    await session.change_access(network, owner, {}, revert_to=step)
+    await ownership.change_access(session, network, owner, {}, revert_to=step)
     graph = CompiledGraph.from_json((await session.status(network)).graph)
     then = rate_of(await _terms_then(session, network, step), graph)
     if then != rate_of(history.terms, graph):

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair
+from p2pnet.client import ownership
 from p2pnet.client.networks import check_owner
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.signed_lists import find_all
@@ -66,7 +67,7 @@ async def apply(
         at_ms = max(wall_ms(), before.issued_at_ms + 1)
         signed = [last.signed.SerializeToString(deterministic=True)]
         terms = new_access(user, network.network_id, access, at_ms, charter=signed)
-        await session.write_access(network, terms)
+        await ownership.write_access(session, network, terms)
         return access_terms(seen)
     decisions = await _decisions(session, lists, last)
     if not _is_among(by, decisions):
@@ -81,7 +82,7 @@ async def apply(
         data = [signed.SerializeToString(deterministic=True) for signed in known]
         owners = log_pb2.AccessTerms.FromString(owners_terms(status.access).payload)
         data = [*by.lists[len(owners.charter) :], *data]
-        await session.write_access(network, pass_on(user, status.access, data))
+        await ownership.write_access(session, network, pass_on(user, status.access, data))
     return access_terms(seen)
 
 

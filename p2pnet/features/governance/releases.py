@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pnet.base.keys import KeyPair, sha256
-from p2pnet.client import names
+from p2pnet.client import names, submission
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.data.labels import NAMELESS
@@ -76,8 +76,8 @@ async def release(
     digests = {vnode: states[vnode].digest for vnode in (*new, *kept)}
     digests |= {vnode: sha256(data) for vnode, data in new.items() if isinstance(data, bytes)}
     terms = Terms(tuple(allow), pin=Pin(states_digest(digests), digest).nonce)
-    known = await session.submit(
-        wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
+    known = await submission.submit(
+        session, wanted, owner, new, terms=terms, kept=kept, kept_in=network.state_url,
         state_url=network.state_url or None,
     )  # fmt: skip
     made.network_id = known.network_id
@@ -187,7 +187,7 @@ async def copy_of(
     graph = replace(graph, name=name)
     fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
     labels = await names.find(session, network, graph)
-    copied = await session.submit(graph, owner, fetch, step=step, state_url=to)
+    copied = await submission.submit(session, graph, owner, fetch, step=step, state_url=to)
     if labels != NAMELESS:
         await names.keep(session, copied.network_id, owner, labels)
     return copied, step

@@ -20,8 +20,10 @@ import numpy as np
 from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import decode_text
+from p2pnet.client import submission
 from p2pnet.client.networks import access_of
-from p2pnet.client.session import NetworkInfo, Session, States
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.submission import States
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.features.governance.release_checks import check_states, committed
 from p2pnet.features.language.checkpoints.checkpoint import ADAPTER_CONFIG, CONFIG, parse_object
@@ -84,8 +86,8 @@ async def adapt(
     await check_states(session, network, cut)
     guarded = access.export != ANYONE
     states, kept = await frozen_states(session, network, graph, cut, guarded=guarded)
-    return await session.submit(
-        wanted, owner, {**states, **begun}, kept=kept, kept_in=network.state_url
+    return await submission.submit(
+        session, wanted, owner, {**states, **begun}, kept=kept, kept_in=network.state_url
     )
 
 

@@ -1,0 +1,124 @@
+"""What only a network's owner can do: change who may use it, and cancel it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.tasks import ask_each
+from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, access_of, check_owner
+from p2pnet.client.replicated_logs import ASKED_MAX
+from p2pnet.client.session import Session
+from p2pnet.errors import (
+    UsageError,
+)
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.refusals import REASON_CHARS_MAX
+from p2pnet.log.governed import governed, why_not_closed
+from p2pnet.log.new_entries import new_access, new_cancellation
+from p2pnet.records.access import Access
+from p2pnet.v1 import (
+    common_pb2,
+    log_pb2,
+    orchestrator_pb2,
+    vnode_pb2,
+)
+
+RECLAIM_TIMEOUT_S = 5.0
+
+
+async def change_access(
+    session: Session,
+    network: NetworkInfo,
+    owner: KeyPair,
+    given: Mapping[str, object],
+    *,
+    pardoned: Sequence[str] = (),
+    revert_to: int = 0,
+    revoked: str = "",
+) -> Access:
+    """Changes who may use a network, signed by its owner; returns the terms from now on.
+
+    Args:
+        given: as `access` in a spec; uses that it does not name stay as they are.
+        pardoned: hosts that have lied, and may get VNodes again.
+        revert_to: the step of an earlier commit, to return to it.
+        revoked: a peer whose tickets count no longer.
+
+    Raises:
+        SpecError: the terms are invalid.
+        UsageError: `owner` is not its owner, or it is closed.
+        RemoteError: there is no orchestrator, or the log cannot be written.
+    """
+    status = await session.status(network)
+    access = access_of(status, CompiledGraph.from_json(status.graph)).changed(given)
+    by = governed(status.access) if status.HasField("access") else None
+    if by is not None and given:
+        raise UsageError(
+            f"the governors of {by.newest.name} say who may use {network.name}: ask them with "
+            "`p2pnet propose`"
+        )
+    if revoked:
+        access = access.without_tickets(revoked, wall_ms())
+    if given or pardoned or revert_to or revoked:
+        check_owner(network, owner, "change who may use it" if given else "do that")
+        # Later than the last terms, whatever this machine's clock says.
+        before = log_pb2.AccessTerms.FromString(status.access.payload).issued_at_ms
+        at_ms = max(wall_ms(), before + 1)
+        lists = () if by is None else by.lists
+        terms = new_access(
+            owner, network.network_id, access, at_ms, pardoned, revert_to, lists
+        )  # fmt: skip
+        await write_access(session, network, terms)
+    return access
+
+
+async def write_access(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
+    """Has signed terms for users written into a network's log; raises as `ask`."""
+    request = orchestrator_pb2.AccessRequest(terms=terms)
+    await session.ask(network, request, timeout_s=CANCEL_TIMEOUT_S)
+
+
+async def cancel(session: Session, network: NetworkInfo, owner: KeyPair, reason: str = "") -> None:
+    """Cancels a network permanently, signed by its owner.
+
+    Raises:
+        UsageError: `owner` is not its owner, it is closed already, or the reason is too long.
+        RemoteError: there is no orchestrator, or the log cannot be written.
+    """
+    if len(reason) > REASON_CHARS_MAX:
+        raise UsageError(f"the reason is too long: use at most {REASON_CHARS_MAX} characters")
+    check_owner(network, owner, "cancel it")
+    status = await session.status(network)
+    if status.HasField("access") and (why := why_not_closed(status.access, network.network_id)):
+        raise UsageError(f"{network.name} cannot be cancelled: {why}")
+    request = orchestrator_pb2.CancelRequest(
+        cancellation=new_cancellation(owner, network.network_id, reason, wall_ms())
+    )
+    await session.ask(network, request, timeout_s=CANCEL_TIMEOUT_S)
+    await reclaim(session, network.network_id)
+
+
+async def reclaim(session: Session, network_id: str, first: Iterable[str] = ()) -> None:
+    """Has members delete the states of a network that is cancelled, or was not submitted.
+
+    In a large swarm it asks the `first` and the busiest. The others do so later, as do those
+    that are off.
+    """
+    member_records = [
+        member_record
+        for member_record in await session.live_member_records()
+        if member_record.grpc_targets
+    ]
+    member_records.sort(key=lambda member_record: -member_record.capabilities.vnodes)
+    asked = dict.fromkeys((*first, *(member_record.peer_id for member_record in member_records)))
+    request = vnode_pb2.ReclaimRequest(network_id=network_id)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(RECLAIM_TIMEOUT_S):
+            await ask_each(
+                [*asked][:ASKED_MAX],
+                lambda peer: session.call(peer, request, timeout_s=RECLAIM_TIMEOUT_S),
+            )

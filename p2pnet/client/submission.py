@@ -1,0 +1,380 @@
+"""Submits a network: signs its manifest, uploads its initial states and has it placed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import shlex
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from p2pnet.base.clock import wall_ms
+from p2pnet.base.keys import KeyPair, sha256, short
+from p2pnet.base.tasks import ask_each
+from p2pnet.client.connection import raise_refusal
+from p2pnet.client.networks import DESCRIBE_TIMEOUT_S, NetworkInfo, describe
+from p2pnet.client.ownership import reclaim
+from p2pnet.client.session import Session
+from p2pnet.client.training.orchestrator_link import is_another
+from p2pnet.errors import (
+    P2PNetError,
+    RefusedError,
+    RemoteError,
+    UnreachableError,
+    UsageError,
+)
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.log.replication.quorum import first_log_replicas
+from p2pnet.records.access import ANYONE
+from p2pnet.records.manifest import Terms, network_id_of, new_manifest
+from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
+from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
+from p2pnet.v1 import (
+    common_pb2,
+    control_pb2,
+    data_pb2,
+    gossip_pb2,
+    orchestrator_pb2,
+)
+
+logger = logging.getLogger(__name__)
+
+SUBMIT_TIMEOUT_S = 65.0
+ORCHESTRATORS_TRIED = 4
+PLAN_TIMEOUT_S = 60.0
+SHARE_TIMEOUT_S = 10.0
+BLOB_COPIES = 3
+SMALL_BYTES = 4 << 20  # so large a network's states are sent to all who keep them at once
+
+States = Mapping[str, bytes | Callable[[], Awaitable[bytes]]]
+"""States by VNode, or what fetches them."""
+
+
+def name_taken(network: NetworkInfo) -> UsageError:
+    """The error for submitting a second network with a name."""
+    name = network.name
+    return UsageError(
+        f"a network named {name!r} exists already ({network.network_id}), or did within the last "
+        f"minute: go on with it (`p2pnet train {shlex.quote(name)}`, in Python "
+        f"`client.network({name!r})`), or use another name (--name, in Python `name=`)"
+    )
+
+
+def _holders(states: Mapping[str, common_pb2.BlobRef]) -> list[str]:
+    return [holder for ref in states.values() for holder in ref.holders]
+
+
+async def submit(
+    session: Session,
+    graph: CompiledGraph,
+    owner: KeyPair,
+    states: States,
+    orchestrator: str = "",
+    terms: Terms | None = None,
+    *,
+    step: int = 0,
+    state_url: str | None = None,
+    kept: Mapping[str, common_pb2.BlobRef] | None = None,
+    kept_in: str = "",
+    stored: Callable[[str], object] = lambda vnode: None,
+    after_upload: Callable[[], Awaitable[object]] | None = None,
+) -> NetworkInfo:
+    """Submits a network and waits until it is placed.
+
+    If the orchestrator fails meanwhile, the next one gets the same manifest, so there is never
+    a second network. No state is stored unless the network fits into the swarm. If it fails
+    nevertheless, peers delete the states: at once, or after an hour if a retry may succeed.
+
+    Args:
+        states: initial states of VNodes (safetensors); others are initialised from the seed.
+        orchestrator: the first orchestrator's peer id; by default the local node, or for a
+            client without one the member whose id is closest to the network's name.
+        step: after which the states are, if they are all and of a trained network.
+        state_url: where log and states go, "" for peers; None: as the orchestrator has it.
+        kept: initial states that peers have already, as those of another network; `kept_in`:
+            where that one keeps them, if not on peers.
+        stored: called with each VNode whose state is stored.
+        after_upload: stores what else the network needs, once its states are stored.
+
+    Raises:
+        UsageError: the name is taken, the terms are invalid, or the swarm is too small.
+        RemoteError: no orchestrator can be reached.
+    """
+    terms = terms or Terms()
+    terms.check()
+    taken = await session.look_up(graph.name)
+    if taken is not None:
+        raise name_taken(taken)
+    member_records = await session.hosting_member_records()
+    alive = [member_record.peer_id for member_record in member_records]
+    relayed = [
+        member_record.peer_id
+        for member_record in member_records
+        if member_record.capabilities.relays
+    ]
+    candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
+    chosen, url = await _describe_first(session, candidates, orchestrator)
+    state_url = url if state_url is None else state_url
+    if kept and state_url != kept_in:
+        need = f"--state {kept_in}" if kept_in else "no --state"
+        raise UsageError(
+            f"peer {short(chosen)} does not keep states where the weights of this network are: "
+            f"do this on a node that was started with {need}"
+        )
+    if states:
+        await _check_fit(session, graph)
+    # Two machines have one keeper: it is the orchestrator, so that the other one may die.
+    first = terms.allow or ([chosen] if len(alive) == 2 else ())
+    log_replicas = first_log_replicas(graph.name, alive, first, relayed)
+    manifest = new_manifest(
+        owner,
+        graph,
+        terms,
+        log_replicas=log_replicas,
+        state_url=state_url,
+        now_ms=wall_ms(),
+        nonce=os.urandom(16),
+    )
+    network_id = network_id_of(manifest)
+    me = await session.info()
+    # no line is nearer
+    member_records.sort(key=lambda member_record: member_record.peer_id != me.peer_id)
+    guarded = graph.access.export != ANYONE and not state_url  # a store has its own rights
+    later: list[str] = []
+    size_bytes = sum(node.param_bytes for node in graph.nodes)
+    if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
+        later = await _willing_to_copy(
+            session, network_id, [it.peer_id for it in member_records[1:]]
+        )
+    if kept and not state_url:
+        await _share(session, network_id, list(kept.values()), alive)
+    shipped = await _store_states(
+        session,
+        manifest,
+        states,
+        member_records,
+        state_url,
+        guarded=guarded,
+        copies=1 if later else BLOB_COPIES,
+        stored=stored,
+    )
+    if after_upload is not None:
+        await after_upload()
+    info = NetworkInfo(
+        network_id, graph.name, chosen, graph.vnodes(), 0, state_url, log_replicas, manifest
+    )
+    request = orchestrator_pb2.SubmitRequest(
+        manifest=manifest, graph=graph.to_json(), states=kept, step=step
+    )
+    for vnode, ref in shipped.items():
+        request.states[vnode].CopyFrom(ref)
+        request.states[vnode].holders.extend(it for it in later if it not in ref.holders)
+    others = [peer for peer in candidates if peer != chosen]
+    info = await _submit(session, info, request, [chosen, *others[: ORCHESTRATORS_TRIED - 1]])
+    if later:
+        await _copy_in_background(session, network_id, list(shipped.values()), later)
+    return info
+
+
+async def _check_fit(session: Session, graph: CompiledGraph) -> None:
+    """Raises UsageError if the members have too little free memory for a network."""
+    request = control_pb2.PlanRequest(graph=graph.to_json(), batch_size=graph.batch_max)
+    plan = json.loads((await session.ask_node(request, PLAN_TIMEOUT_S)).json)
+    if "error" in plan:
+        raise UsageError(f"{graph.name} cannot be placed: {plan['error']}")
+    if warning := plan.get("kernel_warning"):
+        logger.warning("%s", warning)
+
+
+async def _share(
+    session: Session, network_id: str, states: Sequence[common_pb2.BlobRef], alive: Sequence[str]
+) -> None:
+    """Tells holders that a new network needs these states, too: the old one may end soon."""
+
+    async def tell(holder: str) -> None:
+        for state in states:
+            if holder in state.holders:
+                ref = common_pb2.BlobRef(digest=state.digest, size_bytes=state.size_bytes)
+                await session.has_blob(holder, ref, network_id=network_id, provisional=True)
+
+    with suppress(TimeoutError):  # the others read it in the network's log
+        async with asyncio.timeout(SHARE_TIMEOUT_S):
+            await ask_each(alive, tell)
+
+
+async def _submit(
+    session: Session,
+    info: NetworkInfo,
+    request: orchestrator_pb2.SubmitRequest,
+    candidates: Sequence[str],
+) -> NetworkInfo:
+    problem: P2PNetError | None = None
+    for peer_id in candidates:
+        if problem is not None:
+            logger.warning("asking %s to orchestrate %s: %s", short(peer_id), info.name, problem)
+        try:
+            reply = await session.call(peer_id, request, timeout_s=SUBMIT_TIMEOUT_S)
+            raise_refusal(reply)
+            return replace(info, orchestrator=peer_id, term=reply.epoch)
+        except UnreachableError as error:
+            problem = error
+        except RefusedError as error:
+            if error.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
+                # An earlier candidate, or its successor, has claimed the network: use that.
+                status = await session.status(info)
+                return replace(info, orchestrator=status.orchestrator, term=status.epoch)
+            if not is_another(error.code):
+                if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
+                    await reclaim(session, info.network_id, _holders(request.states))
+                raise UsageError(f"{info.name} cannot be placed: {error}") from None
+            problem = error
+    assert problem is not None
+    if isinstance(problem, RefusedError):
+        raise UsageError(f"{info.name} cannot be placed: {problem}")
+    raise problem
+
+
+async def _candidates(
+    session: Session, name: str, alive: Sequence[str], wanted: str, terms: Terms
+) -> list[str]:
+    if not alive:
+        raise UsageError(
+            "no peer of the swarm can be reached: check the bootstrap list, or start a node "
+            "with `p2pnet join`"
+        )
+    if wanted:
+        if terms.allow and wanted not in terms.allow:
+            raise UsageError(f"the chosen orchestrator {wanted} is not in the list of allowed ones")
+        # Include it even if it is not a known member: our membership may be outdated.
+        return terms.candidates(list(dict.fromkeys([*alive, wanted])), name, wanted)
+    info = await session.info()
+    return terms.candidates(alive, name, info.peer_id)
+
+
+async def _describe_first(
+    session: Session, candidates: Sequence[str], wanted: str
+) -> tuple[str, str]:
+    """The first candidate that answers, and the URL where it stores states."""
+    problem: RemoteError | None = None
+    for peer_id in candidates[:ORCHESTRATORS_TRIED]:
+        try:
+            return peer_id, (await describe(session, peer_id)).state_url
+        except RemoteError as error:
+            problem = error
+            if wanted:
+                break
+    assert problem is not None
+    raise problem
+
+
+async def _store_states(
+    session: Session,
+    manifest: common_pb2.Signed,
+    states: States,
+    hosting: Sequence[gossip_pb2.Advert],
+    state_url: str,
+    *,
+    guarded: bool,
+    copies: int = BLOB_COPIES,
+    stored: Callable[[str], object] = lambda vnode: None,
+) -> dict[str, common_pb2.BlobRef]:
+    """Stores the initial states, each on so many members, the first ones if they have room.
+
+    `guarded`: the owner says who may have them.
+    """
+    if not states:
+        return {}
+    # In a store that cannot be reached from here, hosts miss the states, and ask these peers.
+    store = state_url and is_state_there(state_url) and open_state(state_url, BLOBS_BYTES_MAX)
+    willing = [it.peer_id for it in hosting if it.capabilities.guards or not guarded]
+    if not willing:
+        raise UsageError(
+            "all members run an earlier version, which gives weights to everybody: update "
+            "them, or submit it without access: export"
+        )
+    refs: dict[str, common_pb2.BlobRef] = {}
+    for vnode in sorted(states):
+        found = states[vnode]  # maybe read only now: all together may not fit in memory
+        data = found if isinstance(found, bytes) else await found()
+        ref = refs[vnode] = common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data))
+        if store:
+            await asyncio.to_thread(store.put, data, ref.digest.hex())
+            stored(vnode)
+            continue
+        why, is_full = "", False
+        for holder in willing[: copies + BLOB_COPIES]:
+            try:
+                if guarded or not await _has(session, holder, ref, manifest):
+                    await session.put_blob(
+                        holder,
+                        data,
+                        network_id=network_id_of(manifest),
+                        timeout_s=transfer_s(len(data)),
+                        digest=ref.digest,
+                        guard=manifest if guarded else None,
+                        provisional=True,
+                    )
+            except RemoteError as error:
+                why = f"peer {short(holder)}: {error}"
+                is_full = getattr(error, "code", 0) == common_pb2.REFUSAL_CODE_NO_MEMORY
+                if is_full:
+                    why += "; members lend more with `p2pnet join --disk`"
+                willing.remove(holder)  # as if its disk is full: others take its place
+                continue
+            ref.holders.append(holder)
+            if len(ref.holders) == copies:
+                break
+        if not ref.holders:
+            if is_full and len(refs) > 1:  # it must not keep their disks full
+                await reclaim(session, network_id_of(manifest), _holders(refs))
+            raise UnreachableError(f"no peer could store the weights of {vnode}: {why}")
+        stored(vnode)
+    return refs
+
+
+async def _has(
+    session: Session, holder: str, ref: common_pb2.BlobRef, manifest: common_pb2.Signed
+) -> bool:
+    """Whether a peer has a state already, as after an import that broke off."""
+    if ref.size_bytes <= CHUNK_BYTES:  # which is sent as soon as asked
+        return False
+    return await session.has_blob(holder, ref, network_id=network_id_of(manifest), provisional=True)
+
+
+async def _willing_to_copy(session: Session, network_id: str, peers: Sequence[str]) -> list[str]:
+    """The first peers that would fetch copies of its states by themselves; maybe none."""
+    found = await ask_each(
+        peers[: 2 * BLOB_COPIES], lambda peer: _ask_to_keep(session, peer, network_id, (), ())
+    )
+    return [peer for peer in peers if found.get(peer)][: BLOB_COPIES - 1]
+
+
+async def _copy_in_background(
+    session: Session, network_id: str, states: Sequence[common_pb2.BlobRef], peers: Sequence[str]
+) -> None:
+    """Has the first of these peers fetch copies in the background, and the next from that."""
+    for number, peer_id in enumerate(peers, start=1):
+        try:
+            if await _ask_to_keep(session, peer_id, network_id, states, peers[number:]):
+                return
+        except RemoteError as error:
+            logger.info("peer %s fetches no copies: %s", short(peer_id), error)
+
+
+async def _ask_to_keep(
+    session: Session,
+    peer_id: str,
+    network_id: str,
+    states: Sequence[common_pb2.BlobRef],
+    then: Sequence[str],
+) -> bool:
+    reply = await session.call(
+        peer_id,
+        data_pb2.KeepStatesRequest(network_id=network_id, states=states, next=then),
+        timeout_s=DESCRIBE_TIMEOUT_S,
+    )
+    return not reply.HasField("refusal")
