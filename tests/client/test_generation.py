@@ -18,7 +18,7 @@ from small_network import submit as submit_small
 from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
 from p2pnet.client import submission
-from p2pnet.client.inference.routing import LONG_AT_ONCE, BatchItem, NotReached, Passes
+from p2pnet.client.inference.routing import LONG_AT_ONCE, NotReached, Part, Passes
 from p2pnet.client.networks import NetworkInfo
 from p2pnet.data.corpora import decode, encode, pick
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
@@ -134,7 +134,7 @@ async def test_a_host_that_writes_something_else_is_not_believed(
     monkeypatch.setattr(batch_runner, "_write", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = BatchItem(b"session", 0, writing=Sampler(Sampling()).told(1))
+        part = Part(b"session", 0, writing=Sampler(Sampling()).told(1))
         with pytest.raises(NotReached):
             await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
 
@@ -142,7 +142,7 @@ async def test_a_host_that_writes_something_else_is_not_believed(
 async def test_a_host_refuses_to_write_without_knowing_how(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        part = BatchItem(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
+        part = Part(b"session", 0, writing=vnode_pb2.Writing(tokens=1))
         with pytest.raises(RefusedError, match="top_p must be above 0"):
             await Passes(session, network, GRAPH).try_once({"tokens": encode(PROMPT)[None]}, part)
 
