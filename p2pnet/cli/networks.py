@@ -261,7 +261,7 @@ def export(
     an adapter's directory leaves out.
     """
     from p2pnet.client.network import ONNX, check_weights_path
-    from p2pnet.features.governance.release_checks import signed_digest
+    from p2pnet.client.release_checks import signed_digest
     from p2pnet.features.governance.release_keys import signature_of
     from p2pnet.vnode.state import model_digest
 

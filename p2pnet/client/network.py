@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.base.datadir import write_whole
-from p2pnet.client import datasets
+from p2pnet.client import datasets, release_checks
 from p2pnet.client.asked_network import AskedNetwork
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.routing import Passes
@@ -22,7 +22,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.trained_network import TrainedNetwork
 from p2pnet.client.training.data_sources import Data
 from p2pnet.errors import ForgedError, RemoteError, ResourceError, UsageError
-from p2pnet.features.governance import release_checks, release_keys
+from p2pnet.features.governance import release_keys
 from p2pnet.features.governance.charters import find_charter
 from p2pnet.features.governance.releases import copy_of
 from p2pnet.features.language import import_export

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 from p2pnet.base.keys import sha256
 from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.release_checks import check_hosted
 from p2pnet.client.session import Session
 from p2pnet.errors import ForgedError, NotFoundError, RemoteError, UsageError
-from p2pnet.features.governance.release_checks import check_hosted
 from p2pnet.v1 import common_pb2, pnode_pb2
 
 COPIES_MAX = 64

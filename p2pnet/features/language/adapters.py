@@ -22,10 +22,10 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.base.text import decode_text
 from p2pnet.client import submission
 from p2pnet.client.networks import access_of
+from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
 from p2pnet.errors import MalformedError, SpecError, UsageError
-from p2pnet.features.governance.release_checks import check_states, committed
 from p2pnet.features.language.checkpoints.checkpoint import ADAPTER_CONFIG, CONFIG, parse_object
 from p2pnet.features.language.checkpoints.lora_config import LoraConfig
 from p2pnet.features.language.import_export import check_directory, check_imported, has_states
