@@ -26,7 +26,7 @@ from p2pnet.data.labels import Names, numbering, ordered, places, renumbered
 from p2pnet.data.references import files_of, is_pattern, parse_reference
 from p2pnet.data.references import rows_of as rows_of
 from p2pnet.errors import UsageError
-from p2pnet.storage.blob_store import path_of
+from p2pnet.net.object_store import path_of
 
 Array = np.ndarray[Any, np.dtype[Any]]
 

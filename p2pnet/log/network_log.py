@@ -12,10 +12,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from p2pnet.base.driver import Driver, TaskSet
-from p2pnet.errors import ForgedError, MalformedError, P2PNetError, RemoteError, UnreachableError
+from p2pnet.errors import ForgedError, P2PNetError, RemoteError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.log.entries import parse_entry
-from p2pnet.log.history import History, open_charter
+from p2pnet.log.history import History
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication.quorum import remember
@@ -28,6 +28,7 @@ class Log(ABC):
     def __init__(self, network_id: str) -> None:
         self._known = History(network_id)
         self._one_at_a_time = asyncio.Lock()
+        self.is_stuck = False  # the last read failed or was cancelled without any progress
 
     @abstractmethod
     async def append(self, history: History, entry: common_pb2.Signed) -> common_pb2.Signed:
@@ -55,7 +56,12 @@ class Log(ABC):
             ForgedError, MalformedError: the store does not have this network's log.
         """
         async with self._one_at_a_time:
-            await self._sync()
+            before, self.is_stuck = self._known.next_slot, False
+            try:
+                await self._sync()
+            except BaseException:
+                self.is_stuck = self._known.next_slot == before
+                raise
             return self._known
 
     async def confirm(self, entry: common_pb2.Signed) -> History:
@@ -85,6 +91,11 @@ class Log(ABC):
         """Adds what is decided to the known entries, up to that slot or later."""
 
     @property
+    def is_busy(self) -> bool:
+        """Whether a read or an append is in progress."""
+        return self._one_at_a_time.locked()
+
+    @property
     def genesis(self) -> log_pb2.Genesis | None:
         """What the network begins with; None until the first claim is read."""
         return self._known.genesis
@@ -98,35 +109,6 @@ class Log(ABC):
     async def close(self) -> None:
         """Cancels what is being appended; who only reads need not call this."""
 
-
-def open_log(
-    swarm: Peers,
-    network_id: str,
-    manifest: common_pb2.Signed,
-    *,
-    log_replicas: Sequence[str] = (),
-) -> Log:
-    """The log of a network, where its manifest says: on peers, in a directory or on S3.
-
-    `keepers`: the newest known, for a log on peers; its first ones are in the manifest.
-
-    Raises:
-        MalformedError, ForgedError: the manifest is not that network's, or names no place.
-        UsageError: this node cannot use its store; the message says why.
-    """
-    # Imported here, because `stores` imports this module.
-
-    from p2pnet.log.stores import LogInStore, open_store
-
-    charter = open_charter(network_id, manifest)
-    if charter.keepers:
-        return LogOnPeers(swarm, network_id, charter.keepers, log_replicas)
-    if not charter.state_url:
-        raise MalformedError("a manifest names neither keepers nor a store for the log")
-    return LogInStore(open_store(charter.state_url), network_id)
-
-
-# Logs on peers
 
 logger = logging.getLogger(__name__)
 

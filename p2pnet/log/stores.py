@@ -19,6 +19,7 @@ from p2pnet.log.entries import SLOT_MAX, STORED_BYTES_MAX, name_of, open_stored,
 from p2pnet.log.history import History
 from p2pnet.log.network_log import Log
 from p2pnet.log.restrictions import check_new_entry
+from p2pnet.net.object_store import open_bucket, path_of
 from p2pnet.records.manifest import check_network_id, is_network_id
 from p2pnet.v1 import common_pb2
 
@@ -29,14 +30,8 @@ _AT_ONCE = 32
 
 def open_store(state_url: str) -> StoredLogs:
     """The store of logs below a state URL; raises UsageError if this node cannot use it."""
-    # Imported here, as few nodes need an object store's client.
-    if state_url.startswith("s3://"):
-        from p2pnet.net.object_store import open_bucket
-
-        return StoredLogs(open_bucket(state_url))
-    from p2pnet.storage.blob_store import path_of
-
-    return StoredLogs(Folder(path_of(state_url)))
+    is_bucket = state_url.startswith("s3://")
+    return StoredLogs(open_bucket(state_url) if is_bucket else Folder(path_of(state_url)))
 
 
 class LogInStore(Log):

@@ -20,8 +20,9 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from datetime import timedelta
 from functools import lru_cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from p2pnet.base.waits import waiting
 from p2pnet.errors import ResourceError, UsageError
@@ -300,3 +301,14 @@ def check_bucket_url(url: str) -> None:
         or parts.fragment
     ):
         raise UsageError(f"{url!r} is not a URL of a bucket: use for example s3://p2pnet/states")
+
+
+def path_of(url: str) -> Path:
+    """The absolute path in a file:// URL; raises UsageError for anything else."""
+    parts = urlsplit(url)
+    if parts.scheme != "file" or parts.netloc not in ("", "localhost") or len(parts.path) < 2:
+        raise UsageError(
+            f"{url!r} is not a URL of a local file or bucket: use for example file:///srv/p2pnet "
+            "or s3://bucket/prefix"
+        )
+    return Path(unquote(parts.path))

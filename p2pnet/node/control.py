@@ -31,7 +31,7 @@ from p2pnet.gossip.gossip_events import State
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import BATCH_MAX
 from p2pnet.hops.peers import MemberView
-from p2pnet.log.network_log import open_log
+from p2pnet.log.cache import open_log
 from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.server import Caller, Method, served

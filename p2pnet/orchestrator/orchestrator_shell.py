@@ -36,9 +36,9 @@ from p2pnet.hops.refusals import (
     NOT_IN_SERVICE,
     UNKNOWN_NETWORK,
 )
+from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
 from p2pnet.log.jobs import OpenJob
-from p2pnet.log.network_log import Log, open_log
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
@@ -96,8 +96,7 @@ class Orchestrator:
         self._records = self._kept_records or Reputation()
         self._registered = RegisteredHosts(swarm, self._authorities)
         self._networks: dict[str, ControllerShell] = {}
-        self._logs: dict[str, Log] = {}  # opened for takeovers, finished or not
-        self._reading: dict[str, None] = {}
+        self._logs = LogCache(swarm, LOGS_MAX)  # opened for takeovers, finished or not
         self._former: dict[str, m.Stopped] = {}
         self._draining = False
         self._calls = NetworkCalls(swarm, self._find)
@@ -258,24 +257,10 @@ class Orchestrator:
             RefusedError: too many logs are being read (code BUSY).
             UnreachableError: the log cannot be read.
         """
-        network_id = sighting.network_id
-        if network_id not in self._logs and len(self._logs) >= LOGS_MAX:
-            # Forget the oldest log of a failed attempt.
-            idle = next((it for it in self._logs if it not in self._reading), None)
-            if idle is None:
-                raise RefusedError("this peer is reading too many logs; try again later", code=BUSY)
-            del self._logs[idle]
-        log = self._logs.get(network_id)
-        if log is None:
-            log = open_log(
-                self._swarm, network_id, sighting.manifest, log_replicas=sighting.log_replicas
-            )
-            self._logs[network_id] = log
-        self._reading[network_id] = None
-        try:
-            return (await log.history()).copy()
-        finally:
-            self._reading.pop(network_id, None)
+        if not self._logs.has_room_for(sighting.network_id):
+            raise RefusedError("this peer is reading too many logs; try again later", code=BUSY)
+        log = self._logs.open(sighting.network_id, sighting.manifest, sighting.log_replicas)
+        return (await log.history()).copy()
 
     def _check_may_take(self, network_id: str, charter: records_pb2.Manifest) -> None:
         """Raises RefusedError if this node must not orchestrate the network."""
@@ -307,7 +292,7 @@ class Orchestrator:
         network_id = history.network_id
         assert network_id not in self._networks
         self._check_may_take(network_id, charter)
-        log = self._logs.pop(network_id, None) or open_log(self._swarm, network_id, signed)
+        log = self._logs.take(network_id, signed)
         network = ControllerShell(
             self._swarm,
             Controller(

@@ -24,9 +24,9 @@ from p2pnet.errors import LocalError, P2PNetError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
+from p2pnet.log.cache import LOGS_MAX, LogCache
 from p2pnet.log.entries import open_access
 from p2pnet.log.history import History, open_charter
-from p2pnet.log.network_log import Log, open_log
 from p2pnet.log.tickets import ticketed
 from p2pnet.net.rpc.server import Caller
 from p2pnet.records.access import EXPORT, Access
@@ -37,7 +37,6 @@ from p2pnet.v1 import common_pb2, kept_pb2, records_pb2
 logger = logging.getLogger(__name__)
 
 NETWORKS_MAX = 16  # with the same state
-LOGS_MAX = 32
 FRESH_S = 5.0  # how long a log counts as read
 LEARNS_S = 0.5  # keepers may know a claim so much later than its hosts
 READ_TIMEOUT_S = 10.0
@@ -82,9 +81,8 @@ def rights_of(history: History, charter: records_pb2.Manifest, by_spec: Access) 
 
 @dataclass(slots=True)
 class _Known:
-    """A network's log, which needs no closing, as it is only read."""
+    """What was last derived from a network's log, and when the log was read."""
 
-    log: Log | None = None
     by_spec: Access | None = None
     slot: int = 0  # the next one
     rights: Rights | None = None
@@ -107,6 +105,7 @@ class Guards:
         self._directory = directory
         self._manifests: dict[bytes, dict[str, common_pb2.Signed]] = {}  # by digest and network id
         self._known: dict[str, _Known] = {}
+        self._logs = LogCache(swarm)
         for path in () if directory is None else finished_files(directory):
             if path.name in stored:
                 self._manifests[bytes.fromhex(path.name)] = _recall(path)
@@ -187,11 +186,9 @@ class Guards:
         async with known.lock:
             if known.rights is not None and known.read_at >= at_least:
                 return known.rights
-            if known.log is None:
-                log_replicas = await self._log_replicas(network_id)
-                known.log = open_log(self._swarm, network_id, manifest, log_replicas=log_replicas)
+            replicas = () if network_id in self._logs else await self._log_replicas(network_id)
             now = self._swarm.now()
-            history = await known.log.history()
+            history = await self._logs.open(network_id, manifest, replicas).history()
             if known.by_spec is None:
                 graph = b"" if history.genesis is None else history.genesis.graph
                 known.by_spec = (await asyncio.to_thread(CompiledGraph.from_json, graph)).access

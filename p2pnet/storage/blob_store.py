@@ -19,12 +19,11 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
-from urllib.parse import unquote, urlsplit
 
 from p2pnet.base.datadir import sync_folder
 from p2pnet.base.units import format_size
-from p2pnet.errors import MalformedError, NotFoundError, ResourceError, UsageError
-from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket
+from p2pnet.errors import MalformedError, NotFoundError, ResourceError
+from p2pnet.net.object_store import Bucket, check_bucket_url, open_bucket, path_of
 
 logger = logging.getLogger(__name__)
 
@@ -261,17 +260,6 @@ def is_state_there(url: str) -> bool:
     """
     check_state(url)
     return url.startswith("s3://") or path_of(url).is_dir()
-
-
-def path_of(url: str) -> Path:
-    """The absolute path in a file:// URL; raises UsageError for anything else."""
-    parts = urlsplit(url)
-    if parts.scheme != "file" or parts.netloc not in ("", "localhost") or len(parts.path) < 2:
-        raise UsageError(
-            f"{url!r} is not a URL of a local file or bucket: use for example file:///srv/p2pnet "
-            "or s3://bucket/prefix"
-        )
-    return Path(unquote(parts.path))
 
 
 def _check_digest(digest: str) -> str:

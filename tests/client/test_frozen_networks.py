@@ -19,7 +19,7 @@ from p2pnet.client import submission
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.errors import ForgedError, UnreachableError
 from p2pnet.log import restrictions
-from p2pnet.log.network_log import open_log
+from p2pnet.log.cache import open_log
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.storage.retention import UNNAMED_KEPT_S

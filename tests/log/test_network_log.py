@@ -21,9 +21,10 @@ from scale import SCALE
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError, LocalError, P2PNetError, RemoteError, UnreachableError
+from p2pnet.log.cache import open_log
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.network_log import Log, open_log
+from p2pnet.log.network_log import Log
 from p2pnet.log.new_entries import new_cancellation, new_checkpoint, new_closing, new_commit
 from p2pnet.v1 import common_pb2
 
@@ -507,5 +508,5 @@ async def test_a_store_that_cannot_be_used_is_said_in_one_sentence(
         with pytest.raises(UnreachableError, match="cannot read the log at"):
             await log.read()
         neither = given.manifest(anybody=True, url="")
-        with pytest.raises(RemoteError, match="neither keepers nor a store"):
+        with pytest.raises(RemoteError, match="neither replicas nor a store"):
             open_log(swarm["a"], given.network_of(neither), neither)

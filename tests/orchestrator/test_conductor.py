@@ -22,9 +22,9 @@ from p2pnet.base.keys import MANIFEST
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
+from p2pnet.log.cache import open_log
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.network_log import open_log
 from p2pnet.log.new_entries import new_claim
 from p2pnet.log.stores import open_store
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, records_pb2, vnode_pb2

@@ -43,8 +43,8 @@ from p2pnet.hops.refusals import (
     clip,
     refused,
 )
+from p2pnet.log.cache import LogCache
 from p2pnet.log.history import History
-from p2pnet.log.network_log import open_log
 from p2pnet.records.datasets import open_dataset
 from p2pnet.records.keyspace import dataset_key
 from p2pnet.records.manifest import network_id_of
@@ -88,6 +88,7 @@ class Trainer:
         self._memory = memory
         self._faults = faults
         self._trained: dict[str, Trained] = {}
+        self._logs = LogCache(swarm)
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks trained in rounds")
 
@@ -119,11 +120,11 @@ class Trainer:
             if len(self._trained) >= NETWORKS_MAX and not self._end_idlest():
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
-            log = open_log(
-                self._swarm, network_id, request.manifest, log_replicas=request.keepers[:16]
-            )
+            log = self._logs.open(network_id, request.manifest, request.keepers)
             alone = TrainsAlone(self._compute, self._faults.make_runner)
             it = self._trained[network_id] = Trained(log, alone)
+        elif it.log.is_stuck:
+            it.log = self._logs.open(network_id, request.manifest, request.keepers)
         if caller != it.caller:
             try:
                 await self._check_caller(it, caller)
@@ -242,6 +243,7 @@ class Trainer:
 
     def _end(self, network_id: str) -> None:
         it = self._trained.pop(network_id)
+        self._logs.evict(self._trained.__contains__)
         self._memory.release(Use.ROUNDS, network_id)
         it.drop_ahead()
         it.part.cancel()

@@ -14,9 +14,10 @@ from p2pnet.base.driver import Driver, TaskSet
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, FAILED
+from p2pnet.log.cache import LogCache
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.frozen import States, frozen_states
-from p2pnet.log.network_log import Log, open_log
+from p2pnet.log.network_log import Log
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.hosting import tenancy_events as m
 from p2pnet.vnode.hosting.admission import Limits
@@ -25,22 +26,14 @@ from p2pnet.vnode.hosting.tenancy import Tenancy
 
 logger = logging.getLogger(__name__)
 
-LOGS_MAX = 32  # open, without those being read
-BYTES_MAX = 256 << 20  # of their entries
 READ_TIMEOUT_S = 60.0
 
 
 class Logs:
-    """The logs that a host reads. Lives on the gRPC thread.
-
-    A log on peers must be read from its first slot, and after days of training it has thousands.
-    So entries are kept for the next read, also after a timeout, within limits. Callers must not
-    read the same log twice at once.
-    """
+    """Reads logs for `Tenancy`, and remembers the states of frozen networks."""
 
     def __init__(self, swarm: Peers) -> None:
-        self._swarm = swarm
-        self._idle: dict[str, Log] = {}  # by network id, least recently read first
+        self._cache = LogCache(swarm)
         self._frozen: dict[str, States] = {}  # by network id
 
     def frozen_states(self, network_id: str) -> States:
@@ -55,34 +48,22 @@ class Logs:
                 there.
             ForgedError, MalformedError, UsageError: see `open_log` and `Log.read`.
         """
-        log = self._idle.pop(wanted.network_id, None) or open_log(
-            self._swarm, wanted.network_id, wanted.manifest, log_replicas=wanted.log_replicas
-        )
-        before = log.size_bytes
-        is_of_use = False
+        log = self._cache.open(wanted.network_id, wanted.manifest, wanted.log_replicas)
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 entries = await _read(log, wanted)
-            is_of_use = True
-            if log.genesis is not None and wanted.network_id not in self._frozen:
-                self._frozen[wanted.network_id] = frozen_states(log.genesis)
-            return entries
         except TimeoutError:
             raise UnreachableError(
                 f"reading it takes over {READ_TIMEOUT_S:g} s and continues: try again later"
             ) from None
-        finally:
-            if is_of_use or log.size_bytes > before:  # else opening it again may find other keepers
-                self._idle[wanted.network_id] = log
+        if log.genesis is not None and wanted.network_id not in self._frozen:
+            self._frozen[wanted.network_id] = frozen_states(log.genesis)
+        return entries
 
     def tidy(self, is_known: Callable[[str], bool]) -> None:
         """Forgets logs of unknown networks, and the least recently read ones over the limits."""
         self._frozen = {key: states for key, states in self._frozen.items() if is_known(key)}
-        room_bytes = BYTES_MAX
-        for number, network_id in enumerate(reversed(list(self._idle)), start=1):
-            room_bytes -= self._idle[network_id].size_bytes
-            if number > LOGS_MAX or room_bytes < 0 or not is_known(network_id):
-                del self._idle[network_id]
+        self._cache.evict(is_known)
 
 
 async def _read(log: Log, wanted: m.ReadLog) -> Sequence[common_pb2.Signed]:

@@ -21,7 +21,8 @@ from p2pnet.base.driver import Alarm, TaskSet, loop_time
 from p2pnet.errors import P2PNetError, RefusedError, UnreachableError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, CLOSED, NOT_HOSTED, clip, refused
-from p2pnet.log.network_log import Log, open_log
+from p2pnet.log.cache import LogCache
+from p2pnet.log.network_log import Log
 from p2pnet.records.manifest import network_id_of
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, pnode_pb2
@@ -118,6 +119,7 @@ class Serving:
         self._load = load
         self._dropped = dropped
         self._leases = Leases()
+        self._logs = LogCache(swarm)
         self._served: dict[str, _Served] = {}
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks served whole")
@@ -139,17 +141,13 @@ class Serving:
             self._leases.end(network_id, caller)
             self._expire()
             return pnode_pb2.ServeReply()
-        served = self._served.get(network_id)
-        if served is None:
-            served = _Served(
-                open_log(
-                    self._swarm, network_id, request.manifest, log_replicas=request.keepers[:16]
-                )
-            )
+        log = self._logs.open(network_id, request.manifest, request.keepers)
         until = loop_time() + min(request.lease_s, LEASE_S_MAX)
         if not self._leases.renew(network_id, caller, until):
+            self._logs.evict(self._served.__contains__)
             raise RefusedError("this peer serves as many networks and callers as it may", code=BUSY)
-        self._served[network_id] = served
+        served = self._served.setdefault(network_id, _Served(log))
+        served.log = log
         self._alarm.by(until)
         if served.update is None or served.update.done():
             served.update = self._tasks.spawn(self._update(network_id, served))
@@ -192,6 +190,7 @@ class Serving:
         self._leases.forget(network_id)
         self._memory.release(Use.SERVED, network_id)
         served = self._served.pop(network_id, None)
+        self._logs.evict(self._served.__contains__)
         if served is None:
             return
         if served.update is not None:

@@ -23,7 +23,8 @@ from p2pnet.gossip.statements import open_member_record
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
 from p2pnet.hops.peers import MemberView, Peers
-from p2pnet.log.network_log import Log, open_log
+from p2pnet.log.cache import open_log
+from p2pnet.log.network_log import Log
 from p2pnet.log.replication.replica import Forget, LogReplica, Persist
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net.rpc.channel import method_of
