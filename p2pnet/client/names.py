@@ -45,9 +45,7 @@ async def find(session: Session, network: NetworkInfo, graph: CompiledGraph) -> 
     if any(it != owner for it in newest):
         access = access_of(await session.status(network), graph)
         newest = {
-            it: row
-            for it, row in newest.items()
-            if not access.refuse(TRAIN, "", owner, (peer_id_of(it),))
+            it: row for it, row in newest.items() if access.allows(peer_id_of(it), TRAIN, owner)
         }
     known = Names()
     for it in sorted(newest, key=lambda it: (it != owner, _made_at(newest[it]), it)):

@@ -9,9 +9,10 @@ from enum import Enum, auto
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
-from p2pnet.log.entries import condemned, open_access
+from p2pnet.log.entries import condemned
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
+from p2pnet.log.permissions import Permissions
 from p2pnet.log.replication.quorum import next_log_replicas
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.host_health import RELEASE_TIMEOUT_S, HostHealth
@@ -226,12 +227,15 @@ class ControllerState:
         return next(iter(found)) if len(found) == 1 else ""
 
     @property
+    def permissions(self) -> Permissions:
+        """Who may use the network, according to its spec and its log."""
+        by_spec = Permissions.of(self.network_id, self.charter.owner, self.graph)
+        return by_spec.updated(self.history.access)
+
+    @property
     def access(self) -> Access:
-        """Who may use the network."""
-        terms = self.history.access
-        if terms is None:
-            return self.graph.access
-        return open_access(terms, self.network_id, self.charter.owner)[1]
+        """The current access lists."""
+        return self.permissions.access
 
     @property
     def dataset_refusal(self) -> str:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import suppress
 from functools import partial
 
 from google.protobuf.message import DecodeError
 
-from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import peer_id_of
 from p2pnet.errors import RefusedError
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NO_ACCESS, STALE_TERM
-from p2pnet.log.tickets import ticketed
+from p2pnet.log.permissions import FEED
 from p2pnet.net.rpc.server import Caller, Method, refusal_for, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_shell import ControllerShell
@@ -81,8 +81,7 @@ class NetworkCalls:
     async def _commit(self, request: pb.CommitRequest, caller: Caller) -> pb.CommitReply:
         network = self._find(request.network_id)
         state = network.state
-        if why := _refuse_use(state, EXPORT, caller):
-            raise RefusedError(why, code=NO_ACCESS)
+        state.permissions.authorize(caller, EXPORT)
         await network.ask(m.SnapshotRequested, COMMIT_TIMEOUT_S)
         return pb.CommitReply(step=state.committed_step, states=state.states)
 
@@ -116,11 +115,11 @@ class NetworkCalls:
     async def _job(self, request: pb.JobRequest, caller: Caller) -> pb.JobReply:
         network = self._find(_meant(log_pb2.JobTerms, request.terms))
         signer = request.terms.public_key
-        may = (
-            len(signer) == 32
-            and peer_id_of(signer) in caller.peer_ids
-            and not _refuse_use(network.state, TRAIN, caller)
-        )
+        may = False
+        if len(signer) == 32 and peer_id_of(signer) in caller.peer_ids:
+            with suppress(RefusedError):  # the controller checks the signer by itself
+                network.state.permissions.authorize(caller, TRAIN)
+                may = True
         asked = partial(m.StatementRequested, what="job", signed=request.terms, may_train=may)
         await network.ask(asked, CANCEL_TIMEOUT_S)
         return pb.JobReply()
@@ -135,11 +134,10 @@ class NetworkCalls:
             return
         try:
             network = self._find(first.begin.network_id)
-            self._check_feeder(network.state, first.begin, caller)
+            allowed = self._check_feeder(network.state, first.begin, caller)
         except RefusedError as error:
             yield pb.TrainEvent(refused=refusal_for(error))
             return
-        allowed = _allowed(network.state, caller)
         feeder, events = network.feeder_comes(caller.peer_id, allowed, first.begin)
 
         async def listen() -> None:
@@ -159,29 +157,31 @@ class NetworkCalls:
             listener.cancel()
             await asyncio.gather(listener, return_exceptions=True)
 
-    def _check_feeder(self, state: ControllerState, begin: pb.TrainBegin, caller: Caller) -> None:
-        """Refuses who may not train a network, or not now. Jobs are fed by this node itself."""
+    def _check_feeder(self, state: ControllerState, begin: pb.TrainBegin, caller: Caller) -> str:
+        """Returns the peer id under which the caller may feed now; otherwise raises RefusedError.
+
+        Jobs are fed only by this node.
+        """
         name = state.graph.name
         if begin.for_job:
             if state.job is None or self._swarm.keypair.peer_id not in caller.peer_ids:
                 raise RefusedError(f"no job trains {name}", code=NO_ACCESS)
             if why := state.dataset_refusal:  # the job began before the charter said so
                 raise RefusedError(why, code=BAD_REQUEST)
-            return
+            return caller.peer_ids[-1]
         if state.job is not None:
             raise RefusedError(
                 f"a job trains {name}: wait until it is done, or end it with `p2pnet stop`",
                 code=BUSY,
             )
-        why = state.graph.why_frozen(name) or _refuse_use(state, TRAIN, caller)
-        why = why or state.dataset_refusal
+        allowed = state.permissions.authorize(caller, FEED)
         if state.graph.rounds:
-            why = why or (
+            why = (
                 f"{name} trains in rounds, in which nobody feeds it step by step: name its data, "
                 f"as with `p2pnet train {name} --data REF`"
             )
-        if why:
             raise RefusedError(why, code=NO_ACCESS)
+        return allowed
 
 
 def _meant(
@@ -193,25 +193,3 @@ def _meant(
         return kind.FromString(signed.payload).network_id
     except DecodeError:
         return ""
-
-
-def _refuse_use(state: ControllerState, use: str, caller: Caller) -> str:
-    """Why a caller may not use a network, or ""."""
-    owner, proven = state.charter.owner, caller.peer_ids
-    lets = _ticketed(state, caller)
-    return state.access.refuse(use, state.graph.name, owner, proven, lets)
-
-
-def _ticketed(state: ControllerState, caller: Caller) -> Mapping[str, str]:
-    """What tickets let a caller do with a network."""
-    owner, revoked = state.charter.owner, state.access.revoked
-    tickets, proven = caller.tickets, caller.peer_ids
-    return ticketed(tickets, state.network_id, owner, proven, wall_ms(), revoked)
-
-
-def _allowed(state: ControllerState, caller: Caller) -> str:
-    """The peer id by which a caller may train a network: programs have keys of their own."""
-    owner, proven = state.charter.owner, caller.peer_ids
-    named = (it for it in reversed(proven) if not state.access.refuse(TRAIN, "", owner, (it,)))
-    lets = _ticketed(state, caller)
-    return next(named, lets.get(TRAIN, caller.peer_id))

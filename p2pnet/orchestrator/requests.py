@@ -11,6 +11,7 @@ from p2pnet.errors import RefusedError, RemoteError
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NOT_GRANTED
 from p2pnet.log.jobs import open_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
+from p2pnet.log.permissions import Signer
 from p2pnet.log.restrictions import check_new_entry
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
@@ -135,17 +136,13 @@ class PendingRequests:
         """Raises RemoteError if somebody begins to train who may not, or not now."""
         network = self._network
         signer, terms = open_job(asked.signed, network.network_id)
-        owner, name = network.charter.owner, network.graph.name
         if terms.HasField("end") or terms.HasField("score"):
             return
-        why = network.graph.why_frozen(name)
-        if not asked.may_train:
-            why = why or network.access.refuse(TRAIN, name, owner, (signer,))
+        exempt = (signer,) if asked.may_train else ()
+        network.permissions.authorize(Signer((signer,)), TRAIN, exempt)
         feeder = network.feeder
         if feeder.here and not feeder.begin.for_job:  # that of a stopped job is about to leave
-            why = why or why_busy(name)
-        if why:
-            raise RefusedError(why)
+            raise RefusedError(why_busy(network.graph.name))
 
     def refuse_leaves(self, reason: str) -> None:
         """Tells leaving peers that their VNodes cannot be moved."""

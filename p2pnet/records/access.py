@@ -7,7 +7,7 @@ has proven (`p2pnet.net.rpc.authentication`).
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -20,7 +20,6 @@ PEERS_MAX = 64
 AUTHORITIES_MAX = 8
 REVOKED_MAX = 128
 TICKET_MS_MAX = 365 * 86400 * 1000  # for so long a ticket can be valid
-_WORDS = {TRAIN: "train it", INFER: "use it", EXPORT: "have its weights"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,28 +81,14 @@ class Access:
     def _by_use(self) -> list[tuple[str, str]]:
         return [(use, getattr(self, use)) for use in USES]
 
-    def refuse(
-        self,
-        use: str,
-        name: str,
-        owner: bytes,
-        proven: Sequence[str],
-        ticketed: Container[str] = (),
-    ) -> str:
-        """Why a caller with these peer ids may not use network `name`; "" if it may.
-
-        `use`: one of `USES`; `owner`: the owner's public key; `ticketed`: uses for which the caller
-        has tickets.
-        """
+    def allows(self, peer_id: str, use: str, owner: bytes) -> bool:
+        """Whether a peer needs no ticket for one of `USES`; `owner` is the owner's public key."""
         who: str = getattr(self, use)
-        if who == ANYONE or use in ticketed:
-            return ""
-        allowed = (keys.peer_id_of(owner), *self.governors, *who.split(" "))
-        if any(peer_id in allowed for peer_id in proven):
-            return ""
-        role = "governors" if self.governors else "owner"
-        others = "" if who == OWNER else f", and peers that the {role} named,"
-        return f"only the {role} of {name}{others} may {_WORDS[use]}"
+        return who == ANYONE or peer_id in (
+            keys.peer_id_of(owner),
+            *self.governors,
+            *who.split(" "),
+        )
 
     def refuse_data(self, name: str, dataset_id: str = "") -> str:
         """Why network `name` may not be trained on a dataset; "" if it may.

@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pnet.base import versioned_files
-from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
@@ -25,11 +25,10 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
 from p2pnet.log.cache import LOGS_MAX, LogCache
-from p2pnet.log.entries import open_access
 from p2pnet.log.history import History, open_charter
-from p2pnet.log.tickets import ticketed
+from p2pnet.log.permissions import Permissions
 from p2pnet.net.rpc.server import Caller
-from p2pnet.records.access import EXPORT, Access
+from p2pnet.records.access import EXPORT
 from p2pnet.records.keyspace import network_key
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, kept_pb2, records_pb2
@@ -45,49 +44,30 @@ FILE_BYTES_MAX = 1 << 20
 _KIND, _VERSION = b"grd", 1
 
 
-@dataclass(frozen=True, slots=True)
-class Rights:
-    """Who may fetch a network's states, as its log says it.
-
-    `needing`: the hosts that need a state, by its digest.
-    """
-
-    name: str
-    owner: bytes  # public key
-    access: Access
-    orchestrator: str
-    needing: Mapping[bytes, Container[str]]
-
-    def refuse(self, digest: bytes, proven: Sequence[str], ticketed: Container[str]) -> str:
-        """Why a caller with these peer ids, and tickets for these uses, may not have a state."""
-        needing = self.needing.get(digest, ())
-        if any(peer_id == self.orchestrator or peer_id in needing for peer_id in proven):
-            return ""
-        return self.access.refuse(EXPORT, self.name, self.owner, proven, ticketed)
-
-
-def rights_of(history: History, charter: records_pb2.Manifest, by_spec: Access) -> Rights:
-    """The rights by a log; `by_spec` counts as long as the owner has not changed it there."""
-    access = by_spec
-    if history.access is not None:
-        _, access = open_access(history.access, history.network_id, charter.owner)
-    needing: dict[bytes, dict[str, None]] = {}
-    for known in (history.genesis, *history.restorable.values()):
-        for vnode, ref in () if known is None else known.states.items():
-            hosts = (history.placement.get(vnode, ""), *history.standbys.get(vnode, ()))
-            needing.setdefault(ref.digest, {}).update(dict.fromkeys(hosts))
-    return Rights(charter.name, charter.owner, access, history.orchestrator, needing)
-
-
 @dataclass(slots=True)
-class _Known:
-    """What was last derived from a network's log, and when the log was read."""
+class _Rights:
+    """Who may fetch a network's states, as of the last read of its log."""
 
-    by_spec: Access | None = None
-    slot: int = 0  # the next one
-    rights: Rights | None = None
+    permissions: Permissions | None = None
+    orchestrator: str = ""
+    hosts: dict[bytes, dict[str, None]] = field(default_factory=dict)  # that need each state
+    next_slot: int = 0
     read_at: float = -math.inf
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def update(self, history: History) -> None:
+        assert self.permissions is not None
+        self.permissions = self.permissions.updated(history.access)
+        self.orchestrator, self.next_slot, self.hosts = history.orchestrator, history.next_slot, {}
+        placement, standbys = history.placement, history.standbys
+        for known in (history.genesis, *history.restorable.values()):
+            for vnode, ref in () if known is None else known.states.items():
+                hosts = (placement.get(vnode, ""), *standbys.get(vnode, ()))
+                self.hosts.setdefault(ref.digest, {}).update(dict.fromkeys(hosts))
+
+    def authorize(self, caller: Caller, digest: bytes) -> None:
+        assert self.permissions is not None
+        self.permissions.authorize(caller, EXPORT, (self.orchestrator, *self.hosts.get(digest, ())))
 
 
 class Guards:
@@ -104,7 +84,7 @@ class Guards:
         self._swarm = swarm
         self._directory = directory
         self._manifests: dict[bytes, dict[str, common_pb2.Signed]] = {}  # by digest and network id
-        self._known: dict[str, _Known] = {}
+        self._rights: dict[str, _Rights] = {}
         self._logs = LogCache(swarm)
         for path in () if directory is None else finished_files(directory):
             if path.name in stored:
@@ -161,42 +141,37 @@ class Guards:
     async def _check(
         self, digest: bytes, network_id: str, manifest: common_pb2.Signed, caller: Caller
     ) -> None:
-        proven, owner = caller.peer_ids, manifest.public_key
-        why, at_least = "", self._swarm.now() - FRESH_S
-        for pause_s in (LEARNS_S, 0.0):
-            try:
-                async with asyncio.timeout(READ_TIMEOUT_S):
-                    rights = await self._read(network_id, manifest, at_least)
-            except (P2PNetError, TimeoutError) as error:
-                why = "the network's log, which says who may have the state, cannot be read now"
-                raise RefusedError(f"{why}: {str(error) or 'not in time'}", code=BUSY) from None
-            tickets, revoked = caller.tickets, rights.access.revoked
-            lets = ticketed(tickets, network_id, owner, proven, wall_ms(), revoked)
-            why = rights.refuse(digest, proven, lets)
-            if not why:
-                return
-            await asyncio.sleep(pause_s)
-            at_least = self._swarm.now()
-        raise RefusedError(why, code=NO_ACCESS)
+        rights = await self._read(network_id, manifest, self._swarm.now() - FRESH_S)
+        with suppress(RefusedError):
+            return rights.authorize(caller, digest)
+        await asyncio.sleep(LEARNS_S)
+        (await self._read(network_id, manifest, self._swarm.now())).authorize(caller, digest)
 
-    async def _read(self, network_id: str, manifest: common_pb2.Signed, at_least: float) -> Rights:
-        """What the log says, as of that time or later."""
-        known = self._known.get(network_id) or _Known()
-        keep_latest(self._known, network_id, known, LOGS_MAX)
-        async with known.lock:
-            if known.rights is not None and known.read_at >= at_least:
-                return known.rights
-            replicas = () if network_id in self._logs else await self._log_replicas(network_id)
-            now = self._swarm.now()
-            history = await self._logs.open(network_id, manifest, replicas).history()
-            if known.by_spec is None:
-                graph = b"" if history.genesis is None else history.genesis.graph
-                known.by_spec = (await asyncio.to_thread(CompiledGraph.from_json, graph)).access
-            if known.rights is None or known.slot != history.next_slot:
-                charter = open_charter(network_id, manifest)
-                known.rights = rights_of(history, charter, known.by_spec)
-            known.slot, known.read_at = history.next_slot, now
-            return known.rights
+    async def _read(self, network_id: str, manifest: common_pb2.Signed, since: float) -> _Rights:
+        """The rights as of that time or later; raises RefusedError (BUSY) if they are unknown."""
+        rights = self._rights.get(network_id) or _Rights()
+        keep_latest(self._rights, network_id, rights, LOGS_MAX)
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S), rights.lock:
+                if rights.read_at < since:
+                    await self._refresh(rights, network_id, manifest)
+        except (P2PNetError, TimeoutError) as error:
+            why = "the network's log, which says who may have the state, cannot be read now"
+            raise RefusedError(f"{why}: {str(error) or 'not in time'}", code=BUSY) from None
+        return rights
+
+    async def _refresh(self, rights: _Rights, network_id: str, manifest: common_pb2.Signed) -> None:
+        replicas = () if network_id in self._logs else await self._log_replicas(network_id)
+        now = self._swarm.now()
+        history = await self._logs.open(network_id, manifest, replicas).history()
+        if rights.permissions is None:
+            compiled = b"" if history.genesis is None else history.genesis.graph
+            graph = await asyncio.to_thread(CompiledGraph.from_json, compiled)
+            owner = open_charter(network_id, manifest).owner
+            rights.permissions = Permissions.of(network_id, owner, graph)
+        if rights.next_slot != history.next_slot:
+            rights.update(history)
+        rights.read_at = now
 
     async def _log_replicas(self, network_id: str) -> Sequence[str]:
         """The log's newest keepers, by the DHT: the first ones may be gone."""

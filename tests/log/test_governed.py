@@ -153,7 +153,7 @@ def test_governors_may_do_what_the_owner_may(people: tuple[Person, Person]) -> N
         assert history.access is not None
         _, access = open_access(pass_on(SOMEBODY, history.access, lists), given.NETWORK, owner)
         peers = {name: keys.peer_id_of(*key_of(name)) for name in ("ann", "bob", "dora", "eve")}
-        return [name for name, peer in peers.items() if not access.refuse(use, "", owner, [peer])]
+        return [name for name, peer in peers.items() if access.allows(peer, use, owner)]
 
     assert admitted("train", closed) == admitted("export", closed) == ["ann", "bob"]
     assert admitted("train", replaced) == ["ann", "dora"]

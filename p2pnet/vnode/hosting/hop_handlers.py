@@ -6,22 +6,21 @@ lease, and its sender against the claim.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from p2pnet.base.clock import wall_ms
 from p2pnet.errors import RefusedError
 from p2pnet.graph.draft import TARGET, TRAIN
 from p2pnet.hops.frames import Request
 from p2pnet.hops.hops_shell import ServedAnswer
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
-from p2pnet.log.tickets import ticketed
+from p2pnet.log.permissions import FEED
 from p2pnet.net.rpc.server import Caller
 from p2pnet.records import access
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
-from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, HostedNetwork, answer
+from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, answer
 from p2pnet.vnode.hosting.hosted_vnodes import Hosting
 from p2pnet.vnode.inference.serving import Serving
 
@@ -77,7 +76,7 @@ class HopHandlers:
                 return answer(), None
             case vnode_pb2.DecidedRequest():
                 crew = self._hosted.find_present(request.network_id, request.epoch)
-                _check_use(crew.net, access.TRAIN, caller)
+                crew.net.authorize(caller, FEED)
                 crew.decided(request.step, request.norms)
                 return answer(), None
             case vnode_pb2.FollowRequest():
@@ -95,7 +94,7 @@ class HopHandlers:
 
                 async with self._pointing(request.id.network_id, request.vnode):
                     crew = self._find(request.id, request.vnode)
-                _check_use(crew.net, access.TRAIN, caller)
+                crew.net.authorize(caller, FEED)
                 return await answer_gradient(crew, request)
             case vnode_pb2.StatedRequest():
                 return self._stated(request, caller.peer_id)
@@ -143,7 +142,7 @@ class HopHandlers:
     def _trained(self, request: vnode_pb2.TrainRequest, caller: Caller) -> TrainingVNodes:
         """The VNodes that a training message is for."""
         crew = self._find(request.id, request.vnode)
-        _check_input(crew.net, access.TRAIN, request.source, caller)
+        crew.net.check_input(caller, FEED, request.source)
         return crew
 
     async def _infer(
@@ -157,9 +156,9 @@ class HopHandlers:
         else:
             async with self._pointing(request.network_id, request.vnode):
                 crew = self._find_for_inference(request)
-        if crew.net.access.infer != access.ANYONE:
+        if crew.net.permissions.access.infer != access.ANYONE:
             source = getattr(request, "source", TARGET)  # to collect an output is to ask, too
-            _check_input(crew.net, access.INFER, source, caller)
+            crew.net.check_input(caller, access.INFER, source)
         inference = self._engine().inference
         if isinstance(request, vnode_pb2.CollectRequest):
             return await inference.collect(crew.net, request.request_id, caller.timeout_s)
@@ -187,7 +186,7 @@ class HopHandlers:
             node = here.graph.parts[request.part].nodes[0]
         async with self._pointing(request.network_id, node):
             crew = self._hosted.find(request.network_id, request.epoch, node)
-        _check_use(crew.net, access.INFER, caller)
+        crew.net.authorize(caller, access.INFER)
         await _settle(crew, request.after_step)
         return await answer_part(self._compute, crew, request, payload)
 
@@ -197,7 +196,7 @@ class HopHandlers:
         from p2pnet.vnode.hosting.engine import parts_arrival
 
         crew = self._hosted.find_present(request.id.network_id, request.id.epoch)
-        _check_use(crew.net, access.TRAIN, caller)
+        crew.net.authorize(caller, FEED)
         await crew.receive_parts(parts_arrival(crew, request, payload))
 
     def _stated(self, request: vnode_pb2.StatedRequest, caller: str) -> ServedAnswer:
@@ -215,22 +214,6 @@ class HopHandlers:
         """Passes an inference request from one VNode on this host to another."""
         crew = self._find_for_inference(request)
         return self._engine().inference.take(crew.net, crew, request, payload)
-
-
-def _check_use(net: HostedNetwork, use: str, caller: Caller) -> None:
-    net.check_use(use, caller.peer_ids, _ticketed(net, caller))
-
-
-def _check_input(net: HostedNetwork, use: str, source: str, caller: Caller) -> None:
-    net.check_input(use, source, caller.peer_ids, _ticketed(net, caller))
-
-
-def _ticketed(net: HostedNetwork, caller: Caller) -> Mapping[str, str]:
-    if not caller.tickets:  # as most hops
-        return {}
-    owner = net.manifest.public_key
-    tickets, proven, revoked = caller.tickets, caller.peer_ids, net.access.revoked
-    return ticketed(tickets, net.network_id, owner, proven, wall_ms(), revoked)
 
 
 async def _settle(crew: LoadedVNodes, after_step: int) -> None:

@@ -242,8 +242,7 @@ class Serving:
         reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)
         me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
         net = replace(offer, term=SERVED_TERM, copies=me).network(newest[1])
-        if history.access is not None:
-            net.access_changed(history.access)
+        net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest
         self._note()
         self._swarm.emit(
