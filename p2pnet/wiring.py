@@ -24,6 +24,13 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "layer type": {},
     # How a network is trained, if not step by step.
     "training strategy": {},
+    "client training strategy": {"rounds": "p2pnet.features.diloco.client_strategy:RoundsStrategy"},
+    # What an audit replays, by training strategy.
+    "replayer": {
+        "synchronous": "p2pnet.features.verification.step_audit:StepReplayer",
+        "rounds": "p2pnet.features.diloco.audit:RoundReplayer",
+    },
+    "auditor": {"replay": "p2pnet.features.verification.audit:ReplayAuditor"},
     # How hosts' results are verified.
     "verifier": {},
     # The host's side of training in rounds, of verification, and of layers that other systems run.
@@ -57,7 +64,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "api": "p2pnet.features.language.commands.api:api",
         "serve": "p2pnet.cli.serve:serve",
         "export": "p2pnet.cli.networks:export",
-        "audit": "p2pnet.cli.training:audit",
+        "audit": "p2pnet.features.verification.commands.audit:audit",
         "jobs": "p2pnet.cli.jobs:jobs",
         "attach": "p2pnet.cli.jobs:attach",
         "stop": "p2pnet.cli.jobs:stop",

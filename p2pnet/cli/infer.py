@@ -43,7 +43,8 @@ _NAMED = re.compile(r"\w+=")
 @click.command()
 @click.argument("name")
 @click.option(
-    "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF", callback=apply_table_options,
+    "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF",
+    callback=apply_table_options,
     help="A .npy file or its URL, samples first, or data as for `train`, of which the samples "
     "count. For several inputs repeat it with each input's name.",
 )  # fmt: skip
@@ -172,7 +173,7 @@ def _fetched(x: Any, network: Network, name: str = "") -> Any:
 
 
 def _classifies(graph: CompiledGraph) -> bool:
-    from p2pnet.client.training.feeder_shell import CLASSIFIES
+    from p2pnet.client.training.evaluation import CLASSIFIES
 
     return graph.loss.type in CLASSIFIES
 

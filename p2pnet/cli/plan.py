@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -62,6 +61,7 @@ def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions
     peers with `peer_bytes` free each would do.
     """
     from p2pnet.client.auto_settings import OPEN, choose, explain
+    from p2pnet.client.training.strategy import strategy_of
     from p2pnet.graph.colocation import regrouped
     from p2pnet.graph.spec import load_spec
 
@@ -69,7 +69,7 @@ def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions
         return regrouped(load_spec(spec, chosen))
 
     graph = load({})
-    step_s = _measured_s(graph, batch_size) if graph.rounds else 0.0
+    step_s = strategy_of(graph).measure_step_s(graph, batch_size)
     with common.connect() as client:
         choosing = choose(client.session, load, batch_size=batch_size, step_s=step_s)
         made, found = client.run(choosing)
@@ -79,17 +79,6 @@ def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions
     common.print(found, () if "error" in found else [*_text(found), *explain(graph, made)])
     if "error" in found:
         raise UsageError(f"{graph.name} cannot be placed: {found['error']}")
-
-
-def _measured_s(graph: CompiledGraph, batch_size: int) -> float:
-    """What a step takes here, with one thread, as nodes have by default."""
-    import asyncio
-
-    from p2pnet.features.diloco.inner_loop import measured_s
-    from p2pnet.vnode.executor import ComputeThread
-
-    with closing(ComputeThread()) as compute:
-        return asyncio.run(compute.run(measured_s, graph, batch_size))
 
 
 def _text(found: dict[str, Any]) -> Iterator[str]:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from math import isfinite
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 import click
 
-from p2pnet.base.units import parse_stretch
 from p2pnet.cli.options import (
     AnyPath,
     CommonOptions,
     FiniteFloat,
     Integer,
-    Parsed,
     apply_table_options,
     client_options,
     table_options,
@@ -28,10 +25,9 @@ from p2pnet.errors import UsageError
 if TYPE_CHECKING:
     from p2pnet.client import Network
     from p2pnet.client.training.jobs import TrainingOptions
-    from p2pnet.features.verification.audit import Audit
 
 
-def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
+def training_options(verb: Callable[..., None]) -> Callable[..., None]:
     """What is trained on, and in which order."""
     for option in (
         click.option(
@@ -61,7 +57,7 @@ def _training_options(verb: Callable[..., None]) -> Callable[..., None]:
 
 @click.command()
 @click.argument("name")
-@_training_options
+@training_options
 @click.option(
     "--adapter", default="", metavar="r=N,...",
     help="Leave NAME as it is, and train low-rank changes (LoRA) in a network NAME-adapter: r=8, "
@@ -199,84 +195,6 @@ def _digest_of(network: Network) -> str | None:
         if error.code != REFUSAL_CODE_NO_ACCESS:
             raise
         return None
-
-
-@click.command()
-@click.argument("name")
-@_training_options
-@click.option(
-    "--began-after", type=Integer(), default=0, show_default=True, metavar="STEP",
-    help="The network's step when that training began.",
-)  # fmt: skip
-@click.option(
-    "--commits", type=Parsed("commits", parse_stretch), metavar="A:B", show_default="the last two",
-    help="From which step to which, such as 0:200. The states of the first must still be there: "
-    "`p2pnet revert --list` shows which are. 0 follows from the seed.",
-)  # fmt: skip
-@client_options
-def audit(
-    name: str,
-    ref: str,
-    common: CommonOptions,
-    **options: Any,
-) -> None:
-    """Check commits: repeat their steps here, with the options of `train`.
-
-    Finds the first wrong one. Exits with 1 if hosts have committed something else.
-
-    \b
-    JSON:
-    after_step, step: the last right commit, and the first wrong one
-    verdict: same (to the bit), rounding (machines of different kinds), different,
-        or unclear: nobody has the states that would tell
-    differences: the largest of each VNode that is not the same, as a share of the tensor's
-        largest value; null if nobody has its state
-    wrong_steps: the first wrong step is one of these, first and last
-    vnode, host: in networks that are checked, the first that has signed something wrong; in others
-        the VNode is only known if a commit's last step is to blame: its host has lied, or that of
-        the VNode after it
-    why: why it is not known exactly, or that the network was trained with other batches
-    """
-    from p2pnet.client.inspection.describe import fields
-    from p2pnet.client.training.data_sources import TrainingData
-
-    data = TrainingData(ref)
-    with common.connect() as client:
-        found = client.network(name).audit(data, **options)
-    row = {
-        **fields(found, "after_step step verdict wrong_steps"),
-        "differences": dict(found.differences),
-        **{name: it or None for name, it in fields(found, "vnode host why").items()},
-    }
-    lines = [f"Steps {found.after_step + 1} to {found.step}: {_VERDICTS[found.verdict]}."]
-    if found.verdict == "different":
-        lines += _wrong_text(found)
-    elif found.why:
-        lines += [f"{found.why.capitalize()}."]
-    common.print(row, lines)
-    if found.verdict == "different":
-        raise click.exceptions.Exit(1)
-
-
-def _wrong_text(found: Audit) -> Iterator[str]:
-    by_size = sorted(found.differences.items(), key=lambda it: -it[1])  # where it began, mostly
-    for vnode, apart in by_size:
-        size = f"off by up to {apart:.1%} of its largest value"
-        yield f"    {vnode}: {size if isfinite(apart) else 'not the same'}"
-    first, last = found.wrong_steps or (found.after_step + 1, found.step)
-    steps = f"step {first}" if first == last else f"one of the steps {first} to {last}"
-    where = f" with {found.vnode}" if found.vnode else ""
-    host = f" on {found.host}, which has signed it" if found.host else ""
-    yield f"It began in {steps}{where}{host}{f': {found.why}' if found.why else ''}."
-
-
-_VERDICTS = {
-    "same": "the same result, to the bit",
-    "rounding": "the same result, but for rounding, as between machines of different kinds",
-    "different": "hosts have committed another result than these batches give",
-    "unclear": "not the same bits, but nobody has the states any more that would show whether that "
-    "is only rounding: choose a shorter stretch",
-}
 
 
 class Progress(ProgressBar, Callback):

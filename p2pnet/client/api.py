@@ -43,9 +43,9 @@ from p2pnet.client.callbacks import Callback, Functions
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import CALL_TIMEOUT_S
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import EpochBatches, epochs_of
 from p2pnet.errors import CancelledByUs, UnreachableError
-from p2pnet.features.verification.audit import Audit
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
 
@@ -378,7 +378,7 @@ class Network:
         **others: object,
     ) -> EpochBatches:
         """The batches of each epoch, which the program makes in its own thread."""
-        fed = self._wait(epochs_of(self._twin, batches, epochs, batch_size, seed))
+        fed = self._wait(epochs_of(self._twin._trainer.data, batches, epochs, batch_size, seed))
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
 

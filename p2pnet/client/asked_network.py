@@ -34,7 +34,7 @@ class AskedNetwork(OpenNetwork):
         """
         await self.finish()
         passes = await self._open_passes()
-        items = batched.infer(passes, await self._inputs(x))
+        items = batched.infer(passes, await self._trainer.data.named_inputs(x))
         async with aclosing(items):
             async for item in items:
                 yield item
@@ -51,7 +51,7 @@ class AskedNetwork(OpenNetwork):
         """
         step = await self.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
-        x, y = await all_samples(self, data)
+        x, y = await all_samples(self._trainer.data, data)
         errors = Errors(graph)
         score = await evaluate(await self._open_passes(), x, y, step, errors.add)
         if self.info.release is not None:  # its own network has never been trained

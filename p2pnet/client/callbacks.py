@@ -66,7 +66,7 @@ async def run_callbacks(answers: Iterable[object]) -> bool:
     return any(answer is False for answer in heard)
 
 
-async def tell_step(listeners: Sequence[Callback], done: int, step: int, loss: float) -> None:
+async def report_step(listeners: Sequence[Callback], done: int, step: int, loss: float) -> None:
     """Tells of the network's step, after which so many steps of the run are done."""
     for it in listeners:
         it.steps_done = done

@@ -116,7 +116,7 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         """
         await self.finish()
         passes = await self._open_passes()
-        asked = batched.infer_all(passes, await self._inputs(x))
+        asked = batched.infer_all(passes, await self._trainer.data.named_inputs(x))
         outcome = await limited(asked, STEP_TIMEOUT_S)
         if outcome.missing:
             first = outcome.missing[0]
@@ -148,8 +148,8 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         Raises:
             UsageError: the data does not fit.
         """
-        session, owner, graph = self._client.session, self._client.owner(), await self.graph()
-        dataset_id, _ = await (await self._named(data)).kept(session, owner, graph)
+        session, owner = self._client.session, self._client.owner()
+        dataset_id, _ = await self._trainer.data.upload(data)
         dataset, holders = await limited(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
             return dataset_id
@@ -249,7 +249,7 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
 
         check_onnx(graph := await self.graph())
         weights = await self.weights(step)
-        await asyncio.to_thread(write_onnx, path, graph, weights, await self._names())
+        await asyncio.to_thread(write_onnx, path, graph, weights, await self._trainer.data.names())
         return weights
 
     async def adapter(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from p2pnet.cli.training import Progress
-from p2pnet.client.callbacks import tell_step
+from p2pnet.client.callbacks import report_step
 
 
 @pytest.mark.runs_on("asyncio")
@@ -19,5 +19,5 @@ async def test_it_counts_all_steps_of_a_round(
     monkeypatch.setattr(Progress, "update", lambda self, **told: found.append(told["completed"]))
     bar = Progress(False)
     for count in done:
-        await tell_step([bar], count, 60 + count, 1.0)
+        await report_step([bar], count, 60 + count, 1.0)
     assert found == done

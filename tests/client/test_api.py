@@ -13,10 +13,10 @@ from small_network import small_graph
 
 from p2pnet.client.api import Client, Network
 from p2pnet.client.network import AsyncNetwork
+from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_events import StepResult
-from p2pnet.client.training.feeder_shell import QueuedBatch
-from p2pnet.client.training.runs import Run
+from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.net.bridge import AsyncioThread
@@ -45,22 +45,32 @@ class Nobody:
         return None
 
 
-class Steps(AsyncNetwork):
-    """A network whose steps have these results."""
-
-    def __init__(self, *results: StepResult) -> None:
-        self.info = NetworkInfo("", "small", "", (), 0, "")
-        self._client = Nobody()
-        self._results = list(results)
-        self._given: list[QueuedBatch] = []
-        self.under_way = 0  # at most
-        self.ended = ""
+class Offline(NetworkHandle):
+    """A network that is in no swarm."""
 
     async def graph(self) -> CompiledGraph:
         return small_graph()
 
     async def status(self) -> StatusReply:
         return StatusReply()
+
+
+class Steps(StepQueue):
+    """A step queue with scripted results."""
+
+    def __init__(self, *results: StepResult) -> None:
+        super().__init__(Offline(Nobody(), NetworkInfo("", "small", "", (), 0, "")))
+        self._results = list(results)
+        self._given: list[QueuedBatch] = []
+        self.under_way = 0  # at most
+        self.ended = ""
+
+    def as_network(self) -> AsyncNetwork:
+        network = AsyncNetwork(Nobody(), self.network.info)
+        trainer = network._trainer
+        trainer.network = trainer.data.network = self.network
+        trainer.steps = self
+        return network
 
     async def give(self, x: Any, y: Any) -> QueuedBatch:
         if x is None:
@@ -73,9 +83,6 @@ class Steps(AsyncNetwork):
     def _decide(self) -> None:
         first = next(it for it in self._given if not it.result.done())
         first.result.set_result(self._results.pop(0))
-
-    async def _begin(self, run: Run, *, resume: bool) -> int:
-        return 0
 
     async def finish(self) -> int:
         self.ended = "finished"
@@ -103,10 +110,12 @@ Train = Callable[..., list[dict[str, Any]]]
 def train(request: pytest.FixtureRequest) -> Iterator[Train]:
     """Trains a network of either kind."""
     if request.param == "async":
-        yield lambda steps, *args, **kw: asyncio.run(steps.train(*args, **kw))
+        yield lambda steps, *args, **kw: asyncio.run(steps.as_network().train(*args, **kw))
         return
     with AsyncioThread("a-test") as thread:
-        yield lambda steps, *args, **kw: Network(InTests(thread), steps).train(*args, **kw)
+        yield lambda steps, *args, **kw: Network(InTests(thread), steps.as_network()).train(
+            *args, **kw
+        )
 
 
 def test_an_epochs_figures_are_means_over_its_samples(train: Train) -> None:
@@ -188,7 +197,7 @@ def test_without_async_batches_and_callbacks_are_the_callers_own() -> None:
         here.append(threading.get_ident())
 
     with AsyncioThread("a-test") as thread:
-        network = Network(InTests(thread), Steps(*FOUR))
+        network = Network(InTests(thread), Steps(*FOUR).as_network())
         network.train(batches, on_step=told, on_epoch=told)
     assert here == [threading.get_ident()] * 4
 
@@ -200,7 +209,7 @@ def test_ctrl_c_ends_the_training_in_good_order() -> None:
 
     steps = Steps(*FOUR)
     with AsyncioThread("a-test") as thread, pytest.raises(KeyboardInterrupt):
-        Network(InTests(thread), steps).train(batches())
+        Network(InTests(thread), steps.as_network()).train(batches())
     assert steps.ended == "abandoned"
 
 
@@ -217,6 +226,6 @@ async def test_with_async_batches_and_callbacks_may_wait() -> None:
         await asyncio.sleep(0)
         seen.append(step)
 
-    (row,) = await Steps(*FOUR).train(batches(), on_step=told)
+    (row,) = await Steps(*FOUR).as_network().train(batches(), on_step=told)
     assert row["loss"] == 2.5
     assert seen == [1, 2, 3, 4]

@@ -13,13 +13,15 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import first
 from small_network import SNAPSHOT_EVERY, batch, small_graph, submit, train
+from test_parts import Connected
 from virtual_time import InlineCompute
 
-from p2pnet.client.training.batches import StepBatch
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.training.audits import Audit, AuditedRun
+from p2pnet.client.training.network_data import NetworkData
 from p2pnet.errors import UsageError
 from p2pnet.features.demo.faulty_hosts import LIES, lying
 from p2pnet.features.verification import audit
-from p2pnet.features.verification.audit import Audit
 from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.log import compaction
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -36,10 +38,10 @@ def inline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(InlineCompute, "fingerprint", alike, raising=False)
 
 
-async def fed(steps: int, lie_at: int = 0) -> AsyncIterator[StepBatch]:
+async def fed(steps: int, lie_at: int = 0) -> AsyncIterator[tuple[Any, Any]]:
     for step in range(1, steps + 1):
         x, y = batch(step)
-        yield StepBatch({"x": x if step != lie_at else x * np.float32(1.01)}, y)
+        yield x if step != lie_at else x * np.float32(1.01), y
 
 
 async def checked(
@@ -51,8 +53,10 @@ async def checked(
     commits: tuple[int, int] | None = None,
     **changes: Any,
 ) -> Audit:
-    graph = small_graph(**changes)
-    return await audit.audit(session, network, graph, fed(steps, lie_at), commits=commits)
+    handle = NetworkHandle(Connected(session), network)
+    handle._graph = small_graph(**changes)
+    run = AuditedRun(NetworkData(handle), fed(steps, lie_at))
+    return await audit.ReplayAuditor().audit(run, commits)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +85,7 @@ async def test_an_honest_commit_follows_from_the_one_before(
         # Data that were not trained on are noticed, and too few of them.
         other = await checked(session, network, lie_at=found.after_step + 1, **changes)
         assert other.verdict == "different"
-        with pytest.raises(UsageError, match="give all of that training"):
+        with pytest.raises(UsageError, match="pass all data of that run"):
             await checked(session, network, STEPS - 1, **changes)
         # From the seed on, though nobody has the states of the first commits any more.
         whole = await checked(session, network, commits=(0, STEPS), **changes)
@@ -156,7 +160,7 @@ async def test_the_first_wrong_commit_is_found_long_after(
         else:
             # The loss of the next step shows it.
             assert (found.wrong_steps, found.vnode) == ((at, at + 1), "")
-            assert "hosts only sign what they compute if" in found.why
+            assert "hosts only sign their results if" in found.why
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ async def test_who_rounds_like_nobody_else_is_checked_too(tmp_path: Path) -> Non
 async def test_an_audit_names_the_first_wrong_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "ComputeThread", InlineCompute)
+    monkeypatch.setattr("p2pnet.features.verification.audit.ComputeThread", InlineCompute)
     async with FedSwarm(tmp_path, "abc") as swarm:
         await unlike(swarm)
         swarm["c"].host.faults.make_runner = lying(lambda: ("state", STEPS - 2))

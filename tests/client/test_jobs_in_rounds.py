@@ -238,7 +238,7 @@ async def test_interrupted_run_resumes(
         network = await submitted(swarm, **ROUNDS)
         with monkeypatch.context() as patch:
             if how == "crashed":  # so nobody stops the job
-                patch.setattr(network, "stop_job", lambda: asyncio.sleep(0))
+                patch.setattr(network._trainer, "stop_job", lambda: asyncio.sleep(0))
             await interrupted(swarm, network, **options)
         if how == "scheduled":
             with pytest.raises(UsageError, match=r"cannot resume the schedule .* --again"):

@@ -101,7 +101,7 @@ async def test_what_has_too_few_outputs_or_none_for_names_is_said(tmp_path: Path
             await net.train((X, np.array(["a", "b", "c", "d"] * 3)))
         numbers = {**SMALL, "name": "numbers", "loss": {"id": "loss", "type": "MSELoss"}}
         net = await client.submit(numbers)
-        with pytest.raises(UsageError, match="numbers learns numbers, but the labels are text"):
+        with pytest.raises(UsageError, match="numbers predicts numbers, but the labels are text"):
             await net.samples((X, FLOWERS[np.arange(12) % 3]))
 
 

@@ -184,7 +184,7 @@ async def test_the_owner_says_what_is_allowed(
             if allowed:
                 assert len(await call) == 1
             else:
-                with pytest.raises(RefusedError, match=f"spec says experts: {experts}"):
+                with pytest.raises(RefusedError, match=f"spec has experts: {experts}"):
                     await call
         with pytest.raises(UsageError, match=f"experts: {experts}"):
             await AsyncNetwork(Connected(session), info).backward(x, some(2, 3))

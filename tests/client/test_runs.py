@@ -18,7 +18,7 @@ from test_training_jobs import FedSwarm, ended, submitted
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.training.runs import Course
+from p2pnet.client.training.drivers import RunProgress
 from p2pnet.data.datasets import batches
 from p2pnet.errors import UsageError
 from p2pnet.v1 import log_pb2
@@ -76,7 +76,7 @@ async def test_an_interrupted_run_comes_to_the_same_as_a_whole_one(
         net = await client.network("small")
         history = await net.train(data(), resume=True, on_notice=said.append, **OPTIONS, **schedule)
         assert [row["epoch"] for row in history] == [2]
-        assert "goes on after step" in said[0]
+        assert "resumes an interrupted run after step" in said[0]
         assert await net.digest() == trained_by_torch(fed(), rates)
         # It is done, so that the same command trains further; and the rate is the spec's again.
         assert len(await net.train(data(), resume=True, **OPTIONS)) == EPOCHS
@@ -135,7 +135,7 @@ async def test_a_run_ends_early(tmp_path: Path) -> None:
         assert job["state"] == "stopped"
         with pytest.raises(UsageError, match="no data to validate with"):
             await net.train((x, y), stop_after=2)
-        with pytest.raises(UsageError, match="nobody knows how many"):
+        with pytest.raises(UsageError, match="needs the number of steps"):
             await net.train(lambda epoch: [(x, y)], schedule="cosine")
 
 
@@ -150,19 +150,20 @@ async def test_a_job_ends_early(tmp_path: Path) -> None:
         job = await ended(network)
         losses = [it["loss"] for it in job["scores"]]
         assert losses.index(min(losses)) == len(losses) - 3
-        assert job["detail"] == "2 scores on unseen data without a better one"
+        assert job["detail"] == "2 validations without a lower loss"
         assert (job["state"], job["kept"]) == ("stopped", [job["best"]["step"]])
         assert job["model_digest"] == await network.digest()
 
 
 def test_patience_is_counted_in_scores_without_a_better_one() -> None:
-    course = Course(log_pb2.JobBegin(steps=100, validate_every=30, stop_after=2))
-    assert [course.steps_to_go(done) for done in (0, 29, 30, 95)] == [30, 1, 30, 5]
-    for at, loss in enumerate((math.nan, 2, 3, 1, 1)):
-        course.losses[at] = loss
-        assert course.steps_to_go(0) == 30
-    course.losses[5] = 4
-    assert course.steps_to_go(0) == 0
+    terms = log_pb2.JobBegin(steps=100, validate_every=30, stop_after=2)
+    assert [RunProgress(terms, done).steps_to_go for done in (0, 29, 30, 95)] == [30, 1, 30, 5]
+    progress = RunProgress(terms)
+    for step, loss in enumerate((math.nan, 2, 3, 1, 1)):
+        progress.losses[step] = loss
+        assert progress.steps_to_go == 30
+    progress.losses[5] = 4
+    assert progress.steps_to_go == 0
 
 
 async def test_a_network_is_judged_by_any_data(tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -75,6 +75,28 @@ def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
     if texts:
         raise UsageError(f"there are no numbers in the columns {listed(texts)}: leave them out")
     return np.column_stack(found), columns
+
+
+async def async_batches(
+    batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
+) -> AsyncGenerator[tuple[Any, Any], None]:
+    """Yields the batches, from either kind of iterable; raises UsageError for what is no pair."""
+    if isinstance(batches, AsyncIterable):
+        async for batch in batches:
+            yield _pair(batch)
+    else:
+        for batch in batches:
+            yield _pair(batch)
+
+
+def _pair(batch: Any) -> tuple[Any, Any]:
+    if not isinstance(batch, tuple | list) or len(batch) != 2:
+        parts = f" of {len(batch)}" if isinstance(batch, tuple | list) else ""
+        raise UsageError(
+            f"a batch is a pair (x, y), not a {type(batch).__name__}{parts}: of several inputs x "
+            "is a dict by name"
+        )
+    return batch[0], batch[1]
 
 
 def joined(how: Callable[[list[Array]], Array], xs: Sequence[Any]) -> Any:

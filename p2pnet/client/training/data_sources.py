@@ -247,7 +247,7 @@ class TrainingData:
         x, y = self.arrays
         return await datasets.register(session, owner, name, x, y, self.ref, self.names)
 
-    async def kept(
+    async def upload(
         self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
     ) -> tuple[str, int]:
         """The id of a dataset that peers keep, and how many samples a network gets from it.

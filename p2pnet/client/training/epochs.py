@@ -7,21 +7,19 @@ import io
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import Any, TypeGuard
 
 import numpy as np
 
 from p2pnet.client.training.batches import joined
 from p2pnet.client.training.data_sources import Data, TrainingData
 from p2pnet.client.training.jobs import steps_in_epoch, usual_batch
+from p2pnet.client.training.network_data import NetworkData
 from p2pnet.data.arrays import read_samples
 from p2pnet.data.datasets import batches, sample_order, steps_of
 from p2pnet.data.fitting import check_learnable
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
-
-if TYPE_CHECKING:
-    from p2pnet.client.open_network import OpenNetwork
 
 Batches = Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]]
 Epochs = Callable[[int], Batches]
@@ -40,13 +38,9 @@ class EpochBatches:
     steps: int = 0
     samples: tuple[Any, Array] | None = None
 
-    def __call__(self, epoch: int) -> Batches:
-        """Those of an epoch, from 1."""
-        return self.of(epoch)
-
 
 async def epochs_of(
-    network: OpenNetwork, given: Any, epochs: int, size: int | None = None, seed: int | None = None
+    data: NetworkData, given: Any, epochs: int, size: int | None = None, seed: int | None = None
 ) -> EpochBatches:
     """The batches of each epoch, of what a program gives to `train`.
 
@@ -61,10 +55,10 @@ async def epochs_of(
     if isinstance(given, EpochBatches):
         return given
     given = await _opened(given)
-    graph = await network.graph()
+    graph = await data.network.graph()
     smallest = graph.micro_batches
     if is_data(given):
-        x, y = await network.samples(given)
+        x, y = await data.samples(given)
         check_learnable(y)
         number, order = size or usual_batch(graph), seed or 0
         return EpochBatches(
@@ -85,16 +79,14 @@ async def epochs_of(
     return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)
 
 
-async def all_samples(
-    network: OpenNetwork, given: Any, *, held_out: bool = True
-) -> tuple[Any, Array]:
+async def all_samples(data: NetworkData, given: Any, *, held_out: bool = True) -> tuple[Any, Array]:
     """All samples and targets of what a program gives to `train`, in their order.
 
-    `held_out`: see `OpenNetwork.samples`.
+    `held_out`: see `NetworkData.samples`.
     """
     given = await _opened(given)
     if is_data(given):
-        return await network.samples(given, held_out=held_out)
+        return await data.samples(given, held_out=held_out)
     if isinstance(given, AsyncIterable):
         found = [batch async for batch in given]
     else:
@@ -103,6 +95,18 @@ async def all_samples(
         raise UsageError("there is no data to judge by")
     xs, ys = zip(*found, strict=True)
     return joined(np.concatenate, xs), joined(np.concatenate, ys)
+
+
+async def job_data(data: NetworkData, given: Any) -> Data:
+    """Returns the whole dataset that a program passed to `train`, so that peers can store it."""
+    if isinstance(given, EpochBatches) and given.samples is not None:
+        given = given.samples
+    if isinstance(given, EpochBatches) or (callable(given) and not is_dataset(given)):
+        raise UsageError(
+            f"{data.network.name} is trained by a job, for which peers store the data: "
+            "pass all samples and targets, (x, y), and no function"
+        )
+    return given if is_data(given) else await all_samples(data, given, held_out=False)
 
 
 def _gathered(given: Any) -> list[tuple[Any, Any]]:

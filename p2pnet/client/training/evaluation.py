@@ -12,7 +12,6 @@ import numpy as np
 from p2pnet.client.connection import Patience
 from p2pnet.client.inference.routing import NotReached, Passes
 from p2pnet.client.training.batches import named
-from p2pnet.client.training.feeder_shell import CLASSIFIES
 from p2pnet.data.fitting import fitted
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -21,6 +20,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.executor import ComputeThread
 
+CLASSIFIES = ("CrossEntropyLoss", "NLLLoss")
 CLASSES_MAX = 1000  # of which is counted how often each is taken for each other
 LIMIT_S = 120.0  # for an answer from the network's hosts
 

@@ -1,4 +1,4 @@
-"""`TrainingRun`, which feeds a network, and the figures of an epoch.
+"""`TrainingRun`, which feeds a network.
 
 This is the shell of `TrainingCore` (`p2pnet.client.training.feeder`): it has the stream to the
 orchestrator, finds new orchestrators, and returns results to callers.
@@ -9,21 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
-from collections import deque
 from collections.abc import (
-    AsyncGenerator,
-    AsyncIterable,
-    Awaitable,
     Callable,
     Coroutine,
-    Iterable,
     Mapping,
     Sequence,
 )
-from contextlib import aclosing
-from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from p2pnet.base.driver import Driver, TaskSet
@@ -360,104 +352,3 @@ class TrainingRun:
             self._end(error)
         else:
             self._driver.feed(ev.OrchestratorFound(found.orchestrator, found.term))
-
-
-# Epochs
-
-CLASSIFIES = ("CrossEntropyLoss", "NLLLoss")
-
-
-@dataclass(frozen=True, slots=True)
-class QueuedBatch:
-    """A queued batch: its number of samples, its step, and its future result."""
-
-    samples: int
-    step: int
-    result: asyncio.Future[ev.StepResult]
-
-
-async def in_flight(
-    give: Callable[[Any, Any], Awaitable[QueuedBatch]],
-    window: int,
-    batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
-) -> AsyncGenerator[tuple[int, ev.StepResult], None]:
-    """Queues batches with `give`; yields the number of samples and the result of each, in order.
-
-    One batch more than the network can use (`window`) is queued, so that the network never waits.
-    If a batch fails, the results of earlier ones are still yielded before the error is raised.
-    """
-    waiting: deque[QueuedBatch] = deque()
-    problem: Exception | None = None
-    async with aclosing(async_batches(batches)) as coming:
-        while problem is None:
-            try:
-                waiting.append(await give(*await anext(coming)))
-            except StopAsyncIteration:
-                break
-            except Exception as error:
-                problem = error
-            while waiting and (problem or len(waiting) > window):
-                first = waiting.popleft()
-                yield first.samples, await first.result
-    for first in waiting:
-        yield first.samples, await first.result
-    if problem is not None:
-        raise problem
-
-
-async def async_batches(
-    batches: Iterable[tuple[Any, Any]] | AsyncIterable[tuple[Any, Any]],
-) -> AsyncGenerator[tuple[Any, Any], None]:
-    """Yields the batches, from either kind of iterable; raises UsageError for what is no pair."""
-    if isinstance(batches, AsyncIterable):
-        async for batch in batches:
-            yield _pair(batch)
-    else:
-        for batch in batches:
-            yield _pair(batch)
-
-
-def _pair(batch: Any) -> tuple[Any, Any]:
-    if not isinstance(batch, tuple | list) or len(batch) != 2:
-        parts = f" of {len(batch)}" if isinstance(batch, tuple | list) else ""
-        raise UsageError(
-            f"a batch is a pair (x, y), not a {type(batch).__name__}{parts}: of several inputs x "
-            "is a dict by name"
-        )
-    return batch[0], batch[1]
-
-
-class Epoch:
-    """The figures of an epoch, from its steps' results without lost ones."""
-
-    def __init__(self, number: int) -> None:
-        self._number = number
-        self._began = time.monotonic()
-        self._fed = 0
-        self._answers = 0  # one per sample, or per token
-        self._loss = 0.0
-        self._correct = 0
-
-    def add(self, samples: int, result: ev.StepResult) -> None:
-        """Adds a decided step."""
-        self._fed += samples
-        if result.known:
-            self._loss += result.loss * result.samples
-            self._correct += result.correct
-            self._answers += result.samples
-
-    def row(self, graph: CompiledGraph) -> dict[str, Any]:
-        """epoch, mean loss, accuracy (None unless classes are predicted), samples_per_s.
-
-        Raises:
-            UsageError: there were no batches.
-        """
-        if not self._fed:
-            raise UsageError("there is nothing to train on: the data has no batches")
-        known = self._answers or math.nan
-        return {
-            "epoch": self._number,
-            "loss": self._loss / known,
-            "accuracy": self._correct / known if graph.loss.type in CLASSIFIES else None,
-            "samples_per_s": self._fed / (time.monotonic() - self._began),
-        }

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from p2pnet.base.waits import Wait
-from p2pnet.client.callbacks import Callback, run_callbacks, tell_step
+from p2pnet.client.callbacks import Callback, report_step, run_callbacks
 from p2pnet.client.training.jobs import RUNNING, WAITING, epochs_json, job_json
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError
 from p2pnet.log.jobs import FAILED, begun
@@ -75,13 +75,13 @@ async def follow(
                 if (epoch := row["epoch"]) not in rows:
                     rows[epoch], row["epoch"] = row, epochs_before + epoch
                     done = epoch * (begin.steps // max(1, begin.epochs))
-                    await tell_step(listeners, done, begin.after_step + done, row["loss"])
+                    await report_step(listeners, done, begin.after_step + done, row["loss"])
                     if await run_callbacks(it.on_epoch(row) for it in listeners):
                         return list(rows.values())
             if job["step"] != done and reply.job.epochs:
                 done, last = job["step"], reply.job.epochs[-1]
                 loss = last.loss / max(1, last.answers)
-                await tell_step(listeners, done, begin.after_step + done, loss)
+                await report_step(listeners, done, begin.after_step + done, loss)
             if job["state"] == FAILED:
                 raise RemoteError(f"the training of {reply.name} has failed: {job['detail']}")
             if job["state"] not in (RUNNING, WAITING):

@@ -9,12 +9,14 @@ from typing import Any, TypedDict
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
+from p2pnet.base.tasks import ask_each
 from p2pnet.client import datasets
-from p2pnet.client.networks import CANCEL_TIMEOUT_S, NetworkInfo, Networks, access_of
-from p2pnet.client.session import Session, ask_each
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of
+from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
-from p2pnet.client.training.evaluation import score_json
-from p2pnet.client.training.feeder_shell import CLASSIFIES
+from p2pnet.client.training.evaluation import CLASSIFIES, score_json
+from p2pnet.client.training.strategy import strategy_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -40,7 +42,7 @@ def steps_in_epoch(graph: CompiledGraph, samples: int, batch_size: int) -> int:
             f"there is nothing to train on: a batch of {graph.name} needs a sample for each of its "
             f"micro_batches, so at least {least}, but {cause} {size}"
         )
-    if size > graph.batch_max and not graph.rounds:  # there, peers divide a batch
+    if size > graph.batch_max and not strategy_of(graph).hosts_read_data:
         raise UsageError(
             f"a batch of {graph.name} has at most {graph.batch_max} samples, for which hosts "
             f"reserve memory: use a smaller batch size than {batch_size}"
@@ -155,7 +157,7 @@ async def _as_listed(session: Session, dataset_id: str, listed: Sequence[str]) -
     return dataset_id
 
 
-async def stop(session: Networks, network: NetworkInfo, key: KeyPair) -> None:
+async def stop(session: Session, network: NetworkInfo, key: KeyPair) -> None:
     """Ends a network's job; what it has trained stays. Raises as `begin`."""
     end = log_pb2.JobEnd(state=STOPPED)
     await write(session, network, sign_job(key, network.network_id, wall_ms(), end=end))
@@ -175,7 +177,13 @@ async def all_jobs(session: Session) -> list[dict[str, Any]]:
     return [row for row in (await ask_each(ids, job)).values() if row is not None]
 
 
-async def write(session: Networks, network: NetworkInfo, terms: common_pb2.Signed) -> None:
+async def append(network: NetworkHandle, **statement: Any) -> None:
+    """Signs a job statement (see `sign_job`) with the user's key, and appends it to the log."""
+    signed = sign_job(network.owner(), network.info.network_id, wall_ms(), **statement)
+    await write(network.session, network.info, signed)
+
+
+async def write(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
     """Has a statement about a job written into the network's log."""
     try:
         await session.ask(

@@ -1,137 +1,120 @@
-"""Repeats on this machine what peers have trained apart, and names the first wrong update.
+"""Replays training in rounds for an audit, and names the first wrong pseudo-gradient.
 
-A commit's journal has what each peer has signed about its part of the round, and the log has how
-that began: so it can be repeated as long as somebody has the states of the commit before.
+A commit's journal has each peer's signed description of its work in the round, and the log has the
+round's starting point. So a round can be replayed while the previous commit's states exist.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import closing
-from itertools import pairwise
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 
 from p2pnet.base.keys import sha256, short
 from p2pnet.client import datasets
 from p2pnet.client.inspection.explain import entries_of
-from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.audits import Audit
+from p2pnet.client.training.epochs import job_data
 from p2pnet.errors import NotFoundError
 from p2pnet.features.diloco import outer_step, rounds
 from p2pnet.features.diloco.inner_loop import Start, TrainsAlone
 from p2pnet.features.diloco.shard_data import SHARD_BYTES_MAX, Data, select_shard
-from p2pnet.features.verification.audit import (
-    Audit,
-    Commit,
-    commits_between,
-    difference,
-    first_states,
-    states_of,
-)
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
 from p2pnet.log.jobs import TrainingTerms
 from p2pnet.v1 import orchestrator_pb2, pnode_pb2
-from p2pnet.vnode.executor import ComputeThread
 
-OTHER_DATA = "no update follows from this data, so it was trained with something else"
-
-# What a round can begin with (`rounds.base_in`), with its terms and the id of its dataset.
-Starts = Mapping[bytes, tuple[TrainingTerms, str]]
+OTHER_DATA = "no pseudo-gradient follows from this data, so the network was trained on other data"
 
 
-async def audit_rounds(
-    session: Session,
-    network: NetworkInfo,
-    graph: CompiledGraph,
-    data: Data,
-    commits: tuple[int, int] | None = None,
-) -> Audit:
-    """Repeats the rounds between two commits, the last two by default.
+class RoundReplayer(Replayer):
+    """Replays each peer's inner loop, and then the outer step."""
 
-    Raises:
-        UsageError: the network has no such commits.
-        NotFoundError, UnreachableError: nobody has the states of the first one any more.
-    """
-    known, starts = await _read(session, network)
-    stretch = commits_between(network.name, known, commits)
-    states = await first_states(session, network, stretch[0])
-    unlike: dict[str, None] = {}
-    with closing(ComputeThread()) as compute:
-        await compute.know_rounding()
-        alone = TrainsAlone(compute)
-        for before, commit in pairwise(stretch):
-            steps, known_starts = (before.step + 1, commit.step), starts[before.step]
-            units = await _units(session, network, known_starts, commit)
-            made: dict[str, tuple[int, bytes]] = {}
-            for peer, unit in units.items():
-                if unit.fingerprint != compute.fingerprint:
-                    unlike[peer] = None
-                    continue
-                terms, dataset = known_starts[unit.base]
-                begin = Start(graph, before.step, states, terms)
-                mine = await _shard(session, graph, dataset, data, peer)
-                update, _ = await alone.train(begin, peer, mine, unit.steps, unit.samples)
-                made[peer] = unit.samples * unit.steps, update
-            wrong = [it for it in made if sha256(made[it][1]) != units[it].update.digest]
-            if wrong:
-                host, why = ("", OTHER_DATA) if len(wrong) == len(made) else (wrong[0], "")
-                return Audit(before.step, commit.step, {}, steps, host=host, why=why)
-            if len(made) < len(units):  # so the states can't be made here
-                if commit is not stretch[-1]:
-                    states = await first_states(session, network, commit)
+    async def read_commits(self) -> list[Commit]:
+        """See `Replayer`."""
+        commits: list[Commit] = []
+        # By step, then by `rounds.base_in`: the terms and dataset id of a round after that step.
+        self._bases: dict[int, dict[bytes, tuple[TrainingTerms, str]]] = {}
+        history = History(self.network.network_id)
+        for signed in await entries_of(self.session, self.network):
+            history.add(signed)
+            if (last := history.commit) is None:
                 continue
-            after, _ = outer_step.fold(graph, states, made, commit.step)
-            if other := [it for it in after if sha256(after[it]) != commit.states[it].digest]:
-                theirs = await states_of(session, network, commit, other)
-                apart = {it: difference(after[it], theirs[it]) for it in other}
-                why = "all updates are right, but what was made of them is not"
-                return Audit(before.step, commit.step, apart, steps, why=why)
-            states = {**states, **after}
-    why = f"{' and '.join(map(short, unlike))} round differently than this machine"
-    first, last = stretch[0].step, stretch[-1].step
-    return Audit(first, last, {}, is_clear=not unlike, why=why if unlike else "")
+            step = int(last.step)
+            if not commits or commits[-1].log != last:
+                commits = [commit for commit in commits if commit.step < step]
+                commits.append(Commit(step, last.states, log=last))
+                self._bases[step] = {}
+            if history.job is not None:
+                base = rounds.base_in(history, last)
+                self._bases[step][base] = history.terms, history.job.begin.dataset
+        return commits
 
+    async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
+        """See `Replayer`."""
+        self._data = await self.run.data.samples(await job_data(self.run.data, self.run.batches))
+        self._inner_loop = TrainsAlone(self.compute)
+        self._states: dict[str, bytes] = {}  # of the previous commit; empty if not computed here
+        self._skipped: dict[str, None] = {}  # peers that round differently
 
-async def _read(session: Session, network: NetworkInfo) -> tuple[list[Commit], dict[int, Starts]]:
-    """The commits that count, the earliest first, and how rounds after them can have begun."""
-    commits: list[Commit] = []
-    starts: dict[int, dict[bytes, tuple[TrainingTerms, str]]] = {}
-    history = History(network.network_id)
-    for signed in await entries_of(session, network):
-        history.add(signed)
-        if (last := history.commit) is None:
-            continue
-        step = int(last.step)
-        if not commits or commits[-1].log != last:
-            commits = [it for it in commits if it.step < step]
-            commits.append(Commit(step, last.states, log=last))
-            starts[step] = {}
-        if history.job is not None:
-            begun = history.terms, history.job.begin.dataset
-            starts[step][rounds.base_in(history, last)] = begun
-    return commits, dict(starts)
+    async def replay(self, before: Commit, commit: Commit) -> Audit | None:
+        """See `Replayer`."""
+        states, self._states = self._states or await self.all_states(before), {}
+        steps, bases = (before.step + 1, commit.step), self._bases[before.step]
+        units = await self._signed_units(commit, bases)
+        updates: dict[str, tuple[int, bytes]] = {}
+        for peer, unit in units.items():
+            if unit.fingerprint != self.compute.fingerprint:
+                self._skipped[peer] = None
+                continue
+            terms, dataset_id = bases[unit.base]
+            start = Start(self.graph, before.step, states, terms)
+            shard = await self._shard(dataset_id, peer)
+            update, _ = await self._inner_loop.train(start, peer, shard, unit.steps, unit.samples)
+            updates[peer] = unit.samples * unit.steps, update
+        if wrong := [
+            peer for peer in updates if sha256(updates[peer][1]) != units[peer].update.digest
+        ]:
+            host, why = ("", OTHER_DATA) if len(wrong) == len(updates) else (wrong[0], "")
+            return Audit(before.step, commit.step, {}, steps, host=host, why=why)
+        if len(updates) < len(units):  # so the outer step cannot be replayed
+            return None
+        ours, _ = outer_step.fold(self.graph, states, updates, commit.step)
+        if unequal := [
+            vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest
+        ]:
+            theirs = await self.states(commit, unequal)
+            differences = {vnode: difference(ours[vnode], theirs[vnode]) for vnode in unequal}
+            why = "all pseudo-gradients are correct, but the outer step is not"
+            return Audit(before.step, commit.step, differences, steps, why=why)
+        self._states = states | ours
+        return None
 
+    def summary(self, first: Commit, last: Commit) -> Audit:
+        """See `Replayer`."""
+        peers = " and ".join(map(short, self._skipped))
+        why = peers and f"{peers} round differently than this machine"
+        return Audit(first.step, last.step, {}, is_clear=not peers, why=why)
 
-async def _units(
-    session: Session, network: NetworkInfo, starts: Starts, commit: Commit
-) -> dict[str, pnode_pb2.Unit]:
-    """What peers have signed that they trained for a commit.
+    async def _signed_units(
+        self, commit: Commit, bases: Mapping[bytes, object]
+    ) -> dict[str, pnode_pb2.Unit]:
+        """Returns each peer's signed description of its work for a commit.
 
-    Raises:
-        UnreachableError, NotFoundError: nobody has that any more.
-        ForgedError, MalformedError: it is of something else.
-    """
-    if not commit.log.HasField("journal"):
-        raise NotFoundError(f"the log does not name what peers have trained for step {commit.step}")
-    signed = await session.fetch(commit.log.journal, network.state_url)
-    journal = orchestrator_pb2.StepJournal.FromString(signed)
-    return dict(rounds.open_unit(it, network.network_id, starts) for it in journal.units)
+        Raises:
+            UnreachableError, NotFoundError: no peer still has the journal.
+            ForgedError, MalformedError: the journal belongs to another round or network.
+        """
+        if not commit.log.HasField("journal"):
+            raise NotFoundError(
+                f"the log does not record what peers trained for step {commit.step}"
+            )
+        data = await self.session.fetch(commit.log.journal, self.network.state_url)
+        units = orchestrator_pb2.StepJournal.FromString(data).units
+        return dict(rounds.open_unit(unit, self.network.network_id, bases) for unit in units)
 
-
-async def _shard(
-    session: Session, graph: CompiledGraph, dataset_id: str, data: Data, peer: str
-) -> Data:
-    """What a peer has trained on, if these are all samples and targets."""
-    if sum(array.nbytes for array in data) <= SHARD_BYTES_MAX:
-        return data
-    dataset, _ = await datasets.existing(session, dataset_id)
-    return select_shard(graph, dataset, peer, data)
+    async def _shard(self, dataset_id: str, peer: str) -> Data:
+        """Returns the part of the data that a peer trained on."""
+        if sum(array.nbytes for array in self._data) <= SHARD_BYTES_MAX:
+            return self._data
+        dataset, _ = await datasets.existing(self.session, dataset_id)
+        return select_shard(self.graph, dataset, peer, self._data)

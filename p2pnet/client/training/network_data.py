@@ -1,0 +1,108 @@
+"""Converts a user's data to the form that one network takes: class numbers and column order."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import numpy as np
+
+from p2pnet.client import names
+from p2pnet.client.connection import limited
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.training.batches import named, table_of
+from p2pnet.client.training.data_sources import Data, TrainingData, opened
+from p2pnet.data.fitting import fit_input
+from p2pnet.data.labels import NAMELESS, Names, listed, ordered
+from p2pnet.errors import UsageError
+from p2pnet.hops.tensors import Array
+
+
+class NetworkData:
+    """Prepares samples and targets for one network."""
+
+    def __init__(self, network: NetworkHandle) -> None:
+        self.network = network
+
+    async def samples(self, data: Data, *, held_out: bool = False) -> tuple[Any, Array]:
+        """Returns samples and targets as this network takes them. `data` is as for `begin_job`.
+
+        Text labels become indices into the network's `classes`, and a table's columns are put in
+        the order of the first table that the network was trained on. Several inputs are returned
+        as a dict by name.
+
+        Args:
+            held_out: the data is for validation or testing, so it does not define the network's
+                class and column names.
+
+        Raises:
+            UsageError: the data does not fit the network, or a label is not one of its classes.
+        """
+        session, graph = self.network.session, await self.network.graph()
+        if len(graph.inputs) == 1 or not isinstance(data, tuple | list):
+            return await (await self._aligned(data, held_out)).samples(session, graph)
+        x = {name: fit_input(graph, name, array) for name, array in named(graph, data[0]).items()}
+        placeholder = np.arange(len(data[1]))  # labels are converted independently of the inputs
+        labels = await self._aligned((placeholder, data[1]), held_out)
+        _, y = await labels.samples(session, graph)
+        if sizes := {name: len(array) for name, array in x.items() if len(array) != len(y)}:
+            raise UsageError(f"there are {len(y)} targets, but other numbers of samples: {sizes}")
+        return x, y
+
+    async def inputs(self, data: str | TrainingData, name: str = "") -> Array:
+        """Returns only the samples, for the input `name` if there are several. See `samples`."""
+        graph, source = await self.network.graph(), await self._open(data)
+        x = await source.inputs(self.network.session, graph)
+        if source.names.columns:
+            x = ordered(x, source.names.columns, (await self.names()).columns, self.network.name)
+        return fit_input(graph, name or next(iter(graph.inputs)), x)
+
+    async def named_inputs(self, x: Any) -> dict[str, Array]:
+        """Returns the inputs by name, with a DataFrame's columns in the network's order."""
+        array, columns = table_of(x) if hasattr(x, "columns") else (x, ())
+        if columns:
+            array = ordered(array, columns, (await self.names()).columns, self.network.name)
+        return named(await self.network.graph(), array)
+
+    async def classes(self) -> tuple[str, ...]:
+        """Returns the network's class names, in the order of its outputs.
+
+        They are the labels of the first data that it was trained on, or () if those were numbers.
+        """
+        return (await self.names()).classes
+
+    async def names(self) -> Names:
+        """Returns the network's class and column names."""
+        network = self.network
+        return await limited(names.find(network.session, network.info, await network.graph()))
+
+    async def upload(self, data: Data, *, held_out: bool = False) -> tuple[str, int]:
+        """Stores data on peers in the form that a job reads; see `TrainingData.upload`."""
+        network, source = self.network, await self._aligned(data, held_out)
+        graph = await network.graph()
+        return await source.upload(network.session, network.owner(), graph, held_out=held_out)
+
+    async def _open(self, data: Data) -> TrainingData:
+        """Opens data. Of a table with text columns, it selects the columns that the network has."""
+        source = await opened(data)
+        if source.unread is None:
+            return source
+        return await asyncio.to_thread(source.with_columns, (await self.names()).columns)
+
+    async def _aligned(self, data: Data, held_out: bool) -> TrainingData:
+        """Opens data, and numbers its classes and columns as the network does."""
+        network, session = self.network, self.network.session
+        graph, source = await network.graph(), await self._open(data)
+        if (given := await source.find_names(session)) == NAMELESS:
+            return source
+        if given.classes and graph.target.dtype != "int64":
+            raise UsageError(
+                f"{network.name} predicts numbers, but the labels are text: {listed(given.classes)}"
+            )
+        if held_out:
+            known = names.for_held_out(network.name, await self.names(), given)
+        else:
+            known = await limited(
+                names.settle(session, network.info, graph, network.owner(), given)
+            )
+        return await source.by(session, known, network.name)

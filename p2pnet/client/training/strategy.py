@@ -1,0 +1,111 @@
+"""Training strategies, as clients see them. The default is synchronous, step by step."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import aclosing
+
+import numpy as np
+
+from p2pnet.client import datasets
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.training.batches import async_batches, checked, named
+from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
+from p2pnet.client.training.step_queue import StepQueue
+from p2pnet.data.datasets import batches
+from p2pnet.data.fitting import fit
+from p2pnet.data.shards import Assembled
+from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.tensors import Array
+from p2pnet.v1 import log_pb2
+from p2pnet.v1.orchestrator_pb2 import TrainDone
+from p2pnet.wiring import Slot
+
+logger = logging.getLogger(__name__)
+
+SYNCHRONOUS, ROUNDS = "synchronous", "rounds"
+
+
+class TrainingStrategy:
+    """Synchronous training: a feeder sends each step's batch. Other strategies inherit from it.
+
+    Attributes:
+        hosts_read_data: hosts read a stored dataset and divide each batch among themselves. Then
+            only a job can train the network, and `batch_max` does not limit the batch size.
+    """
+
+    name = SYNCHRONOUS
+    hosts_read_data = False
+
+    async def job_driver(self, network: NetworkHandle, terms: log_pb2.JobBegin) -> StepDriver:
+        """Returns the driver for a job. It resumes after the network's last step at each call."""
+        return _JobBatchDriver(network, await fetch_job_data(network, terms.dataset))
+
+    def measure_step_s(self, graph: CompiledGraph, batch_size: int) -> float:
+        """Times a step on this machine if the planner's forecast needs that; otherwise 0."""
+        return 0.0
+
+
+def strategy_of(graph: CompiledGraph) -> TrainingStrategy:
+    """Returns a network's strategy. Raises UsageError if its feature is not installed."""
+    if graph.rounds:
+        return Slot[type[TrainingStrategy]]("client training strategy")[ROUNDS]()
+    return TrainingStrategy()
+
+
+class _JobBatchDriver(StepDriver):
+    """Feeds a job's dataset. Nobody waits for its epochs, so batches stay in flight across them."""
+
+    def __init__(self, network: NetworkHandle, data: Assembled) -> None:
+        self._queue = StepQueue(network, logger.info, for_job=True)
+        self._data = data
+        self._commit = TrainDone()
+
+    async def train(self, progress: RunProgress) -> bool:
+        queue, terms = self._queue, progress.terms
+        try:
+            progress.done = await queue.last_step() - int(terms.after_step)
+            rest = self._batches_after(await queue.network.graph(), terms, progress.done)
+            async with aclosing(async_batches(rest)) as remaining:
+                has_trained = await BatchDriver(queue, remaining).train(progress)
+            self._commit = await queue.commit()
+        finally:
+            await queue.abandon()
+        return has_trained
+
+    async def commit(self) -> TrainDone:
+        return self._commit
+
+    def _batches_after(
+        self, graph: CompiledGraph, terms: log_pb2.JobBegin, done: int
+    ) -> Iterator[tuple[Array, Array]]:
+        x, y = fit_job_data(graph, self._data, terms.batch_size)
+        epochs_done, skip = divmod(done, int(terms.steps // terms.epochs))
+        for epoch in range(epochs_done + 1, int(terms.epochs) + 1):
+            yield from batches(
+                x, y, terms.batch_size, terms.seed, epoch, smallest=graph.micro_batches, skip=skip
+            )
+            skip = 0
+
+
+async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> Assembled:
+    """Fetches a job's dataset. Raises UnreachableError, so that the job waits for a holder."""
+    try:
+        return await datasets.fetch_near(network.session, dataset_id, network.owner().peer_id)
+    except NotFoundError:
+        raise UnreachableError(
+            f"no online peer stores its dataset {dataset_id}; the job resumes when one is back"
+        ) from None
+
+
+def fit_job_data(graph: CompiledGraph, data: Assembled, batch_size: int) -> tuple[Array, Array]:
+    """Converts a job's dataset for the network. Raises BatchError if it can never fit."""
+    try:
+        x, y = fit(graph, data.x, data.y)
+        inputs, target = (np.repeat(array[:1], batch_size, axis=0) for array in (x, y))
+        checked(graph, named(graph, inputs), target)
+    except UsageError as error:
+        raise BatchError(str(error)) from None
+    return x, y

@@ -1,0 +1,325 @@
+"""The training methods of `AsyncNetwork`: whole runs, detached jobs, single steps and audits."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar, Unpack
+
+from p2pnet.client.callbacks import Callback, Functions, all_callbacks, run_callbacks
+from p2pnet.client.connection import STEP_TIMEOUT_S, Patience, limited
+from p2pnet.client.inference.routing import NotReached
+from p2pnet.client.inference.subgraphs import PartCalls
+from p2pnet.client.network_handle import NetworkHandle
+from p2pnet.client.networks import access_of
+from p2pnet.client.training import jobs
+from p2pnet.client.training.audits import Audit, AuditedRun, Auditor
+from p2pnet.client.training.batches import as_array
+from p2pnet.client.training.data_sources import Data
+from p2pnet.client.training.epochs import (
+    Batches,
+    Epochs,
+    all_samples,
+    epochs_of,
+    is_data,
+    job_data,
+)
+from p2pnet.client.training.followed_jobs import follow
+from p2pnet.client.training.jobs import JobOptions, TrainingOptions
+from p2pnet.client.training.network_data import NetworkData
+from p2pnet.client.training.runs import AttachedRun, ResumeFile, begin_or_resume_job
+from p2pnet.client.training.step_queue import QueuedBatch, StepQueue
+from p2pnet.client.training.strategy import strategy_of
+from p2pnet.errors import RefusedError, RemoteError, UnreachableError, UsageError
+from p2pnet.graph.draft import TRAIN
+from p2pnet.hops.tensors import Array
+from p2pnet.v1 import log_pb2
+from p2pnet.wiring import Slot
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+GRADIENTS_S = 5.0  # to fetch gradients after a step; after that, their host has probably failed
+
+
+class NetworkTrainer:
+    """Trains one network."""
+
+    def __init__(self, network: NetworkHandle) -> None:
+        self.network = network
+        self.data = NetworkData(network)
+        self.steps = StepQueue(network)
+        self._parts: PartCalls | None = None
+
+    async def train(
+        self,
+        batches: Any,
+        *,
+        epochs: int = 1,
+        lr: float | None = None,
+        on_step: Callable[[int, float], object] | None = None,
+        on_epoch: Callable[[dict[str, Any]], object] | None = None,
+        on_notice: Callable[[str], None] | None = None,
+        callbacks: Sequence[Callback] = (),
+        log: str | Path | None = None,
+        progress: bool | None = None,
+        resume: bool = False,
+        **options: Unpack[TrainingOptions],
+    ) -> list[dict[str, Any]]:
+        """Trains, and returns a dict per epoch: epoch, loss, accuracy (or None), samples_per_s.
+
+        With `validation`, each dict also has the latest val_loss and val_accuracy. As many batches
+        are in flight as the network can use, and results arrive in order. If the network trains in
+        rounds, peers store the data, and `on_step` is called once per round and epoch.
+
+        Args:
+            batches: pairs (x, y) of arrays or tensors, batch dimension first. With several inputs,
+                x is a dict by name, or a tuple in alphabetical order of the names. They are
+                iterated once per epoch, with `async for` if possible. A function is called with
+                the epoch (from 1) and returns its batches. A batch needs at least one sample per
+                micro-batch; the first micro-batches get the remainder. A whole dataset (as for
+                `begin_job`, or a Dataset of torch or Hugging Face) is shuffled every epoch and
+                split into batches.
+            lr: the learning rate from now on, also for later runs. By default it is unchanged.
+            on_step: called with (step, loss) for each decided step. The loss is NaN in the rare
+                case that the step counts but its result was lost with an orchestrator.
+            on_epoch: called with each epoch's dict. If it returns False, the run stops. It and
+                `on_step` may be coroutine functions.
+            on_notice: called with messages for the user, such as the loss of the orchestrator. By
+                default they are logged as warnings.
+            callbacks: see `p2pnet.client.callbacks.Callback`.
+            log: a .csv file to append to, or a directory for TensorBoard.
+            progress: whether to show a notebook progress bar. By default it is shown in notebooks.
+            resume: if the same run was interrupted, continue at the sample where it stopped; in
+                rounds, at the start of that epoch.
+            options: see `begin_job`. `validation` takes the same forms as `batches`.
+
+        Raises:
+            UsageError: a batch or option is invalid, or there are no batches.
+            RolledBackError: the states of the last commit are lost. Feed again from its `step`.
+            RemoteError: no orchestrator was found in time.
+        """
+        self.steps.on_notice = on_notice
+        terms = jobs.terms_of(epochs=epochs, lr=lr, **options)  # reports invalid options first
+        callbacks = [Functions(on_step, on_epoch), *callbacks]
+        graph = await self.network.graph()
+        needs_job = strategy_of(graph).hosts_read_data
+        if needs_job or access_of(await self.network.status(), graph).datasets:
+            callbacks = all_callbacks(callbacks, log, progress)
+            return await self._train_by_job(batches, callbacks, terms, options, resume=resume)
+        size, seed = options.get("batch_size"), options.get("seed")
+        by_epoch = await epochs_of(self.data, batches, epochs, size, seed)
+        if (validation := options.get("validation")) is not None:
+            validation = await all_samples(self.data, validation)
+        run = AttachedRun(self.steps, terms, by_epoch, validation)
+        callbacks = all_callbacks(callbacks, log, progress)
+        try:
+            return await run.train(callbacks, resume=resume)
+        except BaseException:
+            await self.steps.abandon()
+            raise
+        finally:
+            await run_callbacks(callback.on_end() for callback in callbacks)
+
+    async def _train_by_job(
+        self,
+        batches: Any,
+        callbacks: Sequence[Callback],
+        terms: log_pb2.JobBegin,
+        options: TrainingOptions,
+        *,
+        resume: bool,
+    ) -> list[dict[str, Any]]:
+        """Trains through a job that ends with this call: in rounds, or on a charter's datasets."""
+        network, file = self.network, ResumeFile(self.network)
+        notify, validation = self.steps.on_notice or logger.warning, options.get("validation")
+        if validation is not None and not is_data(validation):
+            validation = await all_samples(self.data, validation)
+        data = await job_data(self.data, batches)
+        samples = await self._upload(terms, data, validation, options.get("batch_size"))
+        if not resume:
+            file.delete()
+        done = await limited(begin_or_resume_job(network, terms, samples, notify))
+        try:
+            rows = await follow(network.name, network.status, callbacks, notify, epochs_before=done)
+        finally:
+            with suppress(UsageError, RemoteError):  # it has usually ended already
+                await self.stop_job()
+        file.delete()
+        return rows
+
+    async def _upload(
+        self, terms: log_pb2.JobBegin, data: Data, validation: Data | None, batch_size: int | None
+    ) -> int:
+        """Stores a job's data on peers and completes its terms. Returns the number of samples."""
+        await self.steps.finish()
+        if batch_size is None:
+            terms.batch_size = jobs.usual_batch(await self.network.graph())
+        terms.dataset, samples = await self.data.upload(data)
+        if validation is not None:
+            terms.validation, _ = await self.data.upload(validation, held_out=True)
+        return samples
+
+    async def begin_job(self, data: Data, **options: Unpack[JobOptions]) -> int:
+        """Starts a detached job, which continues without this program. Returns its number of steps.
+
+        Args:
+            data: samples and targets, or a reference as for `p2pnet train --data`. Peers store it.
+            epochs, batch_size: by default 1 and 32, or the network's largest batch if smaller.
+            seed: for shuffling the samples; by default 0.
+            schedule: the learning rate schedule: `constant`, `cosine`, which decays to 0, or
+                `step:EVERY:FACTOR`.
+            warmup: the number of learning rate warm-up steps.
+            lr: the learning rate from now on, also for later runs. By default it is unchanged.
+            validation: the validation data. `validate` is an alias.
+            validate_every: the number of steps between validations; by default one epoch.
+            keep: `best` (by validation loss) or `last:N`: commits that `weights(step)` can read.
+            stop_after: early stopping, after this many validations without a lower loss.
+
+        Raises:
+            SpecError: the schedule is invalid.
+            UsageError: the data does not fit, somebody else is training the network, or you lack
+                permission.
+        """
+        network, terms = self.network, jobs.terms_of(**options)
+        validation = options.get("validation", options.get("validate"))
+        samples = await self._upload(terms, data, validation, options.get("batch_size"))
+        ResumeFile(network).delete()
+        begin = jobs.begin(network.session, network.info, network.owner(), terms, samples)
+        return await limited(begin)
+
+    async def job(self) -> dict[str, Any] | None:
+        """Returns the last training job as `p2pnet jobs --json` prints it, or None."""
+        return jobs.job_json(await self.network.status())
+
+    async def stop_job(self) -> None:
+        """Stops the training job. Only the user who started it and the network's owner may."""
+        network = self.network
+        await limited(jobs.stop(network.session, network.info, network.owner()))
+
+    async def audit(
+        self,
+        batches: Batches | Epochs | Data,
+        *,
+        epochs: int = 1,
+        batch_size: int | None = None,
+        seed: int | None = None,
+        began_after: int = 0,
+        commits: tuple[int, int] | None = None,
+    ) -> Audit:
+        """Replays the steps between two commits on this machine, and finds the first wrong one.
+
+        Args:
+            batches, epochs, batch_size, seed: as they were passed to `train`.
+            began_after: the network's step when that run began.
+            commits: the steps of the two commits; by default the last two.
+
+        Raises:
+            UsageError: the network cannot be replayed, has no such commit, or was trained on other
+                batches.
+            UnreachableError: no peer still has the states.
+        """
+        auditor = Slot[type[Auditor]]("auditor")["replay"]()
+        run = AuditedRun(self.data, batches, epochs, batch_size, seed, began_after)
+        return await auditor.audit(run, commits)
+
+    async def train_step(self, x: Any, y: Any) -> float:
+        """Trains one step and returns its loss. `finish` or the next commit makes it durable."""
+        ResumeFile(self.network).delete()
+        try:
+            queued = await self.steps.give(x, y)
+            return float((await limited(queued.result, STEP_TIMEOUT_S)).loss)
+        except BaseException as error:
+            await self.steps.step_failed(error)
+            raise
+
+    async def backward(self, x: Any, gradient: Any) -> dict[str, Array]:
+        """Trains one step of a network with `experts: train`, and returns its inputs' gradients.
+
+        Args:
+            gradient: the gradient with respect to the network's output for `x`, in its shape.
+
+        Raises:
+            UsageError: the batch is invalid, or the owner does not allow callers to train.
+            RemoteError: the step failed; or it was applied, but its gradients were lost with a
+                host. The message says which.
+        """
+        parts = await self._trainable_parts()
+        return await self._step_with_gradients(
+            lambda: self.steps.give(x, gradient),
+            lambda queued: parts.input_gradients(queued.step, queued.samples),
+        )
+
+    async def backward_parts(
+        self, batches: Mapping[str, Sequence[Any]]
+    ) -> dict[str, list[Array | None]]:
+        """Trains single nodes and groups for one step, and leaves all others unchanged.
+
+        Returns the gradients of each one's inputs, None for integer inputs. Raises the same errors
+        as `backward`.
+
+        Args:
+            batches: for each node or group, its inputs and then the gradients of its outputs, as
+                arrays or tensors. The gradients of a node that is in several groups are summed.
+        """
+        parts = await self._trainable_parts()
+        arrays = {part: list(map(as_array, values)) for part, values in batches.items()}
+
+        async def fetch(queued: QueuedBatch) -> dict[str, list[Array | None]]:
+            calls = (
+                parts.part_gradients(queued.step, part, len(arrays[part][0])) for part in arrays
+            )
+            return dict(zip(arrays, await asyncio.gather(*calls), strict=True))
+
+        return await self._step_with_gradients(lambda: self.steps.give_parts(arrays), fetch)
+
+    async def parts(self) -> PartCalls:
+        """Returns an object that calls single nodes and groups, if the owner allows that."""
+        if self._parts is None:
+            network = self.network
+            self._parts = PartCalls(network.session, network.info, await network.graph())
+        return self._parts
+
+    async def _trainable_parts(self) -> PartCalls:
+        graph = await self.network.graph()
+        if graph.experts != TRAIN:
+            raise UsageError(
+                f"the owner of {self.network.name} does not allow callers to train it: its spec "
+                f"has experts: {graph.experts}"
+            )
+        return await self.parts()
+
+    async def _step_with_gradients(
+        self,
+        give: Callable[[], Awaitable[QueuedBatch]],
+        fetch: Callable[[QueuedBatch], Awaitable[T]],
+    ) -> T:
+        """Queues a step with `give`, then returns its gradients from `fetch`."""
+        early: asyncio.Future[T] | None = None
+        try:
+            queued = await give()
+            # A step is computed well before it is decided, so fetching now saves a round trip.
+            early = asyncio.ensure_future(fetch(queued))
+            await limited(queued.result, STEP_TIMEOUT_S)
+            await self.steps.flush(queued.step)
+        except BaseException as error:
+            if early is not None:
+                early.cancel()
+                await asyncio.gather(early, return_exceptions=True)
+            await self.steps.step_failed(error)
+            raise
+        step = f"step {queued.step} of {self.network.name}"
+        patience = Patience(f"the gradients of {step}", GRADIENTS_S)
+        try:
+            while True:
+                try:
+                    return await (early or fetch(queued))
+                except NotReached as error:
+                    early = None
+                    await patience.wait(error)
+        except (RefusedError, UsageError, UnreachableError) as error:
+            raise RemoteError(f"{step} is done, but its gradients are lost: {error}") from None
