@@ -9,6 +9,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client.connection import limited
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.v1 import orchestrator_pb2
 
 
@@ -57,5 +58,5 @@ class NetworkHandle:
     async def graph(self) -> CompiledGraph:
         """Returns the network's compiled graph."""
         if self._graph is None:
-            self._graph = CompiledGraph.from_json((await self.status()).graph)
+            self._graph = from_json((await self.status()).graph)
         return self._graph

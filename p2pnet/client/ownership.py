@@ -15,7 +15,7 @@ from p2pnet.client.session import Session
 from p2pnet.errors import (
     UsageError,
 )
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import REASON_CHARS_MAX
 from p2pnet.log.governed import governed, why_not_closed
 from p2pnet.log.new_entries import new_access, new_cancellation
@@ -54,7 +54,7 @@ async def change_access(
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     status = await session.status(network)
-    access = access_of(status, CompiledGraph.from_json(status.graph)).changed(given)
+    access = access_of(status, from_json(status.graph)).changed(given)
     by = governed(status.access) if status.HasField("access") else None
     if by is not None and given:
         raise UsageError(

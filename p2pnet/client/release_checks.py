@@ -12,6 +12,7 @@ from p2pnet.client.inspection.explain import history_of, states_after
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, RefusedError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.hops.tensors import Array
 from p2pnet.log.frozen import Pin, States, frozen_states, pin_of, with_frozen
@@ -94,7 +95,7 @@ async def check_states(session: Session, network: NetworkInfo, states: States) -
 
 async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
     """The graph of a release; raises ForgedError if it is not frozen."""
-    graph = CompiledGraph.from_json((await session.status(release)).graph)
+    graph = from_json((await session.status(release)).graph)
     if graph.trainable:
         raise ForgedError(
             f"the release {release.name} can be trained, so its weights may change: do not use it, "

@@ -52,7 +52,6 @@ SNAPSHOTS_HELD = 3  # states after a cut, which local learning keeps until the n
 # Its `within` is what plain C would unroll pictures into; the kernels that torch ships do not.
 _KEEP_NOTHING = ("Conv2d",)
 LOADING_SHARE = 8  # of weights that were received: about what that leaves in the heap
-_LENGTHS_KEPT = 32
 _SLOW_FLOPS, _STEP_S_MAX = 5 * 10**9, 300  # a second, on a busy old core; seconds
 BY_TOKEN = ("Linear", "TiedLinear")  # the output for a token depends on no other
 _USUAL = Settings()
@@ -362,11 +361,7 @@ class CompiledGraph(Settings):
         """
         from p2pnet.graph.compiler import at_length
 
-        if length not in self._lengths:
-            while len(self._lengths) >= _LENGTHS_KEPT:
-                del self._lengths[next(iter(self._lengths))]
-            self._lengths[length] = at_length(self, length)
-        return self._lengths[length]
+        return at_length(self, length)
 
     def to_json(self) -> bytes:
         """The canonical form: sorted keys, no spaces, ASCII."""
@@ -449,7 +444,8 @@ class CompiledGraph(Settings):
         return parts_of(self)
 
     @cached_property
-    def _lengths(self) -> dict[int, CompiledGraph]:
+    def by_length(self) -> dict[int, CompiledGraph]:
+        """The cache of `p2pnet.graph.compiler.at_length`."""
         return {}
 
     @cached_property

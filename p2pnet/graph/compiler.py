@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
+from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, NewerError, SpecError
 from p2pnet.graph.catalogue.components import (
     ADAPTER,
@@ -50,6 +51,7 @@ from p2pnet.graph.draft import (
 )
 
 JSON_BYTES_MAX = 4 << 20
+_LENGTHS_KEPT = 32
 _USUAL = Settings()
 
 T = TypeVar("T")
@@ -427,14 +429,24 @@ def _check_all_taught(graph: CompiledGraph) -> None:
 
 
 def at_length(graph: CompiledGraph, length: int) -> CompiledGraph:
-    """See `CompiledGraph.at_length`."""
+    """The same network, with the same weights, for sequences of `length` tokens; cached.
+
+    Every input's first dimension (after the batch's) becomes `length`.
+
+    Raises:
+        SpecError: the network does not take sequences, or not of this length.
+    """
+    if length in graph.by_length:
+        return graph.by_length[length]
     if any(not spec.shape for spec in graph.inputs.values()):
         raise SpecError(f"the network {graph.name} does not take sequences")
     inputs = {
         name: TensorSpec((length, *spec.shape[1:]), spec.dtype)
         for name, spec in graph.inputs.items()
     }
-    return changed(graph, graph, inputs=inputs)
+    resized = changed(graph, graph, inputs=inputs)
+    keep_latest(graph.by_length, length, resized, _LENGTHS_KEPT)
+    return resized
 
 
 def changed(

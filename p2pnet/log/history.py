@@ -46,7 +46,7 @@ from typing import Self
 from p2pnet.base import keys
 from p2pnet.base.keys import sha256
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import KEEP_MIN
 from p2pnet.log import compaction
 from p2pnet.log.credits import credits
@@ -316,7 +316,7 @@ class History:
             return None  # the last commit was just undone, for example
         assert self.genesis is not None
         try:
-            graph = CompiledGraph.from_json(self.genesis.graph)
+            graph = from_json(self.genesis.graph)
         except MalformedError:  # of another version
             return log_pb2.Checkpoint(entries=kept, commits=steps)
         return log_pb2.Checkpoint(entries=kept, credits=credits(entries, graph), commits=steps)

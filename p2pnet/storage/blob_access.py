@@ -21,7 +21,7 @@ from p2pnet.base import versioned_files
 from p2pnet.base.core import keep_latest
 from p2pnet.base.datadir import finished_files, read_whole, write_private
 from p2pnet.errors import LocalError, P2PNetError, RefusedError
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
 from p2pnet.log.cache import LOGS_MAX, LogCache
@@ -166,7 +166,7 @@ class Guards:
         history = await self._logs.open(network_id, manifest, replicas).history()
         if rights.permissions is None:
             compiled = b"" if history.genesis is None else history.genesis.graph
-            graph = await asyncio.to_thread(CompiledGraph.from_json, compiled)
+            graph = await asyncio.to_thread(from_json, compiled)
             owner = open_charter(network_id, manifest).owner
             rights.permissions = Permissions.of(network_id, owner, graph)
         if rights.next_slot != history.next_slot:

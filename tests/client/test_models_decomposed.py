@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import from_json
+from p2pnet.graph.compiler import at_length, from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 
@@ -147,13 +147,13 @@ def test_a_tied_head_is_a_second_entry_of_the_embedding() -> None:
     assert graph.target.shape == (12,)
     assert graph.loss.config["class_dim"] == -1
     assert graph.tensor("x").dtype == "int64"
-    shorter = graph.at_length(3)
+    shorter = at_length(graph, 3)
     assert shorter.tensor("head").shape == (3, 17)
     assert shorter.vnodes() == graph.vnodes()
     with pytest.raises(
         SpecError, match="places: PositionalEmbedding expects a sequence of at most"
     ):
-        graph.at_length(13)
+        at_length(graph, 13)
 
 
 # --- operations, one by one ---------------------------------------------------
@@ -293,7 +293,7 @@ def test_a_softmax_without_dim_is_torchs_or_refused(softmax: Any) -> None:
 
 def test_a_reshape_says_nothing_of_a_sequences_length() -> None:
     graph = graph_of(Lambda(heads), (3, 6), loss="MSELoss")
-    assert graph.at_length(9).tensor(graph.output).shape == (9, 6)
+    assert at_length(graph, 9).tensor(graph.output).shape == (9, 6)
 
 
 class Learned(nn.Module):

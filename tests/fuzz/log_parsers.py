@@ -21,7 +21,7 @@ from p2pnet.base.core import Tick
 from p2pnet.base.hlc import AHEAD_MS_MAX
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RefusedError
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.log.entries import open_stored
 from p2pnet.log.history import History
@@ -449,7 +449,7 @@ LOG_PARSERS = (
            stateless(lambda data: claim_in(signed_of(data), NETWORK, WRITER.peer_id)), REMOTE),
     Parser("allocation", 2_000, allocate_frame, stateless(read_allocation),
            (*REMOTE, RefusedError)),
-    Parser("compiled graph", 2_000, graph_frame, stateless(CompiledGraph.from_json)),
+    Parser("compiled graph", 2_000, graph_frame, stateless(from_json)),
     Parser("service", 2_000, service_frame,
            stateless(lambda data: service.open_service(service.parse_signed(data))), REMOTE),
     Parser("timestamp", 2_000, timestamp_frame, start_clock, errors=()),

@@ -17,6 +17,7 @@ from p2pnet.graph.compiled import (
     allows,
     is_whole,
 )
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import EXPERTS
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
@@ -114,7 +115,7 @@ def test_what_a_spec_does_not_say_leaves_its_graph_as_it_was() -> None:
     assert "experts" not in json.loads(network().to_json())
     graph = network(experts="train")
     assert json.loads(graph.to_json())["experts"] == "train"
-    assert CompiledGraph.from_json(graph.to_json()) == graph
+    assert from_json(graph.to_json()) == graph
 
 
 @pytest.mark.parametrize(

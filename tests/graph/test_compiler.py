@@ -17,7 +17,7 @@ from scale import examples
 import p2pnet
 from p2pnet.errors import MalformedError, SpecError
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import compile_graph, from_json
+from p2pnet.graph.compiler import at_length, compile_graph, from_json
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.spec import load_spec
 
@@ -163,18 +163,18 @@ def test_what_cannot_be_tied(node: Draft, words: str) -> None:
 
 def test_a_sequence_of_another_length() -> None:
     graph = language()
-    assert graph.at_length(6) == graph
-    longer = graph.at_length(11)
+    assert at_length(graph, 6) == graph
+    longer = at_length(graph, 11)
     assert longer.tensor("head").shape == (11, 9)
-    assert longer is graph.at_length(11)
+    assert longer is at_length(graph, 11)
     assert longer.node("emb").param_shapes == graph.node("emb").param_shapes
     for length in (0, -1):
         with pytest.raises(SpecError, match="whole numbers above 0"):
-            graph.at_length(length)
+            at_length(graph, length)
     with pytest.raises(SpecError, match="in_features=64"):
-        DIGITS.at_length(65)
+        at_length(DIGITS, 65)
     for length in range(1, 80):
-        assert graph.at_length(length).tensor("fc").shape == (length, 4)
+        assert at_length(graph, length).tensor("fc").shape == (length, 4)
 
 
 def test_codecs() -> None:
@@ -268,7 +268,7 @@ def test_buffers_are_in_the_graph() -> None:
 
 def test_json_there_and_back() -> None:
     data = DIGITS.to_json()
-    again = CompiledGraph.from_json(data)
+    again = from_json(data)
     assert again == DIGITS
     assert (again.to_json(), again.digest) == (data, DIGITS.digest)
     assert list(again.node("fc1").param_shapes) == ["weight", "bias"]  # torch's order

@@ -12,7 +12,7 @@ import yaml
 
 import p2pnet
 from p2pnet.errors import SpecError
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import SPEC_BYTES_MAX, load_spec
 
 DIGITS = Path(p2pnet.__file__).parent / "data" / "digits.yaml"
@@ -84,7 +84,7 @@ def test_rounds_have_good_defaults() -> None:
     plain, graph = load_spec(digits()), load_spec(digits(rounds={}))
     assert (graph.rounds, graph.round_rate, graph.round_momentum) == (30, 1.0, 0.8)
     assert (graph.cut_every, load_spec(digits(rounds={"steps": 7})).cut_every) == (30, 7)
-    assert CompiledGraph.from_json(graph.to_json()) == graph
+    assert from_json(graph.to_json()) == graph
     assert (plain.rounds, b"round" in plain.to_json()) == (0, False)  # as earlier versions have it
     # Commits have the state of what applies a round; each peer's own optimizer begins anew.
     assert (graph.optimizer, plain.kept_optimizer) == (plain.optimizer, plain.optimizer)

@@ -25,7 +25,7 @@ from p2pnet.features.language.checkpoints.checkpoint import Checkpoint, open_che
 from p2pnet.features.language.import_export import States, network_of
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.adapters import Adaptation, adapters_of, parse_adaptation, with_adapters
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import decode_state, weights_of
@@ -181,7 +181,7 @@ def test_what_cannot_be_adapted(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="a rank r of 1 to 1024, not 0"):
         with_adapters(graph, Adaptation(0))
     adapted = with_adapters(graph, Adaptation(name="other"))
-    assert CompiledGraph.from_json(adapted.to_json()) == adapted
+    assert from_json(adapted.to_json()) == adapted
     assert adapted.name == "other"
     apart = with_adapters(graph, Adaptation(rounds=30))
     assert (apart.rounds, apart.cut_every, apart.micro_batches) == (30, 30, 1)

@@ -30,6 +30,7 @@ from p2pnet.features.hivemind import remote_stages
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.graph.catalogue.components import HIVEMIND
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, pack_inline, unpack_inline
@@ -411,9 +412,9 @@ def test_its_graph_comes_back_from_its_json() -> None:
             for node in SPEC["nodes"]
         ]
         graph = mixed(nodes=nodes)
-        assert CompiledGraph.from_json(graph.to_json()) == graph
+        assert from_json(graph.to_json()) == graph
         assert graph.node("far").state_bytes == 0
     same_shape = [{"id": "far", "type": "HivemindExpert", "config": {"uid": "ffn.0"}}]
     graph = mixed(nodes=same_shape)
     assert graph.node("far").output.shape == (6,)
-    assert CompiledGraph.from_json(graph.to_json()) == graph
+    assert from_json(graph.to_json()) == graph

@@ -56,7 +56,7 @@ def run(graph):
 
 share_heap()
 keep_memory()
-small, graph = map(CompiledGraph.from_json, sys.stdin.buffer.read().splitlines())
+small, graph = map(from_json, sys.stdin.buffer.read().splitlines())
 run(small)
 Path("/proc/self/clear_refs").write_text("5")  # the peak begins here
 before = said("VmRSS")

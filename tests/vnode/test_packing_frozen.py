@@ -21,6 +21,7 @@ from p2pnet.client.network import fetch_weights
 from p2pnet.errors import SpecError
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.vnode.quantization import quantize, unpack
@@ -189,7 +190,7 @@ def test_only_what_is_trained_costs_memory_and_work() -> None:
     assert partly.gradient_flows("2", 0)
     assert not last.gradient_flows("6", 0)
     assert [node.id for node in last.nodes if last.is_reached(node.id)] == ["6"]
-    assert CompiledGraph.from_json(last.to_json()) == last
+    assert from_json(last.to_json()) == last
     assert b"frozen" not in whole.to_json()
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from p2pnet.base.clock import wall_ms
 from p2pnet.client.networks import access_of
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.records.credentials import authorities_of
 from p2pnet.v1 import control_pb2, gossip_pb2, orchestrator_pb2
 
@@ -53,7 +54,7 @@ def status_json(
 
     `graph`: that of the reply, if it is at hand.
     """
-    graph = graph or CompiledGraph.from_json(reply.graph)
+    graph = graph or from_json(reply.graph)
     hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
     standbys: dict[str, list[str]] = {}
     shards: dict[str, dict[str, list[int]]] = {}

@@ -18,6 +18,7 @@ from p2pnet.client.session import Session
 from p2pnet.client.training import jobs
 from p2pnet.errors import NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.log.history import History
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, sign_job
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
@@ -69,7 +70,7 @@ async def revert(
     if job is not None and job.end is None and step < job.begin.after_step:
         await jobs.stop(session, network, owner)
     await ownership.change_access(session, network, owner, {}, revert_to=step)
-    graph = CompiledGraph.from_json((await session.status(network)).graph)
+    graph = from_json((await session.status(network)).graph)
     then = rate_of(await _terms_then(session, network, step), graph)
     if then != rate_of(history.terms, graph):
         run = sign_job(owner, network.network_id, wall_ms(), run=log_pb2.JobBegin(lr=then))

@@ -29,7 +29,7 @@ from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.dashboard import view_model as picture
 from p2pnet.features.dashboard.view_model import Step
 from p2pnet.features.verification.verdicts import quarantined
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import OFF
 from p2pnet.v1 import control_pb2, orchestrator_pb2, pnode_pb2
 
@@ -278,7 +278,7 @@ class _Network:
         """Paints until it fails or is cancelled."""
         network = await self._session.find(self._id)
         status = await self._session.status(network)
-        graph = CompiledGraph.from_json(status.graph)  # which never changes
+        graph = from_json(status.graph)  # which never changes
         drawn = picture.graph_of(graph)
         self._board.put(f"graph/{self._id}", drawn)
         while True:

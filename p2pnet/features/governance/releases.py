@@ -21,7 +21,7 @@ from p2pnet.data.labels import NAMELESS
 from p2pnet.errors import ForgedError, NotFoundError, UsageError
 from p2pnet.features.language.adapters import frozen_states
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.compiler import changed, draft_of
+from p2pnet.graph.compiler import changed, draft_of, from_json
 from p2pnet.graph.draft import FORWARD, TRAIN, Settings
 from p2pnet.graph.spec import with_access
 from p2pnet.log.frozen import Pin, states_digest
@@ -55,7 +55,7 @@ async def release(
         UsageError: the name is taken by something else, or the swarm is too small.
     """
     status = await session.status(network)
-    graph = CompiledGraph.from_json(status.graph)
+    graph = from_json(status.graph)
     _, states = await committed(session, network, graph, step)
     digest = await digest_of(session, network, states)
     wanted = with_access(frozen(graph, name or f"{network.name}-{step}"), access)
@@ -98,7 +98,7 @@ async def check_proposed(session: Session, proposed: Release) -> None:
     """
     trained, graph = await session.look_up(proposed.of), None
     if trained is not None:
-        graph = CompiledGraph.from_json((await session.status(trained)).graph)
+        graph = from_json((await session.status(trained)).graph)
     await _verify_new(session, proposed, graph)
     try:
         if trained is None or graph is None:
@@ -181,7 +181,7 @@ async def copy_of(
         UsageError: the name is taken, or the swarm is too small.
         ForgedError: it is a release, and has other weights than were signed.
     """
-    graph = CompiledGraph.from_json((await session.status(network)).graph)
+    graph = from_json((await session.status(network)).graph)
     step, states = await committed(session, network, graph, step)
     await check_states(session, network, states)
     graph = replace(graph, name=name)

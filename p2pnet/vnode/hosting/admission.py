@@ -14,6 +14,7 @@ from p2pnet.base.units import format_size
 from p2pnet.errors import ForgedError, MalformedError, RefusedError, RemoteError
 from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment, copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
@@ -153,7 +154,7 @@ def validate_manifest(
     if why := limits.serves(request.network_id, manifest.owner):
         raise RefusedError(why, code=NOT_IN_SERVICE)
     # Last, since it is the slowest check: 0.1 ms per VNode.
-    graph = CompiledGraph.from_json(request.graph)
+    graph = from_json(request.graph)
     known = dict.fromkeys(graph.vnodes())
     if any(vnode not in known for vnode in wanted):
         raise _bad(_MISFIT)

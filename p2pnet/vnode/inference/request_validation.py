@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from p2pnet.errors import SpecError
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import at_length
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import refusal
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -91,4 +92,4 @@ def _at_length(graph: CompiledGraph, position: int, tokens: int) -> CompiledGrap
             f"network {graph.name} takes sequences of up to {longest} tokens, but this part has "
             f"{tokens} after the first {position}"
         )
-    return graph.at_length(tokens)
+    return at_length(graph, tokens)

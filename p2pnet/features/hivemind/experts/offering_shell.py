@@ -33,6 +33,7 @@ from p2pnet.features.hivemind.swarm.dht_entries import (
     Withdrawn,
 )
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 
 logger = logging.getLogger(__name__)
 
@@ -139,7 +140,7 @@ class Offering:
     async def _graph(self, info: NetworkInfo) -> CompiledGraph | None:
         try:
             async with asyncio.timeout(GRAPH_S):
-                return CompiledGraph.from_json((await self._session.status(info)).graph)
+                return from_json((await self._session.status(info)).graph)
         except (P2PNetError, TimeoutError) as error:
             logger.info("cannot get the graph of network %s yet: %s", info.name, error)
             return None
