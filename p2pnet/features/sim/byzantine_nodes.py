@@ -1,7 +1,7 @@
-"""Machines that lie or forge.
+"""Byzantine DHT and gossip peers.
 
-They speak the real protocols on ordinary machines: connections, keys and addresses are honest, but
-not their statements. They replace an honest node, for instance `SilentPeer(world.machine())`.
+They use the real protocols on ordinary machines, with genuine connections, keys and addresses, but
+send false content. Each replaces an honest node, for example `SilentPeer(world.machine())`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from p2pnet.v1 import gossip_pb2, records_pb2
 
 
 class Liar(Program, ABC):
-    """A program without a core. `announced`: further protocols that it claims to speak."""
+    """A protocol handler without a core. `announced` lists further protocols that it advertises."""
 
     def __init__(self, machine: Machine, protocol: str, *announced: str) -> None:
         self.machine = machine
@@ -39,7 +39,7 @@ class Liar(Program, ABC):
 
     @property
     def peer_id(self) -> str:
-        """Its own, genuine peer id."""
+        """Its genuine peer id."""
         return self.machine.peer_id
 
     @abstractmethod
@@ -54,7 +54,7 @@ class Liar(Program, ABC):
 
 
 class DhtLiar(Liar):
-    """Serves the DHT; `lie` returns the answer to a message."""
+    """A DHT server whose replies come from `forge_reply`."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__(machine, KAD_PROTOCOL, RECORD_PROTOCOL)
@@ -63,11 +63,11 @@ class DhtLiar(Liar):
         """See `Program`."""
         self.asked += 1
         assert isinstance(payload, Message)
-        return None if payload.kind is Kind.ADD_PROVIDER else self.lie(peer_id, payload)
+        return None if payload.kind is Kind.ADD_PROVIDER else self.forge_reply(peer_id, payload)
 
     @abstractmethod
-    def lie(self, peer_id: str, message: Message) -> Message | Silence:
-        """The answer."""
+    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
+        """Returns the reply to a request."""
 
     def announce(self, node: DhtNode) -> None:
         """Announces itself to an honest node, as any peer may."""
@@ -77,22 +77,22 @@ class DhtLiar(Liar):
 class SilentPeer(DhtLiar):
     """Accepts connections and never answers."""
 
-    def lie(self, peer_id: str, message: Message) -> Message | Silence:
+    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
         """See `DhtLiar`."""
         return Silence()
 
 
 class LyingRouter(DhtLiar):
-    """Gives well-formed answers that name peers of its choice.
+    """Sends well-formed replies that name peers of its choice.
 
-    `names(key)`: the peers to name, for instance accomplices (`nearest_of`).
+    `names(key)` returns those peers, for example its accomplices (`nearest_of`).
     """
 
     def __init__(self, machine: Machine, names: Callable[[bytes], Sequence[PeerInfo]]) -> None:
         super().__init__(machine)
         self._names = names
 
-    def lie(self, peer_id: str, message: Message) -> Message | Silence:
+    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
         """See `DhtLiar`."""
         closer = tuple(self._names(message.key))[:PEERS_MAX]
         if message.kind is Kind.PUT_VALUE:  # acknowledges, and drops it
@@ -101,10 +101,9 @@ class LyingRouter(DhtLiar):
 
 
 class FalseAccuser(Liar):
-    """A member that answers probes, and accuses others on command.
+    """A member that answers probes, and accuses others of having failed on command.
 
-    It has its own advert (`advert`), so that it is an ordinary member, and signs its accusations,
-    as they would be ignored otherwise.
+    It has a valid member record and signs its accusations, since they would be ignored otherwise.
     """
 
     def __init__(self, machine: Machine, member_record: MemberRecord) -> None:
@@ -119,7 +118,7 @@ class FalseAccuser(Liar):
         )
 
     def tell(self, to: Sequence[Machine], message: bytes) -> None:
-        """Sends gossip to machines whose addresses it knows."""
+        """Sends a gossip message to these machines."""
         for other in to:
             self.machine.world.wire.request(
                 self.machine,
@@ -155,18 +154,17 @@ def nearest_of(peers: Sequence[PeerInfo]) -> Callable[[bytes], Sequence[PeerInfo
     return names
 
 
-# Forgers: honest nodes that tamper with some of their answers
-#
-# They remain accepted members and holders, so that others process what they forge.
+# Forgers are honest nodes that tamper with some of their replies. They remain accepted members and
+# record holders, so others do process what they forge.
 
-_SHARE = 0.3  # of its answers
+_FORGED_FRACTION = 0.3  # of its answers
 
 
 class ForgingHolder(DhtNode):
-    """Returns records with a higher epoch than their authors signed."""
+    """Returns DHT records with a higher term than their authors signed."""
 
     def __init__(self, machine: Machine, **kwargs: Any) -> None:
-        self._lies: random.Random = machine.world.rng_of("forged records", machine.number)
+        self._forge_rng: random.Random = machine.world.rng_of("forged records", machine.number)
         super().__init__(machine, **kwargs)
 
     def serve(self, peer_id: str, message: Message) -> Message | None:
@@ -176,23 +174,23 @@ class ForgingHolder(DhtNode):
             reply is not None
             and reply.kind is Kind.GET_VALUE
             and reply.value is not None
-            and self._lies.random() < _SHARE
+            and self._forge_rng.random() < _FORGED_FRACTION
         ):
             return Message(reply.kind, reply.key, _forged_set(reply.value), reply.closer)
         return reply
 
 
 class ForgingMember(GossipNode):
-    """Reports incarnations of others that never existed."""
+    """Gossips incarnation numbers that other members never had."""
 
     def __init__(self, machine: Machine, **kwargs: Any) -> None:
-        self._lies: random.Random = machine.world.rng_of("forged adverts", machine.number)
+        self._forge_rng: random.Random = machine.world.rng_of("forged adverts", machine.number)
         super().__init__(machine, **kwargs)
 
     def serve(self, peer_id: str, payload: bytes) -> bytes | None:
         """See `Program`."""
         reply = super().serve(peer_id, payload)
-        if reply is None or self._lies.random() >= _SHARE:
+        if reply is None or self._forge_rng.random() >= _FORGED_FRACTION:
             return reply
         message = gossip_pb2.GossipMessage.FromString(reply)
         for signed in message.adverts:
@@ -203,7 +201,7 @@ class ForgingMember(GossipNode):
 
 
 def _forged_set(value: bytes) -> bytes:
-    """The same records with a higher epoch, under their old signatures."""
+    """Increments the records' terms, but keeps their old signatures."""
     held = records_pb2.RecordSet.FromString(value)
     for entry in held.records:
         record = records_pb2.Record.FromString(entry.record.payload)

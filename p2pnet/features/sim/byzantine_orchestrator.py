@@ -1,7 +1,7 @@
-"""A granted orchestrator that breaks the rules: hosts and keepers must refuse it. Pure.
+"""An authorized orchestrator that violates the protocol, which hosts and log replicas must refuse.
 
-It signs as itself, like any peer that the owner allows. Everything else is made up: undecided
-claims, and past or future epochs.
+It signs with its own key, like any peer that the owner allows, but uses undecided claims and past
+or future terms.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LEASE_S = 60
 
 
 class Villain:
-    """Attacks on command, using what it knows of the log. `saw` is called with what it reads."""
+    """Attacks on command, based on the current log. `saw` is called with each entry it reads."""
 
     def __init__(
         self,
@@ -49,11 +49,11 @@ class Villain:
 
     @property
     def able(self) -> bool:
-        """Whether its machine runs."""
+        """Whether its machine is running."""
         return self._node.machine.running
 
     def strike(self) -> str:
-        """Reads the log, then makes one attack."""
+        """Reads the log, then performs one random attack. Returns the attack's name."""
         what = self._rng.choice((self._host_undecided, self._commit_stale, self._claim_ahead))
         self._node.begin(self._strike(what))
         return what.__name__.strip("_").replace("_", " ")
@@ -70,7 +70,7 @@ class Villain:
             await what(history)
 
     async def _host_undecided(self, history: History) -> None:
-        """Asks for VNodes to be hosted under a claim that is not in the log."""
+        """Asks hosts to allocate VNodes under a claim that is not in the log."""
         claim = new_claim(history, self._node.keypair, self._manifest, placement=history.placement)
         ahead = History(history.network_id)
         ahead.extend([*history.entries, claim])
@@ -88,7 +88,7 @@ class Villain:
             await self._call(host, request)
 
     async def _commit_stale(self, history: History) -> None:
-        """Commits under a past epoch or another orchestrator's."""
+        """Commits under a past term, or under another orchestrator's term."""
         ref = common_pb2.BlobRef(digest=sha256(b"made up"), size_bytes=1)
         states = dict.fromkeys(self._graph.vnodes(), ref)
         step = 1 + (int(history.commit.step) if history.commit is not None else 0)
@@ -102,14 +102,14 @@ class Villain:
             await self._propose(history, entry)
 
     async def _claim_ahead(self, history: History) -> None:
-        """Claims a wrong epoch."""
+        """Claims a wrong term."""
         claim = new_claim(history, self._node.keypair, self._manifest, placement=history.placement)
         entry = log_pb2.LogEntry.FromString(claim.payload)
         entry.claim.epoch += self._rng.choice((-1, 1, 7))
         await self._propose(history, entry)
 
     async def _propose(self, history: History, entry: log_pb2.LogEntry) -> None:
-        """Runs Paxos without checking the proposed entry."""
+        """Runs Paxos without validating the proposed entry."""
         payload = entry.SerializeToString(deterministic=True)
         signed = self._node.keypair.sign(LOG_ENTRY, payload)
         self._round += 1
@@ -120,25 +120,25 @@ class Villain:
             "ballot": ballot,
         }
         log_replicas, promised, votes = history.log_replicas, 0, dict[str, bytes]()
-        for log_replica in log_replicas:
+        for replica in log_replicas:
             prepare = log_pb2.PrepareRequest(**slot)
-            answer = await self._call(log_replica, prepare)
+            answer = await self._call(replica, prepare)
             if answer is not None and answer.promised and not answer.HasField("accepted"):
                 promised += 1
         if promised < majority(log_replicas):
             return
-        for log_replica in log_replicas:
+        for replica in log_replicas:
             accept = log_pb2.AcceptRequest(**slot, entry=signed)
-            vote = await self._call(log_replica, accept)
+            vote = await self._call(replica, accept)
             if vote is not None and vote.accepted:
-                votes[log_replica] = vote.vote
+                votes[replica] = vote.vote
         if len(votes) < majority(log_replicas):
             return
         learn = log_pb2.LearnRequest(
             network_id=history.network_id, entries=[signed], proofs=[prove(ballot, votes)]
         )
-        for log_replica in log_replicas:
-            await self._call(log_replica, learn)
+        for replica in log_replicas:
+            await self._call(replica, learn)
 
     async def _call(self, peer: str, request: Asks[M]) -> M | None:
         try:

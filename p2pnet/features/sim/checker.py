@@ -1,8 +1,8 @@
-"""Checks whether all observations of a network fit a single valid history. Pure.
+"""Checks that all observations of a network are consistent with one valid history. Sans-I/O.
 
-As in Jepsen (Kingsbury, github.com/jepsen-io), all participants record what they were told while a
-network runs. Afterwards this module judges the recording, using none of the code under test except
-message parsing. It serves the simulator and runs of real processes.
+As in Jepsen (Kingsbury, github.com/jepsen-io), participants record what they observe during a run.
+This module then checks the recording, using none of the code under test except message parsing. It
+serves both the simulator and runs of real processes.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.v1 import common_pb2, log_pb2
 
-# step -> the SHA-256 of each VNode's state after it in an undisturbed run; None: unknown
+# Maps a step to the SHA-256 of each VNode's state in a fault-free run, or to None if unknown.
 Golden = Callable[[int], Mapping[str, bytes] | None]
-# step -> its loss in an undisturbed run; None: unknown
+# Maps a step to its loss in a fault-free run, or to None if unknown.
 GoldenLoss = Callable[[int], float | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """`by` was told that an entry of the log is decided."""
+    """The peer `by` learned that a log entry is decided."""
 
     by: str
     entry: common_pb2.Signed
@@ -34,7 +34,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """`by` was told that its own entry is decided, and acted on that."""
+    """The peer `by` learned that its own entry is decided, and acted on it."""
 
     by: str
     entry: common_pb2.Signed
@@ -42,7 +42,7 @@ class Acknowledged:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """`host` has signed that it hosts a VNode."""
+    """`host` signed an acceptance to host a VNode."""
 
     vnode: str
     term: int
@@ -62,7 +62,7 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """A feeder was given the result of a step; NaN: the result is lost with its host."""
+    """A feeder received the result of a step. The loss is NaN if it was lost with its host."""
 
     feeder: str
     step: int
@@ -71,7 +71,7 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class ToldCommitted:
-    """A feeder was told that all steps up to this one are committed."""
+    """A feeder was notified that all steps up to this one are committed."""
 
     feeder: str
     step: int
@@ -82,7 +82,7 @@ Observation = Decided | Acknowledged | Accepted | Saved | Heard | ToldCommitted
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """Something impossible, as a sentence with evidence. `rule`: a name for programs."""
+    """A violated safety property. `rule` is a stable identifier, and `sentence` is for people."""
 
     rule: str
     sentence: str
@@ -106,7 +106,7 @@ class Recording:
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
-    """A decided entry; `why`: why it does not count, or ""."""
+    """A decided entry. `why` is the reason that it is void, or "" if it is valid."""
 
     signed: common_pb2.Signed
     entry: log_pb2.LogEntry
@@ -116,8 +116,8 @@ class _Slot:
     def __str__(self) -> str:
         what = self.entry.WhichOneof("what") or "nothing"
         number = {
-            "claim": f" of epoch {self.entry.claim.epoch}",
-            "commit": f" of step {self.entry.commit.step} in epoch {self.entry.commit.epoch}",
+            "claim": f" of term {self.entry.claim.epoch}",
+            "commit": f" of step {self.entry.commit.step} in term {self.entry.commit.epoch}",
         }.get(what, "")
         return f"slot {self.entry.slot}: a {what}{number} by {short(self.signer)}"
 
@@ -128,7 +128,7 @@ def check(
     golden: Golden = lambda step: None,
     loss: GoldenLoss = lambda step: None,
 ) -> list[Violation]:
-    """All violations in a recording."""
+    """Returns all violations in a recording."""
     slots, found = _log_of(recording)
     by_kind: dict[type[Observation], list[Observation]] = {}
     for observation in recording.seen:
@@ -141,16 +141,16 @@ def check(
     told = [o for o in by_kind.get(ToldCommitted, ()) if isinstance(o, ToldCommitted)]
     return [
         *found,
-        *_claims(slots),
-        *_commits(slots, saved, golden),
-        *_acknowledged(slots, acknowledged),
-        *_accepted(slots, accepted),
-        *_heard(slots, heard, told, loss),
+        *_check_claims(slots),
+        *_check_commits(slots, saved, golden),
+        *_check_acknowledged(slots, acknowledged),
+        *_check_accepted(slots, accepted),
+        *_check_reports(slots, heard, told, loss),
     ]
 
 
 def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
-    """The log that all observers agree on, and violations where they do not."""
+    """Returns the log that the observers agree on, and a violation for each disagreement."""
     found: list[Violation] = []
     first: dict[int, Decided | Acknowledged] = {}
     for observation in recording.seen:
@@ -164,7 +164,7 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
                     "one entry a slot",
                     f"two entries were decided for slot {slot}",
                     tuple(
-                        f"{short(seen.by)} was told of {keys.sha256(seen.entry.payload)[:4].hex()}"
+                        f"{short(seen.by)} learned {keys.sha256(seen.entry.payload)[:4].hex()}"
                         for seen in (known, observation)
                     ),
                 )
@@ -173,9 +173,7 @@ def _log_of(recording: Recording) -> tuple[list[_Slot], list[Violation]]:
     term, claimant, previous, closed = 0, "", b"", False
     for number in range(1, len(first) + 1):
         if number not in first:
-            found.append(
-                Violation("no gaps", f"slot {number} was decided by nobody, but a later one was")
-            )
+            found.append(Violation("no gaps", f"slot {number} is undecided, but a later one was"))
             break
         signed = first[number].entry
         entry = _parse(signed)
@@ -202,20 +200,20 @@ def _why_void(
     if closed:
         return "its owner had closed the network"
     if what == "claim" and entry.claim.epoch != term + 1:
-        return f"the epoch before it is {term}"
+        return f"the previous term is {term}"
     if what == "claim" and entry.claim.orchestrator != signer:
-        return "somebody else signed it"
+        return "another peer signed it"
     if what == "commit" and (entry.commit.epoch, signer) != (term, claimant):
-        return f"the last claim is of epoch {term} and by {short(claimant)}"
+        return f"the last claim has term {term} and is by {short(claimant)}"
     return ""
 
 
-def _claims(slots: Sequence[_Slot]) -> list[Violation]:
-    """Keepers must not accept stale or void entries."""
+def _check_claims(slots: Sequence[_Slot]) -> list[Violation]:
+    """Log replicas must not accept stale or void entries."""
     return [
         Violation(
             "nothing stale is kept" if slot.entry.HasField("commit") else "epochs grow by one",
-            f"the log has an entry that cannot count: {slot.why}",
+            f"the log has a void entry: {slot.why}",
             (str(slot),),
         )
         for slot in slots
@@ -223,13 +221,15 @@ def _claims(slots: Sequence[_Slot]) -> list[Violation]:
     ]
 
 
-def _commits(slots: Sequence[_Slot], saved: Sequence[Saved], golden: Golden) -> Iterator[Violation]:
+def _check_commits(
+    slots: Sequence[_Slot], saved: Sequence[Saved], golden: Golden
+) -> Iterator[Violation]:
     named: dict[int, _Slot] = {}
     last: _Slot | None = None
     stored = {(o.vnode, o.step, o.digest): o for o in saved}
     for slot in slots:
         if not slot.why and slot.entry.claim.from_step:
-            # The commits after that are undone, and their steps are done again.
+            # Later commits are reverted, and their steps are trained again.
             back_to = int(slot.entry.claim.from_step)
             if sorted(named)[-2:-1] != [back_to]:
                 yield Violation(
@@ -246,7 +246,7 @@ def _commits(slots: Sequence[_Slot], saved: Sequence[Saved], golden: Golden) -> 
         if step in named:
             yield Violation(
                 "one commit a step",
-                f"two commits of step {step} count",
+                f"step {step} has two valid commits",
                 (str(named[step]), str(slot)),
             )
         elif last is not None and step < last.entry.commit.step:
@@ -262,8 +262,8 @@ def _commits(slots: Sequence[_Slot], saved: Sequence[Saved], golden: Golden) -> 
             if wanted is not None and wanted.get(vnode, digest) != digest:
                 yield Violation(
                     "one run of steps",
-                    f"the state of {vnode} after step {step} does not come of the steps "
-                    "up to there, each once and in order",
+                    f"the state of {vnode} after step {step} is not the result of applying "
+                    "each step once and in order",
                     (str(slot), f"digest {digest[:4].hex()}"),
                 )
             if saved and (vnode, step, digest) not in stored:
@@ -276,79 +276,80 @@ def _commits(slots: Sequence[_Slot], saved: Sequence[Saved], golden: Golden) -> 
             yield Violation("whole cuts", f"the commit of step {step} lacks VNodes", (str(slot),))
 
 
-def _acknowledged(
+def _check_acknowledged(
     slots: Sequence[_Slot], acknowledged: Sequence[Acknowledged]
 ) -> Iterator[Violation]:
-    for said in acknowledged:
-        number = int(_parse(said.entry).slot)
+    for ack in acknowledged:
+        number = int(_parse(ack.entry).slot)
         slot = slots[number - 1] if number <= len(slots) else None
-        if slot is None or slot.signed.payload != said.entry.payload:
+        if slot is None or slot.signed.payload != ack.entry.payload:
             yield Violation(
                 "nothing acknowledged is lost",
-                f"{short(said.by)} was told that its entry is in slot {number}, and it is not",
+                f"{short(ack.by)} was told that its entry is in slot {number}, and it is not",
             )
         elif slot.why and slot.entry.HasField("commit"):
             yield Violation(
                 "no stale commit",
-                f"{short(said.by)} took a commit for good that does not count: {slot.why}",
+                f"{short(ack.by)} relied on a void commit: {slot.why}",
                 (str(slot),),
             )
 
 
-def _accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Iterator[Violation]:
+def _check_accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Iterator[Violation]:
     claims = {
         (int(slot.entry.claim.epoch), slot.signer): slot.entry.claim
         for slot in slots
         if not slot.why and slot.entry.HasField("claim")
     }
     hosts: dict[tuple[str, int, str], Accepted] = {}
-    for one in accepted:
-        other = hosts.setdefault((one.vnode, one.term, one.claimant), one)
-        if other.host != one.host:
+    for item in accepted:
+        other = hosts.setdefault((item.vnode, item.term, item.claimant), item)
+        if other.host != item.host:
             yield Violation(
                 "one host a claim",
-                f"two hosts accepted {one.vnode} under epoch {one.term} of {short(one.claimant)}",
-                (short(other.host), short(one.host)),
+                f"two hosts accepted {item.vnode} under term {item.term} of {short(item.claimant)}",
+                (short(other.host), short(item.host)),
             )
-        claim = claims.get((one.term, one.claimant))
+        claim = claims.get((item.term, item.claimant))
         if claim is None:
             yield Violation(
                 "no host without a claim",
-                f"{short(one.host)} accepted {one.vnode} under epoch {one.term} of "
-                f"{short(one.claimant)}, which the log does not have",
+                f"{short(item.host)} accepted {item.vnode} under term {item.term} of "
+                f"{short(item.claimant)}, which the log does not have",
             )
         elif claim.placement and (
-            one.vnode not in claim.placement or claim.hosts[claim.placement[one.vnode]] != one.host
+            item.vnode not in claim.placement
+            or claim.hosts[claim.placement[item.vnode]] != item.host
         ):
             yield Violation(
                 "the host that the claim names",
-                f"{short(one.host)} accepted {one.vnode}, which the claim of epoch "
-                f"{one.term} gives to another",
+                f"{short(item.host)} accepted {item.vnode}, which the claim of term "
+                f"{item.term} assigns to another host",
             )
 
 
-def _heard(
+def _check_reports(
     slots: Sequence[_Slot],
     heard: Sequence[Heard],
     told: Sequence[ToldCommitted],
     loss: GoldenLoss,
 ) -> Iterator[Violation]:
     last: dict[str, int] = {}
-    for one in heard:
-        before = last.get(one.feeder)
-        if before is not None and one.step != before + 1:
+    for item in heard:
+        before = last.get(item.feeder)
+        if before is not None and item.step != before + 1:
             yield Violation(
                 "every step once, in order",
-                f"the result of step {one.step} came after that of step {before}",
-                (one.feeder,),
+                f"the result of step {item.step} came after that of step {before}",
+                (item.feeder,),
             )
-        last[one.feeder] = one.step
-        wanted = loss(one.step)
-        if wanted is not None and not math.isnan(one.loss) and wanted != one.loss:
+        last[item.feeder] = item.step
+        wanted = loss(item.step)
+        if wanted is not None and not math.isnan(item.loss) and wanted != item.loss:
             yield Violation(
                 "the result of that step",
-                f"step {one.step} has the loss {wanted!r}, but {one.loss!r} was heard",
-                (one.feeder,),
+                f"step {item.step} has the loss {wanted!r}, but {item.loss!r} was reported",
+                (item.feeder,),
             )
     committed = max(
         (int(s.entry.commit.step) for s in slots if not s.why and s.entry.HasField("commit")),
@@ -357,11 +358,11 @@ def _heard(
     yield from (
         Violation(
             "nothing acknowledged is lost",
-            f"{one.feeder} was told that step {one.step} is committed, but the last commit is "
+            f"{item.feeder} was told that step {item.step} is committed, but the last commit is "
             f"of step {committed}",
         )
-        for one in told
-        if one.step > committed
+        for item in told
+        if item.step > committed
     )
 
 

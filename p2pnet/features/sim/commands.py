@@ -1,4 +1,4 @@
-"""`p2pnet sim`: thousands of nodes in one process, in virtual time."""
+"""`p2pnet sim`: simulates thousands of nodes in one process, in virtual time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
 
-def _listed(context: click.Context, _: click.Parameter, wanted: bool) -> None:
+def _list_scenarios(context: click.Context, _: click.Parameter, wanted: bool) -> None:
     if not wanted or context.resilient_parsing:
         return
     from p2pnet.features.sim.scenarios import SCENARIOS
@@ -28,7 +28,7 @@ def _listed(context: click.Context, _: click.Parameter, wanted: bool) -> None:
 @click.command()
 @click.option("--scenario", "name", default="churn", show_default=True, help="See --list.")
 @click.option(
-    "--nodes", type=Integer(min=1), show_default="the scenario's own", help="How many to simulate."
+    "--nodes", type=Integer(min=1), show_default="the scenario's own", help="Number of nodes."
 )
 @click.option(
     "--seed",
@@ -54,17 +54,17 @@ def _listed(context: click.Context, _: click.Parameter, wanted: bool) -> None:
 @json_option
 @click.option(
     "--plot",
-    "picture",
+    "plot_file",
     type=NewFile(),
     metavar="FILE",
-    help="Draw a picture of a single run, such as sim.png; not of `swarm`. Needs the extra `plot`.",
+    help="Plot a single run (except `swarm`) to a file such as sim.png. Needs p2pnet[plot].",
 )
 @click.option(
     "--list",
     is_flag=True,
     is_eager=True,
     expose_value=False,
-    callback=_listed,
+    callback=_list_scenarios,
     help="List the scenarios and their options.",
 )
 def sim(
@@ -74,33 +74,33 @@ def sim(
     seeds: int,
     options: tuple[str, ...],
     as_json: bool,
-    picture: Path | None,
+    plot_file: Path | None,
 ) -> None:
-    """Run a node's code on simulated machines, in a scenario.
+    """Run a fault scenario in the deterministic simulator.
 
-    The same seed gives the same run, bit for bit; the printed trace digest shows it.
-    The exit code is 1 if one of the scenario's checks failed.
+    The same seed gives the same run, bit for bit, as the printed trace digest shows. Exits with 1
+    if one of the scenario's checks fails.
 
-    JSON, a line for each seed: {"scenario", "nodes", "seed", "options", "figures", "series",
-    "trace", "failures", "replay"}. `trace` is a hash of all events, `failures` is empty if all
-    checks passed, and `replay` is the command for the same run.
+    JSON, one line per seed: {"scenario", "nodes", "seed", "options", "figures", "series", "trace",
+    "failures", "replay"}. `trace` is a digest of all events, `failures` is empty if all checks
+    passed, and `replay` is the command that repeats the run.
     """
     from p2pnet.features.sim.scenarios import SCENARIOS
 
     scenario = SCENARIOS.get(name)
     if scenario is None:
         raise click.UsageError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
-    if picture is not None and seeds > 1:
+    if plot_file is not None and seeds > 1:
         raise click.UsageError("--plot draws a single run: omit --seeds")
-    numbers = dict(map(_number, options))
+    numbers = dict(map(_parse_option, options))
     count = scenario.nodes if nodes is None else nodes
     failed = 0
     try:
-        if picture is not None:  # before a run of minutes
+        if plot_file is not None:  # fail now, not after a run of minutes
             from p2pnet.features.sim.plot import check_can_plot
 
-            check_can_plot(picture)
-        gc.set_threshold(100_000)  # looking for cycles more often takes a tenth of the time
+            check_can_plot(plot_file)
+        gc.set_threshold(100_000)  # the default cycle collection costs a tenth of the run time
         for number in range(seed, seed + seeds):
             report = scenario.play(count, number, numbers)
             failed += bool(report.failures)
@@ -108,10 +108,10 @@ def sim(
                 print_json(report.as_dict())
             elif seeds == 1 or report.failures:
                 click.echo(report.text())
-        if picture is not None:
+        if plot_file is not None:
             from p2pnet.features.sim.plot import plot
 
-            plot(report, picture)
+            plot(report, plot_file)
     except UsageError as error:
         raise click.UsageError(str(error)) from error
     if seeds > 1 and not as_json:
@@ -120,7 +120,7 @@ def sim(
         sys.exit(1)
 
 
-def _number(option: str) -> tuple[str, float]:
+def _parse_option(option: str) -> tuple[str, float]:
     key, _, value = option.partition("=")
     try:
         return key, float(value)

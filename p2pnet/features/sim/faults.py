@@ -1,7 +1,7 @@
-"""Random faults, drawn from a seed. Pure.
+"""Seeded random fault injection. Sans-I/O.
 
-Each seed first selects *which* kinds of fault occur, and then their times: runs with all kinds find
-fewer bugs than runs that each omit some (Groce et al., "Swarm testing", ISSTA 2012).
+Each seed first selects which kinds of fault occur, and then their times: runs that each omit some
+kinds find more bugs than runs with all of them (Groce et al., "Swarm testing", ISSTA 2012).
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.machine import Clock, Machine
 from p2pnet.features.sim.environment.world import World
 
-_CLOCK_OFFSET_S = 3000.0  # two such clocks are apart by less than records allow
+_CLOCK_OFFSET_S = 3000.0  # two such clocks differ by less than the skew that DHT records tolerate
 _DRIFT = 0.02
 _PAUSE_S_MAX = 8.0
-_SNAPSHOT_S_MAX = 8.0
+_CUT_S_MAX = 8.0
 
 
 def any_links(rng: random.Random) -> Links:
-    """Links with random faults, or perfect ones."""
+    """Links with random latency, and possibly loss, duplication and reordering."""
     links = Links(near_s=0.0005, far_s=10 ** rng.uniform(-3.0, -0.7), jitter=rng.uniform(0, 1))
     if rng.random() < 0.5:
         links.loss = rng.uniform(0.0, 0.1)
@@ -32,7 +32,7 @@ def any_links(rng: random.Random) -> Links:
 
 
 def any_world(seed: int, what: str) -> tuple[World, random.Random]:
-    """A world with `any_links`, and random numbers for what happens in it."""
+    """A world with random links, and a generator for the scenario named `what`."""
     world = World(seed)
     rng = world.rng_of(what)
     world.links = any_links(rng)
@@ -49,9 +49,9 @@ def any_clock(rng: random.Random, *, wrong: bool) -> Clock:
 
 
 class Faults:
-    """Injects a random fault into machines or links at each call.
+    """Injects random faults into machines and links.
 
-    `keep_disks`: restarts keep the disk. `log` lists the faults for people: (when, what).
+    With `keep_disks`, restarts never lose the disk. `log` lists (time, description) pairs.
     """
 
     def __init__(
@@ -73,52 +73,52 @@ class Faults:
             self._starve,
             self._restart,
             self._cut,
-            self._cut_off,
+            self._isolate,
             self._split,
             self._worsen,
-            self._jump,
+            self._jump_clock,
         ]
         self._kinds = rng.sample(kinds, rng.randint(2, len(kinds)))
         self.log: list[tuple[float, str]] = []
 
     def strike(self) -> None:
-        """Injects one fault of a kind that this seed has."""
+        """Injects one fault of a kind that this seed has selected."""
         what = self._rng.choice(self._kinds)()
         self.log.append((self._world.now, what))
 
     def cease(self) -> None:
-        """Ends all faults: perfect links, and paused machines resume."""
+        """Ends all faults: repairs the links and resumes paused machines."""
         self._world.links.perfect()
         for machine in self._machines:
             machine.resume()
-        self.log.append((self._world.now, "all faults cease"))
+        self.log.append((self._world.now, "all faults end"))
 
-    def _any(self) -> Machine:
+    def _random_machine(self) -> Machine:
         return self._rng.choice(self._machines)
 
     def _kill(self) -> str:
-        machine = self._any()
+        machine = self._random_machine()
         machine.kill()
         return f"kill {machine.number}"
 
     def _vanish(self) -> str:
-        machine = self._any()
+        machine = self._random_machine()
         machine.vanish()
-        return f"pull the plug of {machine.number}"
+        return f"power off {machine.number}"
 
     def _pause(self) -> str:
-        machine, lasts_s = self._any(), self._rng.uniform(0.3, _PAUSE_S_MAX)
+        machine, lasts_s = self._random_machine(), self._rng.uniform(0.3, _PAUSE_S_MAX)
         machine.pause()
         self._world.after(lasts_s, machine.resume)
         return f"pause {machine.number} for {lasts_s:.1f} s"
 
     def _starve(self) -> str:
-        machine = self._any()
+        machine = self._random_machine()
         machine.starve(off_s=self._rng.uniform(0.3, 1.5), on_s=self._rng.uniform(0.1, 1), times=3)
         return f"starve {machine.number}"
 
     def _restart(self) -> str:
-        machine, keep = self._any(), self._rng.random() < 0.5 or self._keep_disks
+        machine, keep = self._random_machine(), self._rng.random() < 0.5 or self._keep_disks
         machine.restart(keep_disk=keep)
         return f"restart {machine.number} {'with' if keep else 'without'} its disk"
 
@@ -126,19 +126,19 @@ class Faults:
         one, other = self._rng.sample(self._machines, 2)
         both = self._rng.random() < 0.5
         self._world.links.cut(one, other, both_ways=both)
-        self._world.after(self._lasts_s(), self._world.links.mend, one, other)
+        self._world.after(self._cut_duration_s(), self._world.links.mend, one, other)
         return f"cut {one.number} {'<->' if both else '->'} {other.number}"
 
-    def _cut_off(self) -> str:
-        """Isolates a machine in one direction: nobody hears it, or it hears nobody."""
-        one, mute = self._any(), self._rng.random() < 0.5
-        lasts_s = self._lasts_s()
+    def _isolate(self) -> str:
+        """Isolates a machine in one direction: it either cannot send or cannot receive."""
+        one, mute = self._random_machine(), self._rng.random() < 0.5
+        lasts_s = self._cut_duration_s()
         for other in self._machines:
             if other is not one:
                 ends = (one, other) if mute else (other, one)
                 self._world.links.cut(*ends)
                 self._world.after(lasts_s, self._world.links.mend, one, other)
-        return f"{one.number} {'is heard by nobody' if mute else 'hears nobody'}"
+        return f"{one.number} {'cannot send' if mute else 'cannot receive'}"
 
     def _split(self) -> str:
         sides = self._rng.randint(2, 3)
@@ -146,7 +146,7 @@ class Faults:
         for machine in self._machines:
             self._rng.choice(groups).append(machine)
         self._world.links.split(*groups)
-        self._world.after(self._lasts_s(), self._world.links.split)
+        self._world.after(self._cut_duration_s(), self._world.links.split)
         return "split into " + " | ".join(str([m.number for m in group]) for group in groups)
 
     def _worsen(self) -> str:
@@ -155,10 +155,10 @@ class Faults:
         self._world.links.worsen(one, other, loss)
         return f"lose {loss:.0%} {one.number} -> {other.number}"
 
-    def _jump(self) -> str:
-        machine = self._any()
+    def _jump_clock(self) -> str:
+        machine = self._random_machine()
         machine.clock.offset_s = self._rng.uniform(-_CLOCK_OFFSET_S, _CLOCK_OFFSET_S)
         return f"set the wall clock of {machine.number}"
 
-    def _lasts_s(self) -> float:
-        return self._rng.uniform(0.5, _SNAPSHOT_S_MAX)
+    def _cut_duration_s(self) -> float:
+        return self._rng.uniform(0.5, _CUT_S_MAX)

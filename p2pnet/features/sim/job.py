@@ -1,4 +1,4 @@
-"""A network that is trained on simulated machines, and the client that feeds it."""
+"""A simulated training job, and the feeder that drives it."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ M = TypeVar("M", bound=Message)
 CANCEL_TIMEOUT_S = 5.0
 CONTROL_TIMEOUT_S = 5.0
 _CONTROL_S = 0.001
-_AGAIN_S = 0.5
+_RETRY_S = 0.5
 
 
 @dataclass(eq=False)
 class Job:
-    """One network, who feeds it, and what was seen of it."""
+    """One network in training: its feeder, progress and recorded observations."""
 
     manifest: common_pb2.Signed
     graph: CompiledGraph
@@ -53,11 +53,11 @@ class Job:
     gave_up: str = ""
     claims: int = 0
     commits: int = 0
-    relocated: dict[str, int] = field(default_factory=dict)  # VNode -> how often
+    relocated: dict[str, int] = field(default_factory=dict)  # number of relocations, by VNode
 
     @property
     def done(self) -> bool:
-        """Whether the run is over, one way or the other."""
+        """Whether the job has finished or failed."""
         return self.finished_s is not None or bool(self.gave_up)
 
     @property
@@ -67,9 +67,9 @@ class Job:
 
 
 async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: float) -> None:
-    """Submits the network to the first ones at once, then to one after the other, and trains.
+    """Submits the network and trains it, resuming from its last commit if it has one.
 
-    A network that is there already is trained on from its last commit.
+    It is submitted to all peers in `first` concurrently, then to `peers` in turn until one accepts.
     """
     request = orchestrator_pb2.SubmitRequest(manifest=job.manifest, graph=job.graph.to_json())
     network_id, session = job.network_id, job.session
@@ -85,14 +85,14 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
         )
         return None if reply.HasField("refusal") else info
 
-    taken = [info for info in await asyncio.gather(*map(submit, first)) if info is not None]
+    accepted = [info for info in await asyncio.gather(*map(submit, first)) if info is not None]
     at = peers.index(first[-1])
-    while not taken:
-        await asyncio.sleep(_AGAIN_S)
+    while not accepted:
+        await asyncio.sleep(_RETRY_S)
         at = (at + 1) % len(peers)
         info = await submit(peers[at])
-        taken = [] if info is None else [info]
-    run = TrainingRun(session, taken[0], lambda text: None)
+        accepted = [] if info is None else [info]
+    run = TrainingRun(session, accepted[0], lambda text: None)
     try:
         await run.start()
         for step in range(run.asked + 1, job.steps + 1):
@@ -111,17 +111,19 @@ async def feed(job: Job, first: Sequence[str], peers: Sequence[str], timeout_s: 
 
 
 async def cancel(job: Job, peer_id: str) -> None:
-    word = new_cancellation(OWNER, job.network_id, "it is done", job.feeder.machine.wall_ms)
+    cancellation = new_cancellation(OWNER, job.network_id, "it is done", job.feeder.machine.wall_ms)
     try:
         await job.session.call(
-            peer_id, orchestrator_pb2.CancelRequest(cancellation=word), timeout_s=CANCEL_TIMEOUT_S
+            peer_id,
+            orchestrator_pb2.CancelRequest(cancellation=cancellation),
+            timeout_s=CANCEL_TIMEOUT_S,
         )
     except P2PNetError:
-        pass  # it is asked again
+        pass  # the caller retries
 
 
 class ClientSession(Session):
-    """A client's, whose node finds these records. All else says it by itself."""
+    """A client session whose local node is replaced by `records`."""
 
     def __init__(self, dialer: Dialer, records: Records) -> None:
         self._dht = records
@@ -135,8 +137,8 @@ class ClientSession(Session):
         if isinstance(request, control_pb2.FindNetworkRequest):
             for key in (name_key(request.name), network_key(request.name)):
                 found = await self._dht.find(key, CONTROL_TIMEOUT_S)
-                reply.records.extend(it.signed for it in found)  # type: ignore[attr-defined]
-        return reply  # where VNodes live, orchestrators say
+                reply.records.extend(record.signed for record in found)  # type: ignore[attr-defined]
+        return reply  # VNode locations come from the orchestrator instead
 
     async def contact(self, peer_id: str) -> PeerContact:
         return contact_of(peer_id)

@@ -17,19 +17,20 @@ if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
     from p2pnet.orchestrator.controller_state import ControllerState
 
-_LOOK_S = 0.2
-_NOTED = ("epoch", "slot", "step", "reason", "vnode", "host")
+_POLL_S = 0.2
+_LOGGED_FIELDS = ("epoch", "slot", "step", "reason", "vnode", "host")
 
 
 class Drill:
-    """A swarm, watched: measures recovery times, and records who wrote what.
+    """Observes a training swarm: measures recovery times and records who commits.
 
-    `options`: those of `Orchestra`. Nodes and jobs are there while `judge` plays.
+    `options` are those of `TrainingSwarm`. Nodes and jobs exist only while `judge` runs.
 
     Attributes:
-        relocation_s: from a host's death to the next step decided without it, once for each of
-            its VNodes; `takeover_s`: from an orchestrator's death (or from when others know its
-            claim) to another's claim; `log`: events, for people.
+        relocation_s: per lost VNode, the time from its host's death to the next decided step.
+        takeover_s: the time from an orchestrator's death (or from when others learn its claim)
+            to a successor's claim.
+        log: human-readable events.
     """
 
     def __init__(self, world: World, nodes: int | Sequence[Peer], **options: Any) -> None:
@@ -42,9 +43,9 @@ class Drill:
         self.takeover_s: list[float] = []
         self.committed: list[tuple[float, int, int]] = []  # (when, machine, step)
         self.log: list[tuple[float, str]] = []
-        self._homeless: dict[tuple[str, str], tuple[float, str]] = {}  # since when, of whom
-        self._headless: dict[str, tuple[float, str]] = {}
-        self._known: dict[str, None] = {}  # networks whose claim anybody else knows
+        self._unhosted: dict[tuple[str, str], tuple[float, str]] = {}  # (time of loss, lost host)
+        self._leaderless: dict[str, tuple[float, str]] = {}
+        self._known: dict[str, None] = {}  # networks whose claim another peer has learned
         self.swarm.note_watchers.append(self._noted)
         self.swarm.decided_watchers.append(self._decided)
 
@@ -53,7 +54,7 @@ class Drill:
         self.log.append((self.world.now, what))
 
     def lost(self, machine: Machine) -> None:
-        """Called just before a machine dies."""
+        """Starts the recovery timers. Call this just before a machine dies."""
         me, now = machine.peer_id, self.world.now
         for job in self.swarm.jobs.values():
             found = self.swarm.conductors(job)
@@ -62,29 +63,29 @@ class Drill:
                 continue
             for vnode, host in found[newest].placement.items():
                 if host == me:
-                    self._homeless.setdefault((job.network_id, vnode), (now, me))
+                    self._unhosted.setdefault((job.network_id, vnode), (now, me))
             if newest is machine:
-                self._headless.setdefault(job.network_id, (now, me))
+                self._leaderless.setdefault(job.network_id, (now, me))
 
     def kill(self, machine: Machine) -> None:
-        """Kills its process (kill -9)."""
+        """Kills a machine's process (kill -9)."""
         if machine.alive:
             self.say(f"kill {machine.number}")
             self.lost(machine)
             machine.kill()
 
     def end(self, job: Job) -> None:
-        """Ends a job; pending measurements do not count."""
-        for at in [at for at in self._homeless if at[0] == job.network_id]:
-            del self._homeless[at]
-        self._headless.pop(job.network_id, None)
+        """Discards a finished job's pending measurements."""
+        for at in [at for at in self._unhosted if at[0] == job.network_id]:
+            del self._unhosted[at]
+        self._leaderless.pop(job.network_id, None)
 
     def _decided(self, network_id: str, who: str, entry: common_pb2.Signed) -> None:
-        # A claim that nobody else knows has no successor, so measure from when others know it.
+        # A claim that no other peer knows has no successor, so measure from when one learns it.
         if network_id not in self._known and keys.peer_id_of(entry.public_key) != who:
             self._known[network_id] = None
-            if network_id in self._headless:
-                self._headless[network_id] = self.world.now, self._headless[network_id][1]
+            if network_id in self._leaderless:
+                self._leaderless[network_id] = self.world.now, self._leaderless[network_id][1]
 
     def _noted(
         self,
@@ -94,18 +95,18 @@ class Drill:
         fields: Mapping[str, object],
     ) -> None:
         now, network_id = self.world.now, network.network_id
-        said = " ".join(f"{key}={fields[key]}" for key in fields if key in _NOTED)
-        self.say(f"    {machine.number} {event} {said}")
-        if event == "claimed" and network_id in self._headless:
-            since, who = self._headless[network_id]
+        details = " ".join(f"{key}={fields[key]}" for key in fields if key in _LOGGED_FIELDS)
+        self.say(f"    {machine.number} {event} {details}")
+        if event == "claimed" and network_id in self._leaderless:
+            since, who = self._leaderless[network_id]
             if machine.peer_id != who:
-                del self._headless[network_id]
+                del self._leaderless[network_id]
                 self.takeover_s.append(now - since)
         elif event == "decided":
             placement = network.placement
-            for at, (since, who) in list(self._homeless.items()):
+            for at, (since, who) in list(self._unhosted.items()):
                 if at[0] == network_id and placement.get(at[1]) != who:
-                    del self._homeless[at]
+                    del self._unhosted[at]
                     self.relocation_s.append(now - since)
         elif event == "committed" and network.term:
             self.committed.append((now, machine.number, int(str(fields["step"]))))
@@ -120,7 +121,7 @@ class Drill:
         self.figures(report, log=bool(options["log"]))
 
     def judge(self, report: Report, play: Callable[[], None]) -> None:
-        """Plays the scenario and notes all failures. Any exception of a core counts as one."""
+        """Runs `play` and records all failures, including any exception."""
         try:
             with self.swarm.running():
                 play()
@@ -137,9 +138,9 @@ class Drill:
         report.trace = self.world.trace
 
     def finish(self, report: Report, limit_s: float) -> float | None:
-        """Waits for all jobs; returns how long that took, or None and a failure if too long."""
+        """Waits for all jobs. Returns the elapsed time, or None with a failure on timeout."""
         jobs = list(self.swarm.jobs.values())
-        took_s = self.world.run(lambda: all(job.done for job in jobs), limit_s, every_s=_LOOK_S)
+        took_s = self.world.run(lambda: all(job.done for job in jobs), limit_s, every_s=_POLL_S)
         done = sum(job.done for job in jobs)
         report.expect(
             took_s is not None,

@@ -12,13 +12,13 @@ _COLUMNS_MAX = 3
 
 
 def check_can_plot(path: Path) -> None:
-    """Raises UsageError if matplotlib, the format or the directory is not available."""
+    """Raises UsageError if matplotlib or the directory is missing, or the format is unknown."""
     formats = sorted(_canvas().get_supported_filetypes())
     if path.suffix[1:].lower() not in formats:
         known = ", ".join(formats)
-        raise UsageError(f"a picture cannot be written as {path.name!r}: end it in one of {known}")
+        raise UsageError(f"cannot plot to {path.name!r}: use one of the suffixes {known}")
     if not path.resolve().parent.is_dir():
-        raise UsageError(f"there is no directory {path.parent} for the picture")
+        raise UsageError(f"there is no directory {path.parent} for the plot")
 
 
 def plot(report: Report, path: Path) -> None:
@@ -30,7 +30,7 @@ def plot(report: Report, path: Path) -> None:
         UsageError: as `check_can_plot`, or there is nothing to draw.
     """
     check_can_plot(path)
-    drawn = {name: values for name, values in report.series.items() if _drawn(report, name)}
+    drawn = {name: values for name, values in report.series.items() if _is_drawn(report, name)}
     if not drawn:
         raise UsageError(f"scenario {report.name} has nothing to draw")
     columns = min(len(drawn), _COLUMNS_MAX)
@@ -48,18 +48,18 @@ def plot(report: Report, path: Path) -> None:
 
 
 def _canvas() -> Any:
-    """A figure's canvas that needs no screen. Raises UsageError without matplotlib."""
+    """Returns a headless canvas. Raises UsageError without matplotlib."""
     try:
         from matplotlib.backends.backend_agg import FigureCanvasAgg
         from matplotlib.figure import Figure
     except ImportError:
         raise UsageError(
-            "a picture needs matplotlib, which is not installed: pip install 'p2pnet[plot]'"
+            "--plot needs matplotlib, which is not installed: pip install 'p2pnet[plot]'"
         ) from None
     return FigureCanvasAgg(Figure())
 
 
-def _drawn(report: Report, name: str) -> bool:
+def _is_drawn(report: Report, name: str) -> bool:
     # A series that is only the x axis of another is not drawn separately.
     as_x = any(other.endswith(f" over {name}") for other in report.series)
     return bool(report.series[name]) and not as_x

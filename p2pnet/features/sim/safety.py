@@ -1,6 +1,6 @@
-"""Safety properties that only an all-seeing observer can check.
+"""Global safety properties of membership and the DHT.
 
-The cores check their own invariants (`check()`); these involve several nodes.
+The cores check their own invariants in `check()`; these span several nodes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import NETWORK, OpenRecord, make_record
 from p2pnet.v1 import common_pb2, records_pb2
 
-# Records that were really signed
+# Ground truth for DHT records
 
 
 @lru_cache(maxsize=4096)
@@ -38,7 +38,7 @@ def _manifest(seed: bytes, name: str) -> common_pb2.Signed:
 def network_record(
     author: Machine, name: str, *, term: int, sequence: int = 1, ttl_s: int = 60
 ) -> common_pb2.Signed:
-    """A machine's record of a network with that name, dated by the machine's clock."""
+    """Signs a DHT record for the network `name`, timestamped by the author's clock."""
     manifest = _manifest(author.key.seed, name)
     body = records_pb2.NetworkRecord(
         network_id=network_id_of(manifest),
@@ -62,10 +62,10 @@ def network_record(
 
 
 class Ledger:
-    """Every record ever signed, by author and key: the truth by which reads are judged."""
+    """Every DHT record ever signed, by key and author: the ground truth for checking reads."""
 
     def __init__(self) -> None:
-        self._signed: dict[bytes, float] = {}  # by payload: when
+        self._signed: dict[bytes, float] = {}  # signing time, by payload
         self._latest: dict[tuple[bytes, str], list[tuple[float, OpenRecord]]] = {}
 
     def signed(self, record: OpenRecord, now: float) -> None:
@@ -88,12 +88,11 @@ class Ledger:
         return [author for of, author in self._latest if of == key]
 
     def signed_at(self, record: OpenRecord) -> float | None:
-        """When a record was signed; None if never, so it is forged."""
+        """When a record was signed, or None if it is forged."""
         return self._signed.get(record.signed.payload)
 
 
-# How much longer than its TTL a record may be seen, as clocks of authors and holders drift
-# by 2 %.
+# A record may be visible this much longer than its TTL, since clocks drift by up to 2 %.
 _LIFE_FACTOR = 1.05
 _LIFE_SLACK_S = 5.0
 
@@ -103,7 +102,7 @@ class SafetyViolation(AssertionError):
 
 
 class MembershipSafety:
-    """No node has an advert that its subject did not sign, or returns to an older one."""
+    """Checks that no node accepts a forged member record or regresses to an older one."""
 
     def __init__(self, peers: Sequence[Peer]) -> None:
         self._signed: dict[bytes, None] = {}
@@ -113,7 +112,7 @@ class MembershipSafety:
             self.booted(peer)
 
     def booted(self, peer: Peer) -> None:
-        """A new process has signed its first advert."""
+        """Registers the first member record of a new process."""
         own = peer.gossip.core.member(peer.peer_id)
         if own is not None:
             self._signed[own.member_record.signed.payload] = None
@@ -130,15 +129,15 @@ class MembershipSafety:
             )
         process = (node.machine.number, node.machine.boots, change.peer_id)
         if member_record.order < self._order.get(process, member_record.order):
-            raise SafetyViolation(f"{node.machine} went back to an older advert")
+            raise SafetyViolation(f"{node.machine} went back to an older member record")
         self._order[process] = member_record.order
 
 
 class RecordSafety:
-    """Reads never return forged or long expired records, or older ones than a quorum has.
+    """Checks that reads return no forged or long-expired record, and none older than a quorum's.
 
-    A read merges the answers of QUORUM holders of a key, so it must return a record as soon as
-    fewer than QUORUM of them lack it.
+    A read merges the replies of QUORUM holders, so it must return a record once fewer than QUORUM
+    of them lack it.
     """
 
     def __init__(self, world: World, peers: Sequence[Peer], ledger: Ledger) -> None:
@@ -147,10 +146,10 @@ class RecordSafety:
         self._ledger = ledger
         self._ranks: dict[tuple[int, int, bytes, str], tuple[int, int, bytes]] = {}
         self.reads = 0
-        self.binding = 0  # of them such that a certain record had to be seen
+        self.binding = 0  # reads that were required to return a particular record
 
     def sweep(self) -> None:
-        """Checks that no process returned to an older record of an author."""
+        """Checks that no process has regressed to an older record of an author."""
         for peer in self._peers:
             machine, store = peer.machine, peer.dht.core.local.store
             if not machine.alive:
@@ -180,10 +179,10 @@ class RecordSafety:
         *,
         whole: bool,
     ) -> None:
-        """Judges a read. `whole`: all processes that ran at its start still do."""
+        """Checks a finished read. `whole` is True if no process changed state during it."""
         self.reads += 1
         for record in result.records:
-            self._sound(record)
+            self._check_genuine(record)
         if not whole or result.answers < QUORUM:
             return
         found = {record.author: record for record in result.records}
@@ -199,7 +198,7 @@ class RecordSafety:
                     f"{QUORUM - 1} of them hold"
                 )
 
-    def _sound(self, record: OpenRecord) -> None:
+    def _check_genuine(self, record: OpenRecord) -> None:
         signed_at = self._ledger.signed_at(record)
         if signed_at is None:
             raise SafetyViolation("a read returned a record that its author never signed")
@@ -210,7 +209,7 @@ class RecordSafety:
             )
 
     def _held_by_most(self, key: bytes, author: str) -> OpenRecord | None:
-        """The newest record that all but fewer than QUORUM running machines have, or newer ones."""
+        """The newest record that fewer than QUORUM live machines lack (a newer one counts)."""
         running = [peer for peer in self._peers if peer.machine.alive]
         held = []
         for peer in running:
@@ -224,7 +223,7 @@ class RecordSafety:
         return in_order[QUORUM - 1 - lacking] if len(in_order) > QUORUM - 1 - lacking else None
 
 
-# Expected answers, found by examining every machine
+# Brute-force reference results
 
 
 def nearest(machines: Iterable[Machine], key: bytes, n: int) -> list[str]:

@@ -1,4 +1,4 @@
-"""The networks that simulated swarms train, and their owner. Pure."""
+"""The networks that simulated swarms train, and their owner's key. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OWNER = KeyPair.from_seed(sha256(b"owner"))
 def chain(
     name: str, vnodes: int, cut_every: int, replicas: int = 1, shards: int = 1
 ) -> CompiledGraph:
-    """A chain of this many VNodes, its loss included."""
+    """A chain of linear layers with `vnodes` VNodes, including the loss."""
     inputs = ["x", *(f"fc{number}" for number in range(1, vnodes - 1))]
     layer = {"in_features": 4, "out_features": 4}
     nodes = [
@@ -41,7 +41,7 @@ def chain(
 def manifest_of(
     name: str, spec_digest: bytes, log_replicas: tuple[str, ...], hosts_min: int = 0
 ) -> common_pb2.Signed:
-    """A manifest by `OWNER`; any peer may orchestrate."""
+    """A manifest signed by `OWNER` that allows any orchestrator."""
     manifest = records_pb2.Manifest(
         owner=OWNER.public_key,
         name=name,

@@ -10,16 +10,13 @@ from typing import Any
 
 from p2pnet.errors import UsageError
 
-# Reports
-
 
 @dataclass
 class Report:
     """The result of one run.
 
-    `figures` are single values; `series` are for plots: each name has its values in order, drawn as
-    their distribution, or against another series if the name is "y over x". `failures`: what the
-    scenario's own checks found.
+    `figures` are scalar results. `series` are for plots: each is drawn as a distribution, or
+    against the series "x" if its name is "y over x". `failures` lists the checks that failed.
     """
 
     name: str
@@ -41,7 +38,7 @@ class Report:
         return shlex.join(words)
 
     def expect(self, holds: bool, otherwise: str) -> None:
-        """Adds a failure unless `holds`."""
+        """Records the failure message `otherwise` unless `holds`."""
         if not holds:
             self.failures.append(otherwise)
 
@@ -63,23 +60,25 @@ class Report:
         """The report as text."""
         width = max((len(name) for name in self.figures), default=0)
         lines = [f"{self.name}, {self.nodes} nodes, seed {self.seed}"]
-        lines += [f"  {name:{width}}  {shown(value)}" for name, value in self.figures.items()]
+        lines += [
+            f"  {name:{width}}  {_format_figure(value)}" for name, value in self.figures.items()
+        ]
         lines.append(f"trace {self.trace}")
         lines += [f"FAILED: {failure}" for failure in self.failures]
         if self.failures:
-            lines.append(f"to see it again: {self.replay}")
+            lines.append(f"to reproduce: {self.replay}")
         return "\n".join(lines)
 
 
-def shown(value: float | int | str) -> str:
-    """A figure with four significant digits."""
+def _format_figure(value: float | int | str) -> str:
+    """Formats a figure with four significant digits."""
     if isinstance(value, float):
         return f"{value:.4g}" if abs(value) < 1e4 else f"{value:,.0f}"
     return f"{value:,}" if isinstance(value, int) else value
 
 
 def quantile(values: Sequence[float], q: float) -> float:
-    """The smallest value that a share `q` of the values does not exceed; NaN if there are none."""
+    """The nearest-rank `q`-quantile, or NaN if there are no values."""
     if not values:
         return math.nan
     ordered = sorted(values)
@@ -93,9 +92,9 @@ def share(part: int, whole: int) -> float:
 
 @dataclass(frozen=True)
 class Scenario:
-    """A function that plays a run with options, and fills its `Report`.
+    """A named simulation. `run` performs it and fills a `Report`.
 
-    `options`: the names for --option with their defaults. `nodes`: the default of --nodes.
+    `options` has the keys and defaults of --option, and `nodes` is the default of --nodes.
     """
 
     name: str

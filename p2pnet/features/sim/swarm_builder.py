@@ -1,4 +1,4 @@
-"""Creates swarms: by real joins, or in the state of a long-running swarm. Pure."""
+"""Builds simulated swarms, by real joins or directly in a converged state. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.records.keyspace import POSITION_BITS, peer_position
 
-# As in `node`.
-_LOOK_S = 0.05  # between looks at who is to be tried, at least
+# The same values as in a real node.
+_POLL_S = 0.05  # minimum interval between checks for due dials
 _ENOUGH_MET = 4
 _DIAL_TIMEOUT_S = 5.0
 _REFRESH_S = 5.0
 _REFRESH_PEERS = 20
-_KNOWN_MAX = 8  # whom a peer remembers on its disk, to turn to at its next start
+_KNOWN_MAX = 8  # peers saved on disk for the next start
 _FILE = "peers"
-_MET = 4  # times as many as a bucket's places, in the life of a long-running swarm
+_MET = 4  # peers met per bucket slot during the life of a long-running swarm
 
 
 @dataclass(eq=False)
 class Peer:
-    """A complete node: a machine with both cores, connected as in `node/pnode.py`.
+    """A machine with the DHT and membership cores, wired together as in a real node.
 
-    `bootstrap`: the peers that it contacts at each start, until each has answered.
+    At each start it dials the peers in `bootstrap` until each has responded.
     """
 
     machine: Machine
@@ -48,18 +48,18 @@ class Peer:
         self.machine.on_boot.append(self.join)
         if self.maybe_dht is not None and self.maybe_gossip is not None:
             self.maybe_gossip.watchers.append(self._changed)
-            self.machine.on_boot.append(self._keep_fresh)
-            self._keep_fresh()
+            self.machine.on_boot.append(self._schedule_refresh)
+            self._schedule_refresh()
 
     @property
     def dht(self) -> DhtNode:
-        """The node of its DHT core."""
+        """Its DHT driver."""
         assert self.maybe_dht is not None, "a peer without a DHT"
         return self.maybe_dht
 
     @property
     def gossip(self) -> GossipNode:
-        """The node of its membership core."""
+        """Its membership driver."""
         assert self.maybe_gossip is not None, "a peer without membership"
         return self.maybe_gossip
 
@@ -69,15 +69,15 @@ class Peer:
         return self.machine.peer_id
 
     def where(self, peer_id: str) -> Sequence[str]:
-        """The addresses at which it knows a living member."""
+        """The addresses that it knows for a live member."""
         member = self.gossip.core.member(peer_id)
         return () if member is None or not member.state.live else member.member_record.addrs
 
     def join(self) -> None:
-        """Tries the bootstrap peers and the members of its last run, as `bootstrap.joining`."""
+        """Dials the bootstrap peers and the members saved by its last run, like a real node."""
         known: Sequence[Known] = self.machine.disk.get(_FILE, ())
         first = {other.peer_id: other.addrs for other in self.bootstrap}
-        before = {it.member_record.peer_id: it.member_record.addrs for it in known}
+        before = {peer.member_record.peer_id: peer.member_record.addrs for peer in known}
         self._try(self._tries("first", first), first, self._reached)
         self._try(self._tries("before", before), before, self._needless)
 
@@ -110,7 +110,7 @@ class Peer:
             )
         if addrs:
             due = tries.deadline()
-            wait_s = _LOOK_S if due is None else max(_LOOK_S, due - machine.now)
+            wait_s = _POLL_S if due is None else max(_POLL_S, due - machine.now)
             machine.after(wait_s, self._try, tries, addrs, needless)
 
     def _reached(self, peer_id: str) -> bool:
@@ -124,9 +124,9 @@ class Peer:
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
         # Wait until the core has finished the event that caused the change.
         if change.peer_id != self.peer_id:
-            self.machine.after(0.0, self._tell_dht, change)
+            self.machine.after(0.0, self._update_dht, change)
 
-    def _tell_dht(self, change: MemberChanged) -> None:
+    def _update_dht(self, change: MemberChanged) -> None:
         if change.new.live:
             self._see(change.member_record)
         else:
@@ -136,7 +136,7 @@ class Peer:
         hidden = bool(member_record.capabilities.relays)
         self.dht.seen(member_record.peer_id, member_record.addrs, hidden=hidden)
 
-    def _keep_fresh(self) -> None:
+    def _schedule_refresh(self) -> None:
         self.machine.after(_REFRESH_S, self._refresh)
 
     def _refresh(self) -> None:
@@ -146,10 +146,10 @@ class Peer:
             if member.peer_id != self.peer_id:
                 self._see(member.member_record)
         self.remember()
-        self._keep_fresh()
+        self._schedule_refresh()
 
     def remember(self) -> None:
-        """Stores the members that it turns to at its next start, as `node.restart` does."""
+        """Saves the members to dial at its next start, like a real node."""
         now, wall_ms = self.machine.now, self.machine.wall_ms
         if known := choose(self.gossip.members(), self.peer_id, now, wall_ms):
             self.machine.disk[_FILE] = known[:_KNOWN_MAX]
@@ -164,7 +164,7 @@ def settle(
     clock: Clock | None = None,
     save_s: float | None = None,
 ) -> Peer:
-    """Adds a peer that runs and knows nobody. `save_s`: see `DhtNode`."""
+    """Adds a running peer that knows no others. For `save_s`, see `DhtNode`."""
     machine = world.machine(clock=clock)
     return Peer(
         machine,
@@ -183,10 +183,10 @@ def acquainted(
     homes: float = 0.0,
     save_s: float | None = None,
 ) -> list[Peer]:
-    """`n` peers in the state of a long-running swarm: they know each other.
+    """Adds `n` peers that already know each other, as in a long-running swarm.
 
-    Their DHT does no upkeep until it meets a new peer. `homes`: the share of them behind routers
-    that let nobody in; see `send_home`. `save_s`: see `DhtNode`.
+    Their DHT does no maintenance until it meets a new peer. `homes` is the fraction behind NAT; see
+    `put_behind_nat`. For `save_s`, see `DhtNode`.
     """
     peers = [settle(world, dht=dht, gossip=gossip, config=config, save_s=save_s) for _ in range(n)]
     for peer in peers:
@@ -203,20 +203,20 @@ def acquainted(
 def acquaint_dht(nodes: Sequence[DhtNode]) -> None:
     """Fills routing tables as in a long-running swarm.
 
-    Each bucket gets up to K random peers that belong there. All tables share one object per
-    contact: 10,000 tables have two million places.
+    Each k-bucket gets up to K random peers from its range. All tables share one object per contact,
+    since 10,000 tables have two million entries.
     """
     world = nodes[0].machine.world
     rng = world.rng_of("acquaintances")
     contacts = sorted((_contact(node) for node in nodes), key=lambda c: peer_position(c.peer_id))
     places = [peer_position(contact.peer_id) for contact in contacts]
     hidden = {node.peer_id for node in nodes if node.machine.home is not None}
-    many = _MET * K if hidden else K  # those who can be dialled replace the others
+    many = _MET * K if hidden else K  # publicly reachable peers displace the others
     for node in nodes:
         own, table = peer_position(node.peer_id), node.core.local.table
         first, last = 0, len(places)
         bits = 0
-        # Go down the tree: at each level, the half without us is one bucket.
+        # Descend the id tree: at each level, the half that excludes this node is one bucket.
         while last - first > 1 and bits < POSITION_BITS:
             half = 1 << (POSITION_BITS - 1 - bits)
             middle = bisect_left(
@@ -239,11 +239,11 @@ def _contact(node: DhtNode) -> Contact:
 
 
 def acquaint_gossip(nodes: Sequence[GossipNode]) -> None:
-    """Lets all nodes know each other: they start from one shared roster."""
+    """Starts all nodes from one shared, complete roster."""
     member_records = []
     for node in nodes:
         if node.machine.home is not None:
-            node.core = fresh_membership(node)  # with the addresses of its relays
+            node.core = fresh_membership(node)  # so that it announces its relays' addresses
         own = node.core.member(node.peer_id)
         assert own is not None, "a client is no member"
         member_records.append(own.member_record)

@@ -1,11 +1,11 @@
-"""A swarm that trains networks, made of the shells that ship.
+"""A simulated swarm that trains networks with the production shells.
 
 world = World(seed)
-swarm = Orchestra(world, nodes=8)
-with swarm.running():                            # clocks and cores are the world's meanwhile
-    job = swarm.submit(steps=12)                 # a network, and who feeds it
+swarm = TrainingSwarm(world, nodes=8)
+with swarm.running():                        # patches the clocks and instruments the cores
+    job = swarm.submit(steps=12)             # a network and its feeder
     world.run(lambda: job.done, 300.0, every_s=0.1)
-swarm.violations()                               # of `checker.py`; none, if all is well
+swarm.violations()                           # from `checker.py`; should be empty
 """
 
 from __future__ import annotations
@@ -51,17 +51,18 @@ from p2pnet.vnode.training.step import StepCore
 
 SUBMIT_TIMEOUT_S = 8.0
 GFLOPS = 10.0, 40.0
-_CODE = 100  # in the trace, and from there on one a kind of core
+_CODE = 100  # the trace's event code for the first of `_CORES`; the others follow
 _CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, TrainingCore)
 
-# (machine, network, event, fields): what an orchestrator notes
+# Called with (machine, network, event, fields) for each event that an orchestrator emits.
 NoteWatcher = Callable[[Machine, ControllerState, str, Mapping[str, object]], None]
-# (network id, who, entry): who learned that an entry is decided
+# Called with (network id, peer id, entry) when a peer learns that an entry is decided.
 DecidedWatcher = Callable[[str, str, common_pb2.Signed], None]
-# (machine, effect, whether it was carried out): how the orchestrator's process ends, if it does
+# Called with (machine, effect, already performed). Returns a function that crashes the
+# orchestrator, or None to let it continue.
 CrashPoint = Callable[[Machine, m.Effect, bool], Callable[[], None] | None]
 
-_parsed = lru_cache(maxsize=64)(CompiledGraph.from_json)  # which takes as long as a whole step
+_parsed = lru_cache(maxsize=64)(CompiledGraph.from_json)  # parsing takes as long as a whole step
 
 
 @lru_cache(maxsize=64)
@@ -70,10 +71,10 @@ def _golden_of(graph_json: bytes) -> Golden:
 
 
 class Orchestra:
-    """Nodes and jobs.
+    """Simulated nodes and their training jobs.
 
-    `nodes`: how many; or peers, whose DHT and membership then take the place of models.
-    `gossip`: the shipped membership instead of an oracle. `homes`: see `send_home`.
+    `nodes` is a count, or a list of peers whose real DHT and membership replace the models.
+    `gossip` uses the real membership core instead of the oracle. For `homes`, see `put_behind_nat`.
     """
 
     def __init__(
@@ -97,8 +98,8 @@ class Orchestra:
         self.oracle: Oracle | None = None
         self.jobs: dict[str, Job] = {}
         self.nodes: list[ShellNode] = []
-        self._fed_by: dict[str, Job] = {}
-        self.errors: list[str] = []  # of feeders
+        self._job_of_feeder: dict[str, Job] = {}
+        self.errors: list[str] = []  # uncaught errors of feeders
         self._hints = Hints(world)
         self._replays = replays
         self._compute_s = compute_s
@@ -110,7 +111,12 @@ class Orchestra:
             self._views = [GossipView(peer.gossip) for peer in nodes]
             return
         self._machines = [world.machine(clock=clock(number)) for number in range(nodes)]
-        send_home(self._machines, homes, stay=(), known=lambda it: self._views[it.number].alive())
+        send_home(
+            self._machines,
+            homes,
+            stay=(),
+            known=lambda machine: self._views[machine.number].alive(),
+        )
         if gossip:
             gossips = [GossipNode(machine, config=GossipConfig()) for machine in self._machines]
             acquaint_gossip(gossips)
@@ -121,22 +127,19 @@ class Orchestra:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """As long as this lasts, the shells' clocks are the machines', and cores are watched.
-
-        All processes are over at its end.
-        """
+        """Starts the nodes, with simulated clocks and instrumented cores, and ends them on exit."""
         graphs: Any = CompiledGraph
         from_json = graphs.from_json
         handles = [kind.handle for kind in _CORES]
         carry_out = ControllerShell._carry_out
-        log, listener = logging.getLogger("p2pnet"), _Listener(self.errors)
+        log, listener = logging.getLogger("p2pnet"), _ErrorCollector(self.errors)
         log.addHandler(listener)
         log.propagate = False
         for number, kind in enumerate(_CORES):
-            kind.handle = self._watched(kind.handle, _CODE + number)
+            kind.handle = self._instrumented(kind.handle, _CODE + number)
         graphs.from_json = staticmethod(_parsed)
         shell: Any = ControllerShell
-        shell._carry_out = self._mortal(carry_out)
+        shell._carry_out = self._with_crash_points(carry_out)
         with clocks_of(self.world):
             try:
                 self._begin()
@@ -180,10 +183,10 @@ class Orchestra:
         name: str = "job",
         orchestrators: Sequence[int] = (0,),
     ) -> Job:
-        """Submits a network to one node, or to several that will race, and feeds it."""
+        """Submits a network to one node, or to several that race, and starts its feeder."""
         graph = chain(name, vnodes, cut_every, replicas, shards)
         peers = [machine.peer_id for machine in self._machines]
-        spread = min(vnodes, len(peers))  # so that more can fail
+        spread = min(vnodes, len(peers))  # more hosts give more failure cases
         manifest = manifest_of(name, graph.digest, first_log_replicas(name, peers, ()), spread)
         network_id = network_id_of(manifest)
         job = self.jobs[network_id] = Job(
@@ -193,24 +196,24 @@ class Orchestra:
         return job
 
     def feed(self, job: Job, orchestrators: Sequence[int]) -> None:
-        """Trains it from a new machine: from its last commit on, if there is one."""
+        """Starts a feeder on a new machine. It resumes from the last commit, if there is one."""
         loop = job.feeder = ProcessLoop(self.world.machine(), self.errors)
         records = self._records(orchestrators[0], loop.machine)
         job.session = ClientSession(Dialer(loop.machine), records)
-        self._fed_by[loop.machine.peer_id] = job
+        self._job_of_feeder[loop.machine.peer_id] = job
         peers = [machine.peer_id for machine in self._machines]
         first = [peers[number] for number in orchestrators]
         timeout_s = self._submit_timeout_s
         loop.enter(lambda: loop.create_task(feed(job, first, peers, timeout_s)))
 
     def _records(self, number: int, machine: Machine) -> Records:
-        """What a machine finds in the DHT, through the node of this number if it has a DHT."""
+        """A machine's DHT access: through the node `number` if there is a real DHT."""
         if self._peers:
             return DhtRecords(self._peers[number].dht)
         return HintedRecords(machine, self._hints)
 
     def conductors(self, job: Job) -> dict[Machine, ControllerState]:
-        """Who believes to orchestrate it, with what it knows of it."""
+        """The controller state of each machine that believes it orchestrates the job."""
         found = {
             node.machine: node.orchestrator.conducted(job.network_id)
             for node in self.nodes
@@ -219,7 +222,7 @@ class Orchestra:
         return {machine: network for machine, network in found.items() if network is not None}
 
     def newest(self, job: Job) -> History | None:
-        """Its log, as far as any keeper has it."""
+        """The longest copy of the job's log on any log replica."""
         kept = [log for node in self.nodes for log in node.log_replica.histories()]
         logs = [log for log in kept if log.network_id == job.network_id]
         return max(logs, key=lambda log: log.next_slot, default=None)
@@ -231,7 +234,7 @@ class Orchestra:
             job.feeder.enter(lambda: job.feeder.create_task(cancel(job, conductors[-1].peer_id)))
 
     def violations(self) -> list[Violation]:
-        """All that cannot be, of all jobs."""
+        """The safety violations of all jobs."""
         found: list[Violation] = []
         for job in self.jobs.values():
             golden = _golden_of(job.graph.to_json())
@@ -239,13 +242,13 @@ class Orchestra:
         return found
 
     def uncaught(self) -> list[str]:
-        """Errors that nobody caught, and cores that do not hold what they promise."""
+        """Uncaught exceptions, including violated invariants of cores."""
         return [*self.errors, *(error for node in self.nodes for error in node.errors)]
 
-    # What is seen
+    # Instrumentation
 
-    def _watched(self, handle: Callable[..., Sequence[Any]], code: int) -> Callable[..., Any]:
-        """A core's `handle`, with a note for the trace, and a check and a look afterwards."""
+    def _instrumented(self, handle: Callable[..., Sequence[Any]], code: int) -> Callable[..., Any]:
+        """Wraps a core's `handle` to trace the event, check invariants and record observations."""
 
         def watched(core: Any, event: Any, now: float) -> Sequence[Any]:
             loop = current()
@@ -259,18 +262,18 @@ class Orchestra:
                     core.check()
             except P2PNetError:
                 raise
-            except Exception as error:  # a core may raise anything: that is what is looked for
+            except Exception as error:  # any exception is a finding
                 loop.errors.append(f"{type(core).__name__}: {type(error).__name__}: {error}")
                 raise
-            self._look(machine, core, event, effects)
+            self._observe(machine, core, event, effects)
             return effects
 
         return watched
 
-    def _mortal(self, carry_out: Callable[..., None]) -> Callable[..., None]:
-        """An orchestrator that may die before and after each of its effects.
+    def _with_crash_points(self, carry_out: Callable[..., None]) -> Callable[..., None]:
+        """Wraps the controller's effect handler with crash points before and after each effect.
 
-        What earlier ones ask of others is on its way then, and no later one is carried out.
+        Messages from earlier effects are in flight at the crash; later effects are dropped.
         """
         dying: dict[ProcessLoop, None] = {}
 
@@ -289,7 +292,7 @@ class Orchestra:
 
         return carried_out
 
-    def _look(self, machine: Machine, core: Any, event: Any, effects: Sequence[Any]) -> None:
+    def _observe(self, machine: Machine, core: Any, event: Any, effects: Sequence[Any]) -> None:
         who = machine.peer_id
         if isinstance(core, LogReplica):
             for effect in effects:
@@ -303,7 +306,7 @@ class Orchestra:
         elif isinstance(core, TrainingCore):
             for effect in effects:
                 if isinstance(effect, Deliver):
-                    job = self._fed_by[who]
+                    job = self._job_of_feeder[who]
                     job.results.append(effect.result)
                     heard = checker.Heard(who, effect.result.step, effect.result.loss)
                     job.recording.note(heard)
@@ -332,9 +335,11 @@ class Orchestra:
     def _answered(self, who: str, method: str, request: bytes, reply: bytes) -> None:
         if method == "PNode/Allocate":
             for signed in pnode_pb2.AllocateReply.FromString(reply).acceptances:
-                it = records_pb2.Allocation.FromString(signed.payload)
-                accepted = checker.Accepted(it.vnode, int(it.epoch), it.claimant, who)
-                self.saw(it.network_id, accepted)
+                allocation = records_pb2.Allocation.FromString(signed.payload)
+                accepted = checker.Accepted(
+                    allocation.vnode, int(allocation.epoch), allocation.claimant, who
+                )
+                self.saw(allocation.network_id, accepted)
         elif method == "VNode/Save":
             asked = vnode_pb2.SaveRequest.FromString(request)
             for vnode, ref in sorted(vnode_pb2.SaveReply.FromString(reply).states.items()):
@@ -342,12 +347,12 @@ class Orchestra:
                 self.saw(asked.network_id, saved)
 
     def saw(self, network_id: str, observation: checker.Observation) -> None:
-        """Something that the judge has to know."""
+        """Records an observation for the checker."""
         self.jobs[network_id].recording.note(observation)
 
 
-class _Listener(logging.Handler):
-    """What shells log as errors are bugs: all else that goes wrong they expect."""
+class _ErrorCollector(logging.Handler):
+    """Collects logged errors, which indicate bugs: shells log expected failures at lower levels."""
 
     def __init__(self, errors: list[str]) -> None:
         super().__init__(logging.ERROR)

@@ -1,4 +1,4 @@
-"""Requests between machines, and the connections that carry them. Pure."""
+"""Requests between simulated machines, and the connections that carry them. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -8,44 +8,45 @@ from typing import Any
 
 from p2pnet.features.sim.environment.machine import Machine
 
-HERE = "/ip4/127.0.0.1/tcp/4001"  # what comes through a relay seems to come from this machine
+HERE = "/ip4/127.0.0.1/tcp/4001"  # the observed address of a peer that dials through a relay
 
-# (answer, who): answer None if the protocol has none; who None if the request failed.
+# Called with (reply, responder). The reply is None if the protocol has none; the responder is None
+# if the request failed.
 Done = Callable[[Any, Machine | None], None]
 
 
 class Silence:
-    """Returned by a program that gives no answer: the requester runs into its timeout."""
+    """Returned by a program that never replies, so that the request times out."""
 
 
 class Later:
-    """Returned by a program that must ask others first; call `answer` or `fail` once."""
+    """Returned by a program that replies asynchronously, by calling `answer`."""
 
-    __slots__ = ("_send", "_what")
+    __slots__ = ("_result", "_send")
 
     def __init__(self) -> None:
         self._send: Callable[[Any, bool], None] | None = None
-        self._what: tuple[Any, bool] | None = None
+        self._result: tuple[Any, bool] | None = None
 
     def answer(self, reply: Any) -> None:
-        """Sends the answer; only the first call counts."""
+        """Sends the reply. Only the first call has an effect."""
         self._end(reply, True)
 
     def fail(self) -> None:
-        """Ends the request without an answer."""
+        """Fails the request."""
         self._end(None, False)
 
     def then(self, send: Callable[[Any, bool], None]) -> None:
-        """Sets the function that sends the answer; calls it at once if there is one."""
+        """Registers the function that sends the reply, and calls it now if the reply is ready."""
         self._send = send
-        if self._what is not None:
-            send(*self._what)
+        if self._result is not None:
+            send(*self._result)
 
-    def _end(self, reply: Any, good: bool) -> None:
-        if self._what is None:
-            self._what = (reply, good)
+    def _end(self, reply: Any, ok: bool) -> None:
+        if self._result is None:
+            self._result = (reply, ok)
             if self._send is not None:
-                self._send(reply, good)
+                self._send(reply, ok)
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -55,10 +56,10 @@ class Line:
     owner: Machine
     peer: Machine
     heard_at: float
-    addr: str  # of the other side, as this one sees it
-    relay: Machine | None  # through which it leads
-    rises: bool = False  # a way without a relay is looked for
-    asked: dict[Request, None] = field(default_factory=dict)  # what waits for an answer on it
+    addr: str  # the peer's address, as observed by the owner
+    relay: Machine | None  # the relay that carries it, if any
+    rises: bool = False  # a direct connection is being attempted
+    asked: dict[Request, None] = field(default_factory=dict)  # requests awaiting a reply
     relay_boots: int = field(init=False)
     used_at: float = field(init=False)
     twin: Line = field(init=False)
@@ -66,17 +67,17 @@ class Line:
     def __post_init__(self) -> None:
         self.relay_boots = 0 if self.relay is None else self.relay.boots
         self.used_at = self.heard_at
-        self.twin = self  # until the other end is made
+        self.twin = self  # until the other end is created
 
     @property
     def came_through_relay(self) -> bool:
-        """Whether the other side has dialled it through a relay, and so seems to be here."""
+        """Whether the peer dialed this connection through a relay."""
         return self.addr == HERE
 
 
 @dataclass(slots=True, eq=False, repr=False)
 class Request:
-    """A pending request. `protocol` "": it only needs the connection."""
+    """A pending request. An empty `protocol` only establishes the connection."""
 
     asker: Machine
     peer_id: str
@@ -86,7 +87,7 @@ class Request:
     wants_reply: bool
     done: Done | None
     line: Line | None = None
-    again: bool = False  # sent over a second connection already
+    again: bool = False  # already retried on a second connection
     boots: int = field(init=False)
 
     def __post_init__(self) -> None:

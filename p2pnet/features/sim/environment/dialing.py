@@ -1,8 +1,8 @@
-"""How machines connect, as in `net/swarm.py`. Pure.
+"""Connection establishment between simulated machines, modeled on `net/swarm.py`. Sans-I/O.
 
-A closed port refuses at once; a silent address costs the whole timeout. Dialling takes 6.5 round
-trips; a real node needs about 3. A machine has at most 512 connections, of which the longest idle
-one closes first.
+A closed port refuses immediately; an unresponsive address costs the whole timeout. A dial takes 6.5
+round trips (a real node needs about 3). A machine has at most 512 connections, with LRU eviction of
+idle ones.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ if TYPE_CHECKING:
     from p2pnet.features.sim.environment.wire import Wire
     from p2pnet.features.sim.environment.world import World
 
-# As `net.libp2p.open_network` has them.
+# The same limits as in `net.libp2p.open_network`.
 CONNECTIONS_MAX = 512
 INBOUND_CONNECTIONS_MAX = 384
-# Round trips: TCP 1, choosing and making Noise and yamux 4.5, the first stream 1.
+# Round trips: 1 for TCP, 4.5 to negotiate and set up Noise and yamux, 1 for the first stream.
 _HANDSHAKE_TRIPS = 6.5
-_ALMOST_S = 0.02
-_DIAL_S, _CHANNEL_S = 5.0, 10.0  # goes on so long at least, for whoever asks next
-# A SYN that was lost is sent again, then after twice as long each time; by the next request, too.
-_KNOCK_AGAIN_S = 1.0
+_EPSILON_S = 0.02
+_DIAL_S, _CHANNEL_S = 5.0, 10.0  # minimum duration of a dial; later requests can join it
+# A lost SYN is retransmitted with exponential backoff, and also by the next request.
+_SYN_RETRY_S = 1.0
 
 
 class _Dial:
-    """An attempt to connect: one address after another, and the first one that answers."""
+    """One connection attempt. Addresses are tried in turn, and the first to respond wins."""
 
     def __init__(self, request: Request, addrs: Sequence[str], now: float) -> None:
         self.asker = request.asker
@@ -39,14 +39,14 @@ class _Dial:
         self.share_s = (request.until - now) / len(addrs)
         self.until = max(request.until, now + _DIAL_S)
         self.turn = -1
-        self.knocked_at = now
-        self.refused: dict[int, None] = {}  # turns
+        self.syn_sent_at = now
+        self.refused: dict[int, None] = {}  # indexes of addresses
         self.waiting = [request]
         self.over = False
 
 
 class Dialler:
-    """All pending dials of a world."""
+    """Manages all pending dials of a simulation."""
 
     def __init__(self, wire: Wire, world: World) -> None:
         self._wire = wire
@@ -56,16 +56,16 @@ class Dialler:
     def dial(self, request: Request, addrs: Sequence[str]) -> None:
         """Sends a request over a new connection, or fails it."""
         asker, peer_id = request.asker, request.peer_id
-        under_way = self._dials.get((asker.number, peer_id))
-        if under_way is not None and under_way.boots == asker.boots:
-            under_way.waiting.append(request)
-            if new := tuple(addr for addr in addrs if addr not in under_way.addrs):
-                under_way.addrs += new
-                self._next_addr(under_way, len(under_way.addrs) - len(new))
-            if self._world.now >= under_way.knocked_at + _KNOCK_AGAIN_S:
-                under_way.knocked_at = self._world.now
-                for turn in range(under_way.turn + 1):
-                    self._knock(under_way, turn, _KNOCK_AGAIN_S)
+        pending = self._dials.get((asker.number, peer_id))
+        if pending is not None and pending.boots == asker.boots:
+            pending.waiting.append(request)
+            if new := tuple(addr for addr in addrs if addr not in pending.addrs):
+                pending.addrs += new
+                self._next_addr(pending, len(pending.addrs) - len(new))
+            if self._world.now >= pending.syn_sent_at + _SYN_RETRY_S:
+                pending.syn_sent_at = self._world.now
+                for turn in range(pending.turn + 1):
+                    self._send_syn(pending, turn, _SYN_RETRY_S)
             return
         known = asker.remembered.get(peer_id)
         candidates = tuple(addrs) or (() if known is None else (known,))
@@ -89,14 +89,14 @@ class Dialler:
         return bool(idle)
 
     def _next_addr(self, dial: _Dial, turn: int) -> None:
-        """Tries one more address; `turn` is its number."""
+        """Starts dialing the address with index `turn`."""
         if dial.over or dial.turn >= turn:
             return
         dial.turn = turn
         if turn + 1 < len(dial.addrs):
             next_addr = (dial.boots, self._next_addr, dial, turn + 1)
             self._world.after(dial.share_s, dial.asker.does, *next_addr)
-        self._knock(dial, turn, _KNOCK_AGAIN_S)
+        self._send_syn(dial, turn, _SYN_RETRY_S)
 
     def _refused(self, dial: _Dial, turn: int) -> None:
         dial.refused[turn] = None
@@ -105,36 +105,38 @@ class Dialler:
         elif turn + 1 < len(dial.addrs):
             self._next_addr(dial, turn + 1)
 
-    def _knock(self, dial: _Dial, turn: int, again_s: float) -> None:
+    def _send_syn(self, dial: _Dial, turn: int, again_s: float) -> None:
         asker, world = dial.asker, self._world
         if dial.over or dial.boots != asker.boots or not asker.alive:
             return
         door = world.doors.get(dial.addrs[turn])
         target = world.by_addr.get(dial.addrs[turn]) if door is None else door.relay
         if target is None:
-            return  # nobody there: silence
-        there_s = world.links.carry_s(asker, target)
+            return  # no machine has this address, so the dial times out
+        out_s = world.links.carry_s(asker, target)
         back_s = world.links.carry_s(target, asker)
-        if there_s is None or back_s is None:
-            world.after(again_s, self._knock, dial, turn, 2 * again_s)
+        if out_s is None or back_s is None:
+            world.after(again_s, self._send_syn, dial, turn, 2 * again_s)
         else:
-            world.after(there_s, self._knocked, dial, turn, target, back_s)
+            world.after(out_s, self._syn_arrived, dial, turn, target, back_s)
 
-    def _knocked(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
+    def _syn_arrived(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
         world, asker = self._world, dial.asker
         if target.phase is Phase.DOWN:
             world.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
         elif target.phase is Phase.VANISHED:
             return
         elif dial.addrs[turn] != target.addr:
-            target.does(target.boots, self._fetch, dial, turn, target, back_s)
+            target.does(target.boots, self._dial_back, dial, turn, target, back_s)
         else:
-            # The kernel accepts for a paused process, which does the handshake later.
+            # The kernel accepts on behalf of a paused process, which does the handshake later.
             more_s = (_HANDSHAKE_TRIPS - 1) * 2 * world.links.base_s(asker, target)
-            world.after(more_s, target.does, target.boots, self._shake, dial, turn, target, back_s)
+            world.after(
+                more_s, target.does, target.boots, self._handshake, dial, turn, target, back_s
+            )
 
-    def _fetch(self, dial: _Dial, turn: int, relay: Machine, back_s: float) -> None:
-        """A relay tells the machine at home, which dials it to fetch the caller."""
+    def _dial_back(self, dial: _Dial, turn: int, relay: Machine, back_s: float) -> None:
+        """The relay notifies the peer behind NAT, which dials back to accept the caller."""
         world, asker = self._world, dial.asker
         door = world.doors.get(dial.addrs[turn])
         if door is None or not door.open:
@@ -145,25 +147,28 @@ class Dialler:
         more_s = 3 * inner_s + (_HANDSHAKE_TRIPS - 1) * 2 * (inner_s + outer_s)
         if home.alive and not world.links.parted(relay.number, home.number):
             back_s += inner_s
-            world.after(more_s, home.does, home.boots, self._shake, dial, turn, home, back_s)
+            world.after(more_s, home.does, home.boots, self._handshake, dial, turn, home, back_s)
 
-    def _shake(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
+    def _handshake(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
         world, asker = self._world, dial.asker
         full = len(target.lines) >= INBOUND_CONNECTIONS_MAX
         if target.peer_id != dial.peer_id or (full and asker.peer_id not in target.lines):
             world.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
         elif not world.links.parted(target.number, asker.number):
-            world.after(back_s, asker.does, dial.boots, self._up, dial, turn, target, target.boots)
+            world.after(
+                back_s, asker.does, dial.boots, self._established, dial, turn, target, target.boots
+            )
 
-    def _up(self, dial: _Dial, turn: int, target: Machine, boots: int) -> None:
+    def _established(self, dial: _Dial, turn: int, target: Machine, boots: int) -> None:
         asker = dial.asker
         if dial.over or not target.alive or target.boots != boots:
             return
         if not target.running:
-            target.does(boots, asker.does, dial.boots, self._up, dial, turn, target, boots)
+            target.does(boots, asker.does, dial.boots, self._established, dial, turn, target, boots)
             return
         door = self._world.doors.get(dial.addrs[turn])
-        if door is None and dial.addrs[turn] != target.addr:  # the relay has gone meanwhile
+        # the relay has closed the port in the meantime
+        if door is None and dial.addrs[turn] != target.addr:
             self._refused(dial, turn)
             return
         asker.remembered[target.peer_id] = dial.addrs[turn]
@@ -172,7 +177,7 @@ class Dialler:
         if new:
             self.join(asker, target, dial.addrs[turn], None if door is None else door.relay)
         line = asker.lines[target.peer_id]
-        self._over(dial)
+        self._finish(dial)
         for request in dial.waiting:
             if request.done is not None:
                 self._wire.send(request, line)
@@ -180,11 +185,11 @@ class Dialler:
     def join(
         self, asker: Machine, target: Machine, addr: str, relay: Machine | None = None
     ) -> None:
-        """Connects two machines, as if one had dialled the other."""
+        """Connects two machines instantly, as if `asker` had dialed `target`."""
         now = self._world.now
         for machine, peer in ((asker, target), (target, asker)):
             stale = machine.lines.get(peer.peer_id)
-            if stale is not None:  # its other end is gone, unheard
+            if stale is not None:  # half-open: the other end has closed unnoticed
                 self._wire.end(stale)
         near = Line(asker, target, now, addr, relay)
         far = Line(target, asker, now, asker.addr if relay is None else HERE, relay)
@@ -205,16 +210,16 @@ class Dialler:
     def _failed(self, dial: _Dial) -> None:
         if dial.over:
             return
-        self._over(dial)
+        self._finish(dial)
         now = self._world.now
-        timed_out = now >= dial.until - _ALMOST_S
+        timed_out = now >= dial.until - _EPSILON_S
         for request in dial.waiting:
-            if timed_out and request.until > now + _ALMOST_S and request.done is not None:
-                self.dial(request, dial.addrs)  # it has joined one that had less time
+            if timed_out and request.until > now + _EPSILON_S and request.done is not None:
+                self.dial(request, dial.addrs)  # it had joined a dial with an earlier deadline
             else:
                 self._wire.finish(request, None, None)
 
-    def _over(self, dial: _Dial) -> None:
+    def _finish(self, dial: _Dial) -> None:
         dial.over = True
         if self._dials.get((dial.asker.number, dial.peer_id)) is dial:
             del self._dials[dial.asker.number, dial.peer_id]

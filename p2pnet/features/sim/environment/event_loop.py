@@ -1,7 +1,7 @@
-"""The asyncio loop of one process on a simulated machine, in the world's time.
+"""The asyncio event loop of one process on a simulated machine, in virtual time.
 
-A process's tasks run whenever something happens to it, and no longer than its machine
-does: what a paused one has to do waits, and what a killed one had to do is forgotten.
+Tasks run whenever an event reaches the process. Callbacks of a paused process are deferred, and
+those of a killed process are dropped.
 """
 
 from __future__ import annotations
@@ -17,75 +17,75 @@ from p2pnet.features.sim.environment.machine import Machine, Phase
 T = TypeVar("T")
 
 _ROUNDS_MAX = 20
-# Between the machine's clock and the world's a nanosecond may be lost, and who then finds its
-# deadline not yet over would wait for it again and again, while no time passes.
+# Converting between the machine's clock and virtual time can lose a nanosecond. Timers fire
+# slightly late, or a task could wait for the same deadline forever without time advancing.
 _LATE_S = 1e-6
 
 
 class ProcessLoop:
-    """What tasks need of a loop, and no threads, sockets or signals.
+    """The subset of an event loop that tasks need: no threads, sockets or signals.
 
     Attributes:
-        machine: whose process it is.
-        errors: what nobody caught.
+        machine: the machine that the process runs on.
+        errors: collects uncaught exceptions.
     """
 
     def __init__(self, machine: Machine, errors: list[str]) -> None:
         self.machine = machine
         self.errors = errors
-        self._loop: Any = self  # as asyncio's types want it
+        self._loop: Any = self  # untyped, to pass for an AbstractEventLoop
         self._ready: deque[asyncio.Handle] = deque()
-        self._turning = False
-        self._awaited = False  # a turn is on the world's list
-        self._over = False
+        self._iterating = False
+        self._scheduled = False  # an iteration is already scheduled
+        self._ended = False
         machine.on_end.append(self.end)
 
     @property
     def alive(self) -> bool:
-        """Whether the process is."""
-        return not self._over
+        """Whether the process is still running or paused."""
+        return not self._ended
 
     def enter(self, action: Callable[..., object], *arguments: Any) -> None:
-        """Does something in this process, and at once all that follows from it."""
-        if self._turning:
+        """Runs an action in this process, then all callbacks that it makes ready."""
+        if self._iterating:
             action(*arguments)
             return
         if not self.alive:
             return
         outer = asyncio._get_running_loop()
-        self._turning = True
+        self._iterating = True
         asyncio._set_running_loop(self._loop)
         try:
             action(*arguments)
             ready, machine = self._ready, self.machine
-            while ready and machine.phase is Phase.UP and not self._over:
+            while ready and machine.phase is Phase.UP and not self._ended:
                 handle = ready.popleft()
                 if not handle.cancelled():
                     handle._run()
         finally:
             asyncio._set_running_loop(outer)
-            self._turning = False
-        if self._over:
-            self._bury()
+            self._iterating = False
+        if self._ended:
+            self._cancel_tasks()
         elif self._ready:
             self._wake()  # it was paused
 
     def end(self) -> None:
-        """The process is no more.
+        """Ends the process.
 
-        Its tasks are cancelled, so that none is left to be ended whenever memory is tidied.
-        They can reach nobody any more, and nobody hears of it.
+        Its tasks are cancelled now, so that the garbage collector does not finalize them at a
+        nondeterministic time. They can no longer send messages.
         """
-        if not self._over:
-            self._over = True
+        if not self._ended:
+            self._ended = True
             self.machine.on_end.remove(self.end)
-            if not self._turning:
-                self._bury()
+            if not self._iterating:
+                self._cancel_tasks()
 
-    def _bury(self) -> None:
+    def _cancel_tasks(self) -> None:
         outer = asyncio._get_running_loop()
         asyncio._set_running_loop(self._loop)
-        self._turning = True
+        self._iterating = True
         try:
             for _ in range(_ROUNDS_MAX):
                 tasks = asyncio.all_tasks(self._loop)
@@ -98,34 +98,34 @@ class ProcessLoop:
                     if not handle.cancelled():
                         handle._run()
         finally:
-            self._turning = False
+            self._iterating = False
             asyncio._set_running_loop(outer)
 
     def _wake(self) -> None:
-        if not self._awaited:
-            self._awaited = True
-            self.machine.after(0.0, self._turn)
+        if not self._scheduled:
+            self._scheduled = True
+            self.machine.after(0.0, self._iterate)
 
-    def _turn(self) -> None:
-        self._awaited = False
+    def _iterate(self) -> None:
+        self._scheduled = False
         self.enter(_nothing)
 
-    # What asyncio asks for
+    # The asyncio event loop interface
 
     def time(self) -> float:
-        """The machine's clock."""
+        """The machine's monotonic clock."""
         return self.machine.now
 
     def get_debug(self) -> bool:
-        """No."""
+        """See `asyncio`."""
         return False
 
     def is_running(self) -> bool:
-        """Within a turn."""
-        return self._turning
+        """Whether callbacks are being run right now."""
+        return self._iterating
 
     def is_closed(self) -> bool:
-        """No: a process that is over does nothing any more, and raises nothing."""
+        """Always False: an ended process ignores calls instead of raising."""
         return False
 
     def call_soon(
@@ -133,13 +133,13 @@ class ProcessLoop:
     ) -> asyncio.Handle:
         """See `asyncio`."""
         handle = asyncio.Handle(callback, args, self._loop, context)
-        if self.alive or self._turning:
+        if self.alive or self._iterating:
             self._ready.append(handle)
-            if not self._turning:
+            if not self._iterating:
                 self._wake()
         return handle
 
-    call_soon_threadsafe = call_soon  # there is one thread
+    call_soon_threadsafe = call_soon  # the simulator is single-threaded
 
     def call_later(
         self,
@@ -161,10 +161,10 @@ class ProcessLoop:
         """See `asyncio`."""
         handle = asyncio.TimerHandle(when, callback, args, self._loop, context)
         if self.alive:
-            self.machine.after(max(0.0, when - self.time()) + _LATE_S, self._ring, handle)
+            self.machine.after(max(0.0, when - self.time()) + _LATE_S, self._fire_timer, handle)
         return handle
 
-    def _ring(self, handle: asyncio.TimerHandle) -> None:
+    def _fire_timer(self, handle: asyncio.TimerHandle) -> None:
         if not handle.cancelled():
             self.enter(handle._run)
 
@@ -191,7 +191,7 @@ class ProcessLoop:
     def run_in_executor(
         self, executor: object, func: Callable[..., T], *args: Any
     ) -> asyncio.Future[T]:
-        """At once: there is no thread."""
+        """Runs the function inline."""
         future: asyncio.Future[T] = self.create_future()
         try:
             future.set_result(func(*args))
@@ -200,20 +200,20 @@ class ProcessLoop:
         return future
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """An error that nobody caught; a killed process has none."""
+        """Records an uncaught exception, unless the process has ended."""
         if self.alive:
             error = context.get("exception")
             self.errors.append(f"{context['message']}: {type(error).__name__}: {error}")
 
 
 def current() -> ProcessLoop | None:
-    """That of the process that does something now, if one does."""
+    """The loop of the simulated process that is running now, or None."""
     loop: Any = asyncio._get_running_loop()
     return loop if isinstance(loop, ProcessLoop) else None
 
 
 def running() -> ProcessLoop:
-    """The same, where there must be one."""
+    """Like `current`, but asserts that a process is running."""
     loop = current()
     assert loop is not None, "no simulated process runs"
     return loop

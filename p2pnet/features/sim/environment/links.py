@@ -1,4 +1,4 @@
-"""Links between machines: delay, jitter, loss, duplication, reordering, cuts. Pure."""
+"""The link model: delay, jitter, loss, duplication, reordering and partitions. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from p2pnet.features.sim.environment.machine import Machine
 
-_DIAGONAL = math.sqrt(2.0)  # of the square in which machines stand
+_DIAGONAL = math.sqrt(2.0)  # of the unit square that contains the machines
 
 
 @dataclass
 class Links:
-    """All links. Everything may be changed while the world runs.
+    """The links between all machines. Any attribute may be changed during a run.
 
-    Machines are at random places in a square. A message takes from `near_s` (same place) to
+    Machines have random positions in a square. Latency ranges from `near_s` (same position) to
     `far_s` (opposite corners), plus up to `jitter` times that. `loss`, `duplication` and
-    `reordering` are probabilities per message: to be lost, to arrive twice, or to arrive up to
-    `late_s` late.
+    `reordering` are the probabilities that a message is dropped, delivered twice, or delayed by up
+    to `late_s`.
 
-    A lost message is lost for good, request or reply, as over UDP. Real connections retransmit it,
-    so that it is only late: software that passes here works there.
+    A dropped request or reply is not retransmitted, as with UDP. That is harsher than real
+    connections, where it would only be late.
     """
 
     near_s: float = 0.002
@@ -40,7 +40,7 @@ class Links:
     _side: dict[int, int] = field(default_factory=dict)
 
     def carry_s(self, sender: Machine, receiver: Machine) -> float | None:
-        """How long a message takes; None: it never arrives."""
+        """Draws the delay of one message. None means that it is dropped."""
         rng = self.rng
         a, b = sender.number, receiver.number
         if (self._cut or self._side) and self.parted(a, b):
@@ -54,17 +54,17 @@ class Links:
         return delay_s
 
     def base_s(self, sender: Machine, receiver: Machine) -> float:
-        """The minimum time that a message takes."""
+        """The latency without jitter."""
         (ax, ay), (bx, by) = sender.place, receiver.place
-        apart = math.hypot(ax - bx, ay - by) / _DIAGONAL  # 0 to 1
-        return self.near_s + apart * (self.far_s - self.near_s)
+        distance = math.hypot(ax - bx, ay - by) / _DIAGONAL  # 0 to 1
+        return self.near_s + distance * (self.far_s - self.near_s)
 
     def twice(self) -> bool:
-        """Whether a message arrives twice."""
+        """Draws whether a message is delivered twice."""
         return self.duplication > 0.0 and self.rng.random() < self.duplication
 
     def parted(self, sender: int, receiver: int) -> bool:
-        """Whether nothing gets through from one machine (by number) to another."""
+        """Whether a cut or a partition blocks this direction. Takes machine numbers."""
         if (sender, receiver) in self._cut:
             return True
         side = self._side
@@ -89,20 +89,20 @@ class Links:
         self._cut.pop((receiver.number, sender.number), None)
 
     def split(self, *groups: Iterable[Machine]) -> None:
-        """Partitions the machines into groups; those in no group belong to the first."""
+        """Partitions the network. Machines in no group belong to the first."""
         self._side = {m.number: side for side, group in enumerate(groups) for m in group}
 
     def worsen(self, sender: Machine, receiver: Machine, loss: float) -> None:
-        """Sets another loss rate in one direction."""
+        """Overrides the loss rate in one direction."""
         self._loss[sender.number, receiver.number] = loss
 
     def heal(self) -> None:
-        """Removes all cuts, partitions, and special loss rates."""
+        """Removes all cuts, partitions and overridden loss rates."""
         self._cut.clear()
         self._side.clear()
         self._loss.clear()
 
     def perfect(self) -> None:
-        """`heal`, and no loss, duplication or reordering."""
+        """Like `heal`, and also disables loss, duplication and reordering."""
         self.heal()
         self.loss = self.duplication = self.reordering = 0.0

@@ -1,4 +1,4 @@
-"""A simulated machine: its clock, state, disk and programs. Pure."""
+"""A simulated machine: its clocks, process state, disk and programs. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from p2pnet.features.sim.environment.nat import Home
     from p2pnet.features.sim.environment.world import World
 
-# What a correct wall clock shows at virtual time 0, in ms since 1970.
+# The reading of a correct wall clock at virtual time 0, in ms since 1970.
 WALL_MS = 1_800_000_000_000
-# Messages to a paused machine wait in its kernel, up to this many.
+# The kernel buffers up to this many messages for a paused machine.
 HELD_MAX = 10_000
 
 
@@ -24,17 +24,17 @@ class Phase(Enum):
     """The state of a machine."""
 
     UP = auto()
-    PAUSED = auto()  # SIGSTOP, a suspended laptop, a starved one: late, not gone
-    DOWN = auto()  # the process was killed: connections break, the port refuses
-    VANISHED = auto()  # a pulled plug: silence
+    PAUSED = auto()  # SIGSTOP, suspend or CPU starvation: it handles its input later
+    DOWN = auto()  # the process was killed: connections are reset and dials are refused
+    VANISHED = auto()  # power or network loss: no response at all
 
 
 @dataclass(slots=True)
 class Clock:
-    """A machine's own clocks.
+    """A machine's monotonic clock and wall clock.
 
-    `drift`: 0.02 makes both clocks 2 % fast; `offset_s`: the error of the wall clock. The
-    monotonic clock includes sleep and pauses, as CLOCK_BOOTTIME does.
+    A `drift` of 0.02 makes both 2 % fast. `offset_s` is the error of the wall clock. The monotonic
+    clock keeps running during sleep and pauses, like CLOCK_BOOTTIME.
     """
 
     offset_s: float = 0.0
@@ -45,7 +45,7 @@ class Clock:
         return now * (1.0 + self.drift)
 
     def real(self, local: float) -> float:
-        """The virtual time at which the monotonic clock shows that."""
+        """The virtual time at which the monotonic clock reads `local`."""
         return local / (1.0 + self.drift)
 
     def wall_ms(self, now: float) -> int:
@@ -54,21 +54,21 @@ class Clock:
 
 
 class Program:
-    """A program on a machine that serves one protocol: a core with its shell."""
+    """The handler of one protocol on a machine, usually a core with its driver."""
 
     protocol: str
 
     def boot(self) -> None:
-        """The process starts; `machine.disk` has the data of earlier ones."""
+        """Called when the process starts. `machine.disk` survives from earlier processes."""
 
     def connected(self, peer_id: str, addr: str) -> None:
-        """The first connection to a peer is open; `addr`: its observed address."""
+        """Called when the first connection to a peer opens; `addr` is its observed address."""
 
     def disconnected(self, peer_id: str) -> None:
-        """The connection to a peer closed."""
+        """Called when the connection to a peer closes."""
 
     def serve(self, peer_id: str, payload: Any) -> Any:
-        """Answers a request (None: the protocol has no answer); a RemoteError refuses it."""
+        """Returns the reply to a request, or None if it has none. Raises RemoteError to refuse."""
 
     def size_bytes(self, payload: Any) -> int:
         """The size of a message on the wire."""
@@ -76,14 +76,14 @@ class Program:
 
 
 def default_addr(number: int) -> str:
-    """A public address in an IP group of its own."""
+    """A public address in an IP group that no other machine shares."""
     return f"/ip4/{16 + (number >> 16)}.{number >> 8 & 255}.{number & 255}.1/tcp/4001"
 
 
 class Machine:
-    """A machine and the process on it. Created by `World.machine`.
+    """A machine and its process, as the link and connection layers see it.
 
-    Only its identity and `disk` outlast the process; each program has its own name there.
+    Only its identity and `disk` survive a restart. Each program uses its own key in `disk`.
     """
 
     def __init__(
@@ -93,24 +93,24 @@ class Machine:
         self.number = number
         self.key = key or KeyPair.from_seed((number + 1).to_bytes(32, "big"))
         self.peer_id = self.key.peer_id
-        self.addr = addr  # at which others see it
-        self.addrs: tuple[str, ...] = (addr,)  # at which it says that others reach it
-        self.home: Home | None = None  # behind a router; None: others can dial it
+        self.addr = addr  # its observed address
+        self.addrs: tuple[str, ...] = (addr,)  # the addresses that it announces
+        self.home: Home | None = None  # None: publicly reachable
         self.clock = clock
         self.place = (0.0, 0.0)
         self.phase = Phase.UP
-        self.boots = 1  # counts the processes that there were
+        self.boots = 1  # the number of the current process
         self.disk: dict[str, Any] = {}
         self.programs: dict[str, Program] = {}
-        self.announces: tuple[str, ...] = ()  # further protocols that it says it speaks
-        self.lines: dict[str, Line] = {}  # connections, by the peer's id
-        self.relayed: dict[Line, None] = {}  # others' connections that pass through it
-        self.remembered: dict[str, str] = {}  # where peers were reached
+        self.announces: tuple[str, ...] = ()  # further protocols that it advertises
+        self.lines: dict[str, Line] = {}  # by peer id
+        self.relayed: dict[Line, None] = {}  # connections that it relays for others
+        self.remembered: dict[str, str] = {}  # the last working address of each peer
         self.sent_bytes = 0
         self._held: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         self._overdue: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
-        self.on_boot: list[Callable[[], None]] = []  # called at each restart, last
-        self.on_end: list[Callable[[], None]] = []  # called when the process is no more
+        self.on_boot: list[Callable[[], None]] = []  # called after the programs restart
+        self.on_end: list[Callable[[], None]] = []  # called when the process ends
         self.on_move: list[Callable[[], None]] = []  # called when `addrs` has changed
 
     def __repr__(self) -> str:
@@ -148,11 +148,11 @@ class Machine:
             program.boot()
 
     def speaks(self, protocol: str) -> bool:
-        """Whether it speaks a protocol, as libp2p's identify would report."""
+        """Whether it supports a protocol, as libp2p's identify would report."""
         return protocol in self.programs or protocol in self.announces
 
     def move(self, addr: str) -> None:
-        """It has another address from its next start on; call it while it is off."""
+        """Changes its address. Call this while the machine is off."""
         del self.world.by_addr[self.addr]
         self.addr, self.addrs = addr, (addr,)
         self.world.by_addr[addr] = self
@@ -160,7 +160,7 @@ class Machine:
     # Actions
 
     def does(self, boots: int, action: Callable[..., object], *arguments: Any) -> None:
-        """Runs an action in process number `boots`, later if that is paused.
+        """Runs an action in process number `boots`, deferring it while the process is paused.
 
         Does nothing if that process has ended.
         """
@@ -171,10 +171,10 @@ class Machine:
             self._held.append((action, arguments))
 
     def times_out(self, boots: int, action: Callable[..., object], *arguments: Any) -> None:
-        """Runs the timeout of a request; in a paused process, before other waiting actions.
+        """Runs a request's timeout. After a pause, timeouts run before buffered input.
 
-        As in trio: the task that reads waiting data from the kernel runs after the one whose
-        deadline has passed.
+        This matches trio, where a task whose deadline has passed runs before the task that reads
+        from the kernel.
         """
         if self.phase is Phase.PAUSED and boots == self.boots:
             self._overdue.append((action, arguments))
@@ -182,7 +182,7 @@ class Machine:
             self.does(boots, action, *arguments)
 
     def after(self, local_s: float, action: Callable[..., object], *arguments: Any) -> None:
-        """Runs an action after this time by its own clock, if the process still lives."""
+        """Schedules an action by the local clock. It is dropped if the process ends first."""
         when = self.world.now + self.clock.real(local_s)
         self.world.at(when, self.does, self.boots, action, *arguments)
 
@@ -195,17 +195,17 @@ class Machine:
             self._end(Phase.DOWN)
 
     def vanish(self) -> None:
-        """Removes the machine silently."""
+        """Powers the machine off, without notifying any peer."""
         if self.phase is not Phase.VANISHED:
             self._end(Phase.VANISHED)
 
     def pause(self) -> None:
-        """Pauses the process; incoming messages wait."""
+        """Pauses the process. Incoming messages are buffered."""
         if self.phase is Phase.UP:
             self.phase = Phase.PAUSED
 
     def resume(self) -> None:
-        """Resumes the process, which first handles its own timeouts, then waiting messages."""
+        """Resumes the process, which handles its timeouts first and then buffered messages."""
         if self.phase is Phase.PAUSED:
             self.phase = Phase.UP
             held = self._overdue + self._held
@@ -227,7 +227,7 @@ class Machine:
             action()
 
     def starve(self, *, off_s: float, on_s: float, times: int) -> None:
-        """Repeatedly pauses the process for a while."""
+        """Simulates CPU starvation by pausing the process repeatedly."""
         for turn in range(times):
             start_s = turn * (off_s + on_s)
             self.world.after(start_s, self.pause)

@@ -1,9 +1,8 @@
-"""Requests between machines, over connections.
+"""Request-reply messaging between simulated machines, over connections.
 
-A request uses the existing connection to a peer, or dials first. Both ends know of a connection.
-One of them learns that it broke when the other says so (its process ended), when it sends to a new
-process that does not know it (a restart), or after silence. As in `net/swarm.py`, a request on a
-dead connection is repeated once on a new one.
+A request uses the existing connection to a peer, or dials first. One end detects a broken
+connection when the other closes it (its process ended), when a restarted peer resets it, or by
+timeout. As in `net/swarm.py`, a request on a dead connection is retried once on a new one.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from p2pnet.features.sim.environment.machine import Machine, Phase
 if TYPE_CHECKING:
     from p2pnet.features.sim.environment.world import World
 
-_RISE_S = 1.0  # in which a way without a relay is found
-_REPEAT_S = 0.2  # TCP's first time-out (RFC 6298, as Linux has it); it doubles
-SILENCE_S = 5.0  # as `net.libp2p.open_network` has it
+_UPGRADE_S = 1.0  # time to upgrade a relayed connection to a direct one
+_RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout (RFC 6298, Linux's value); it doubles
+SILENCE_S = 5.0  # the same as in `net.libp2p.open_network`
 
 
 class Wire:
-    """All connections of a world."""
+    """All connections of a simulation."""
 
     def __init__(self, world: World, *, count_bytes: bool) -> None:
         self._world = world
@@ -51,10 +50,10 @@ class Wire:
         wants_reply: bool = True,
         done: Done,
     ) -> None:
-        """Sends one message; `done` is called once, later, unless the requester's process ends.
+        """Sends one message. `done` is called once, later, unless the sender's process ends.
 
-        Connects first if necessary, to `addrs` or the peer's last address. The timeout is in
-        seconds of the requester's own clock.
+        Dials `addrs` or the peer's last address if necessary. The timeout is measured on the
+        sender's clock.
         """
         until = self._world.now + asker.clock.real(timeout_s)
         request = Request(asker, peer_id, protocol, payload, until, wants_reply, done)
@@ -85,21 +84,21 @@ class Wire:
             self.close(line)
 
     def killed(self, machine: Machine) -> None:
-        """A process ends: its kernel closes all connections."""
+        """Closes all connections of a killed process, as its kernel would."""
         for line in machine.lines.values():
-            self._say_over(line)
+            self._send_close(line)
         self.part(machine)
 
     def part(self, relay: Machine, home: Machine | None = None) -> None:
-        """Ends the connections that pass through a relay, or those with one machine."""
+        """Closes the connections through a relay: all, or those to the machine `home`."""
         for line in list(relay.relayed):
             if home is None or line.peer is home:
                 del relay.relayed[line]
                 for end in (line, line.twin):
-                    self._tell_over(relay, end)
+                    self._deliver_close(relay, end)
 
     def link(self, machine: Machine, other: Machine) -> None:
-        """Connects two machines at once."""
+        """Connects two machines instantly."""
         if other.peer_id not in machine.lines:
             self._dialler.join(machine, other, other.addr)
 
@@ -116,15 +115,15 @@ class Wire:
         line.asked[request] = None
         if line.relay is not None and not line.rises and request.protocol in self.repeated:
             line.rises = line.twin.rises = True
-            world.after(_RISE_S, self._rise, line)
+            world.after(_UPGRADE_S, self._upgrade, line)
         self._count(request.asker, request.protocol, request.payload)
         for _ in range(2 if world.links.twice() else 1):
-            self._carry_request(request, line, _REPEAT_S)
+            self._transmit_request(request, line, _RETRANSMIT_S)
         if not request.wants_reply:
             self.soon(request, line)
 
-    def _carry(self, line: Line, action: Callable[..., None], *arguments: Any) -> bool:
-        """Runs an action when a message arrives at the other end; False: a link has lost it."""
+    def _transmit(self, line: Line, action: Callable[..., None], *arguments: Any) -> bool:
+        """Schedules an action for a message's arrival. Returns False if the message is lost."""
         world, relay = self._world, line.relay
         carry_s = world.links.carry_s
         if relay is None:
@@ -135,12 +134,12 @@ class Wire:
         there_s, on_s = carry_s(line.owner, relay), carry_s(relay, line.peer)
         if there_s is None or on_s is None:
             return False
-        passes_on = partial(relay.does, line.relay_boots, world.after, on_s, action, *arguments)
-        world.after(there_s, passes_on)
+        forward = partial(relay.does, line.relay_boots, world.after, on_s, action, *arguments)
+        world.after(there_s, forward)
         return True
 
-    def _rise(self, line: Line) -> None:
-        """Calls move away from a relay, if there is a better way: see `homes`."""
+    def _upgrade(self, line: Line) -> None:
+        """Upgrades a relayed connection to a direct one, if the NATs allow it."""
         one, other = line.owner.home, line.peer.home
         up = line.owner.lines.get(line.peer.peer_id) is line
         if up and (one is None or other is None or (one.meets and other.meets)):
@@ -149,13 +148,13 @@ class Wire:
                     end.relay.relayed.pop(end, None)
                 end.relay = None
 
-    def _carry_request(self, request: Request, line: Line, repeat_s: float) -> None:
+    def _transmit_request(self, request: Request, line: Line, repeat_s: float) -> None:
         world = self._world
-        if self._carry(line, self._arrive, request, line):
+        if self._transmit(line, self._arrive, request, line):
             return
         if request.protocol in self.repeated and request.done is not None:
             when = world.now + repeat_s
-            world.at(when, self._carry_request, request, line, 2 * repeat_s)
+            world.at(when, self._transmit_request, request, line, 2 * repeat_s)
 
     def _arrive(self, request: Request, line: Line) -> None:
         server = line.peer
@@ -174,52 +173,50 @@ class Wire:
             return
         line.twin.heard_at = line.twin.used_at = world.now
         program = server.programs.get(request.protocol)
-        good = program is not None
+        ok = program is not None
         reply: Any = None
         if program is not None:
             try:
                 reply = program.serve(asker.peer_id, request.payload)
             except RemoteError:
-                good = False
+                ok = False
         if not request.wants_reply or isinstance(reply, Silence):
             return
         if isinstance(reply, Later):
             reply.then(partial(self._answer_later, request, line, server.boots))
         else:
-            self._answer(request, line, reply, good)
+            self._answer(request, line, reply, ok)
 
-    def _answer_later(
-        self, request: Request, line: Line, boots: int, reply: Any, good: bool
-    ) -> None:
+    def _answer_later(self, request: Request, line: Line, boots: int, reply: Any, ok: bool) -> None:
         server = line.peer
         if server.boots == boots and server.lines.get(line.owner.peer_id) is line.twin:
-            self._answer(request, line, reply, good)
+            self._answer(request, line, reply, ok)
 
-    def _answer(self, request: Request, line: Line, reply: Any, good: bool) -> None:
+    def _answer(self, request: Request, line: Line, reply: Any, ok: bool) -> None:
         world, server = self._world, line.peer
-        if good:
+        if ok:
             self._count(server, request.protocol, reply)
         for _ in range(2 if world.links.twice() else 1):
-            self._carry_reply(request, line, reply, good, _REPEAT_S)
+            self._transmit_reply(request, line, reply, ok, _RETRANSMIT_S)
 
-    def _carry_reply(
-        self, request: Request, line: Line, reply: Any, good: bool, repeat_s: float
+    def _transmit_reply(
+        self, request: Request, line: Line, reply: Any, ok: bool, repeat_s: float
     ) -> None:
         world, asker = self._world, line.owner
-        replied = (request.boots, self._replied, request, line, reply, good)
-        if self._carry(line.twin, asker.does, *replied):
+        replied = (request.boots, self._replied, request, line, reply, ok)
+        if self._transmit(line.twin, asker.does, *replied):
             return
         if request.protocol in self.repeated and request.done is not None:
             when = world.now + repeat_s
-            world.at(when, self._carry_reply, request, line, reply, good, 2 * repeat_s)
+            world.at(when, self._transmit_reply, request, line, reply, ok, 2 * repeat_s)
 
-    def _replied(self, request: Request, line: Line, reply: Any, good: bool) -> None:
+    def _replied(self, request: Request, line: Line, reply: Any, ok: bool) -> None:
         line.heard_at = self._world.now
         if request.asker.lines.get(request.peer_id) is line:
-            self.finish(request, reply, line if good else None)
+            self.finish(request, reply, line if ok else None)
 
     def finish(self, request: Request, reply: Any, line: Line | None) -> None:
-        """Ends a request: answered over a connection, or failed."""
+        """Completes a request. `line` is None if it failed."""
         if request.line is not None:
             request.line.asked.pop(request, None)
         done, request.done = request.done, None
@@ -241,37 +238,37 @@ class Wire:
     # Closing connections
 
     def _reset(self, request: Request, line: Line) -> None:
-        """The other end does not know this connection, and resets it."""
-        self._carry(line.twin, request.asker.does, request.boots, self._hung_up, line)
+        """Resets a connection that the other end does not know."""
+        self._transmit(line.twin, request.asker.does, request.boots, self._closed_by_peer, line)
 
-    def _say_over(self, line: Line) -> None:
-        # TCP retransmits until it gets through; only a cut prevents that.
+    def _send_close(self, line: Line) -> None:
+        # TCP retransmits the close until it arrives; only a cut link prevents that.
         relay = line.relay
         if relay is None:
-            self._tell_over(line.owner, line.twin)
+            self._deliver_close(line.owner, line.twin)
         elif relay.alive:
             relay.relayed.pop(line, None)
             relay.relayed.pop(line.twin, None)
-            self._tell_over(relay, line.twin)
+            self._deliver_close(relay, line.twin)
 
-    def _tell_over(self, teller: Machine, line: Line) -> None:
-        """Tells a connection's owner that it is over."""
+    def _deliver_close(self, teller: Machine, line: Line) -> None:
+        """Notifies a connection's owner that it was closed."""
         links, owner = self._world.links, line.owner
         if not links.parted(teller.number, owner.number):
             delay_s = links.base_s(teller, owner)
-            self._world.after(delay_s, owner.does, owner.boots, self._hung_up, line)
+            self._world.after(delay_s, owner.does, owner.boots, self._closed_by_peer, line)
 
-    def _hung_up(self, line: Line) -> None:
+    def _closed_by_peer(self, line: Line) -> None:
         if line.owner.lines.get(line.peer.peer_id) is line:
             self.end(line)
 
     def close(self, line: Line) -> None:
-        """Closes a connection and tells the other end."""
-        self._say_over(line)
+        """Closes a connection and notifies the other end."""
+        self._send_close(line)
         self.end(line)
 
     def end(self, line: Line) -> None:
-        """Closes this end of a connection. Pending requests are repeated once over another."""
+        """Closes this end of a connection. Pending requests are retried once on another."""
         del line.owner.lines[line.peer.peer_id]
         if line.relay is not None:
             line.relay.relayed.pop(line, None)
@@ -293,11 +290,11 @@ class Wire:
                     self._dialler.dial(request, ())
 
     def soon(self, request: Request, line: Line | None) -> None:
-        """Fails a request, but never within the call that made it."""
+        """Completes a request asynchronously, never within the call that made it."""
         world, asker = self._world, request.asker
         world.at(world.now, asker.does, request.boots, self.finish, request, None, line)
 
-    # Counting
+    # Statistics
 
     def _count(self, sender: Machine, protocol: str, payload: Any) -> None:
         self.messages[protocol] = self.messages.get(protocol, 0) + 1

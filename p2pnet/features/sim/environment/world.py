@@ -1,9 +1,8 @@
-"""The simulated world: virtual time, an event queue, machines, and a hash of all events. Pure.
+"""The simulated world: machines and their network, in virtual time. Sans-I/O.
 
-Nothing here uses a real clock or other input from the system: the seed determines the whole run.
-
-Machines run, pause (their input waits), are killed (connections break, and ports refuse) or vanish
-(silence), and restart with or without their disk. Their wall clocks are off, and drift.
+Nothing here reads a real clock or any other system input, so the seed determines the whole run.
+Machines run, pause, are killed or vanish, and restart with or without their disk. Their clocks can
+be offset and can drift.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from p2pnet.features.sim.environment.machine import Clock, Machine, default_addr
 from p2pnet.features.sim.environment.nat import Door
 from p2pnet.features.sim.environment.wire import Wire
 
-# With fewer machines than this, a core is checked after each of its events (RELIABILITY, "Suite
-# rules"); with more, after one event in as many as there are machines.
+# With fewer machines than this, a core's invariants are checked after every event. With N machines
+# or more, they are checked after every Nth event of the simulation.
 CHECK_ALL_BELOW = 200
 
 _stamp = struct.Struct("<dIB").pack
@@ -31,9 +30,9 @@ Action = Callable[..., object]
 
 
 class World:
-    """One simulated world. Times are in seconds of virtual time, from 0.
+    """One discrete-event simulation. Times are in virtual seconds, starting at 0.
 
-    `count_bytes`: serialise DHT messages to count their bytes (membership's are bytes already).
+    `count_bytes` serializes DHT messages to count their bytes (gossip messages are always counted).
     """
 
     def __init__(
@@ -49,7 +48,7 @@ class World:
         self.by_addr: dict[str, Machine] = {}
         self.doors: dict[str, Door] = {}  # ports of relays that lead elsewhere, by their address
         self.wire = Wire(self, count_bytes=count_bytes)
-        self.events = 0  # that were handed to cores
+        self.events = 0  # the number of events passed to cores
         self._queue: list[tuple[float, int, Action, tuple[Any, ...]]] = []
         self._order = 0
         self._trace = hashlib.blake2b(digest_size=16)
@@ -58,13 +57,13 @@ class World:
     # Randomness
 
     def rng_of(self, *names: object) -> random.Random:
-        """A separate generator for each use, so that additional uses do not affect others."""
+        """Returns a generator for one purpose, so that adding a purpose does not affect others."""
         return random.Random(" ".join(map(str, (self.seed, *names))))
 
     # Time
 
     def at(self, when: float, action: Action, *arguments: Any) -> None:
-        """Schedules an action; those due at the same time run in the order of calls."""
+        """Schedules an action. Actions due at the same time run in FIFO order."""
         self._order += 1
         heappush(self._queue, (when, self._order, action, arguments))
 
@@ -73,13 +72,13 @@ class World:
         self.at(self.now + delay_s, action, *arguments)
 
     def run_for(self, seconds: float) -> None:
-        """Runs the world for this time."""
+        """Advances virtual time by `seconds`."""
         self._run_to(self.now + seconds)
 
     def run(
         self, until: Callable[[], bool], limit_s: float = 60.0, *, every_s: float = 0.0
     ) -> float | None:
-        """Runs the world until a condition holds; returns after how long, or None if it never did.
+        """Runs until a condition holds. Returns the elapsed time, or None on timeout.
 
         The condition is evaluated after each event, or every `every_s` seconds.
         """
@@ -118,9 +117,9 @@ class World:
         peer_id: str | None = None,
         key: KeyPair | None = None,
     ) -> Machine:
-        """Adds a running machine. Unless given, its keys depend only on its number.
+        """Adds a running machine. By default its key is derived from its number.
 
-        `peer_id`: an arbitrary id, for a liar that signs nothing.
+        `peer_id` overrides the id, for a Byzantine peer that signs nothing.
         """
         number = len(self.machines)
         machine = Machine(self, number, clock or Clock(), addr or default_addr(number), key)
@@ -139,11 +138,11 @@ class World:
 
     @property
     def trace(self) -> str:
-        """The hash, in hex, of all events of all cores so far: which, whose and when."""
+        """A hex digest of all cores' events so far: their content, machine and time."""
         return self._trace.copy().hexdigest()
 
     def note(self, machine: int, kind: int, payload: bytes) -> bool:
-        """Adds a core's event to the trace; returns whether to check the core after it."""
+        """Adds a core's event to the trace. Returns whether to check the core's invariants."""
         self.events += 1
         self._trace.update(_stamp(self.now, machine, kind))
         self._trace.update(payload)

@@ -1,7 +1,7 @@
-"""The computation of simulated VNodes: a tensor is a hash of everything it depends on. Pure.
+"""Simulated computation, in which a tensor is a hash of everything it depends on. Sans-I/O.
 
-So a state after step n shows whether every earlier step was applied once, in order, with the right
-batch; `Golden` computes the same without faults.
+The state after step n therefore proves that every earlier step was applied exactly once, in order,
+on the right batch. `Golden` computes the fault-free reference.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.step_events import Metrics
 
-SAMPLES = 4  # of a micro-batch
+SAMPLES = 4  # per micro-batch
 _STEP_BYTES = 8
 
 
 def batch_of(name: str, step: int, micro_batch: int = 0) -> bytes:
-    """A network input of a step; batches are the same in every run."""
+    """One input of a step. Batches are the same in every run."""
     return _hash(b"batch", name.encode(), b"%d %d" % (step, micro_batch))
 
 
@@ -34,17 +34,17 @@ def initial(seed: int, vnode: str) -> bytes:
 
 
 class Hosted:
-    """VNodes of a network on one host, in stages."""
+    """A network's VNodes on one host, grouped into pipeline stages."""
 
     def __init__(self, graph: CompiledGraph, states: Mapping[str, bytes]) -> None:
         self.graph = graph
         self.states = dict(states)
         self.stages = stages_of(graph, tuple(states))
         self._position = {node.id: i for i, node in enumerate((*graph.nodes, graph.loss))}
-        # For each forward pass that waits for its backward pass: the state used, and its inputs.
+        # The state and inputs of each forward pass that awaits its backward pass.
         self._passes: dict[tuple[int, int, str], tuple[bytes, bytes]] = {}
         self._held: dict[int, dict[str, dict[tuple[int, str], bytes]]] = {}
-        self._totals: dict[int, dict[str, Array]] = {}  # of all lanes, from the exchange
+        self._totals: dict[int, dict[str, Array]] = {}  # all-reduced over all shards
 
     def open(self, vnodes: Sequence[str]) -> tuple[int, ...]:
         """See `StageRunner`."""
@@ -55,7 +55,7 @@ class Hosted:
     def forward(
         self, stage: int, step: int, micro_batch: int, inputs: Sequence[bytes]
     ) -> tuple[tuple[bytes, ...], Metrics | None]:
-        """The outputs, one per output edge, and the metrics of a loss."""
+        """Returns one output per output edge, and the metrics if the stage has the loss."""
         shape = self.stages[stage]
         outside = {(e.node, e.slot): x for e, x in zip(shape.inputs, inputs, strict=True)}
         values: dict[str, bytes] = {}
@@ -75,7 +75,7 @@ class Hosted:
     def backward(
         self, stage: int, step: int, micro_batch: int, gradients: Sequence[bytes]
     ) -> tuple[bytes, ...]:
-        """The gradients of the input edges that need one; those of the VNodes are held."""
+        """Returns the gradients of the input edges, and accumulates those of the VNodes."""
         shape = self.stages[stage]
         arrived: dict[str, list[tuple[int, int, bytes]]] = {}
         bringing = shape.gets_back
@@ -103,7 +103,7 @@ class Hosted:
         return tuple(leaving[edge.node, edge.slot] for edge in wanted)
 
     def pack(self, vnode: str, step: int) -> bytes:
-        """The data that a standby applies for the step."""
+        """The update that a replica applies for the step."""
         held = self._held.get(step, {}).get(vnode, {})
         if self.graph.copied:
             if not self.graph.held_values(vnode):
@@ -115,7 +115,7 @@ class Hosted:
         return _hash(*(held[key] for key in sorted(held)))
 
     def sums(self, vnode: str, step: int, shards: Iterable[int]) -> dict[Span, Array]:
-        """The sums over complete lanes, as numbers; empty if one of `lanes` is not complete."""
+        """The numeric gradient sums of `shards`, or nothing if one of them is incomplete."""
         graph, found = self.graph, dict[Span, Array]()
         in_shard = graph.micro_batches // graph.lanes
         held = self._held.get(step, {}).get(vnode, {})
@@ -129,11 +129,11 @@ class Hosted:
         return found
 
     def take(self, step: int, totals: Mapping[str, Array]) -> None:
-        """Holds the sums over all lanes."""
+        """Stores the all-reduced gradient sums."""
         self._totals[step] = dict(totals)
 
     def apply(self, step: int, norm: float = 0.0) -> None:
-        """Applies the held gradients to the states."""
+        """Applies the accumulated gradients to the states."""
         for vnode in self.states:
             self.follow(vnode, step, self.pack(vnode, step), norm)
         self._held.pop(step, None)
@@ -145,7 +145,7 @@ class Hosted:
         self.states[vnode] = _hash(b"apply", state, b"%d" % step, packed, repr(norm).encode())
 
     def complete(self, vnode: str, step: int) -> bool:
-        """Whether all gradients of the VNode for the step are held."""
+        """Whether all of the VNode's gradients for the step have been accumulated."""
         if vnode in self._totals.get(step, {}):
             return True
         if self.graph.copied and not self.graph.held_values(vnode):
@@ -154,15 +154,15 @@ class Hosted:
         return len(held) == self.graph.micro_batches * len(self.graph.entries(vnode))
 
     def squares(self, step: int) -> list[float]:
-        """The squares that add up to the global norm of the gradients."""
+        """The squared norms that add up to the global gradient norm."""
         held = self._held.get(step, {})
         return [int.from_bytes(self.pack(vnode, step)[:4], "big") / 2**32 for vnode in held]
 
 
 class Golden:
-    """The undisturbed run of a network, as far as it was asked for.
+    """The fault-free reference run of a network, computed on demand.
 
-    `stored`: what is stored of a state and its step; by default the state.
+    `stored` maps a state and its step to the stored bytes; by default it returns the state.
     """
 
     def __init__(
@@ -184,7 +184,7 @@ class Golden:
         return self._states[step]
 
     def loss(self, step: int) -> float:
-        """The loss of a step, from 1."""
+        """The loss of a step, counting from 1."""
         self.states(step)
         return self._losses[step - 1]
 
@@ -216,7 +216,7 @@ class Golden:
                 wanted = stage.gives_back
                 for wants, gradient in zip(wanted, found_back, strict=True):
                     gradients[wants.node, wants.slot] = gradient
-        # In the order in which the ledger adds up lanes.
+        # Sum in the same order as the step ledger sums shards.
         total = 0.0
         for loss in losses:
             total += loss * SAMPLES
@@ -231,22 +231,22 @@ class Golden:
 
 
 def tensor_of(digest: bytes) -> Array:
-    """A batch of four numbers a sample that says a hash."""
+    """Encodes a hash as a batch with four numbers per sample."""
     return np.frombuffer(digest + bytes(32), "<f4").reshape(SAMPLES, 4)
 
 
 def target_of(digest: bytes) -> Array:
-    """The same as a batch of targets."""
+    """Encodes a hash as a batch of targets."""
     return np.frombuffer(digest, "<i8")
 
 
 def stored(state: bytes, step: int) -> bytes:
-    """A state as it is stored: with its step."""
+    """Serializes a state with its step."""
     return step.to_bytes(_STEP_BYTES, "big") + state
 
 
 class HashingRunner(Hosted):
-    """What `StageRunner` is to the shells, without torch."""
+    """A torch-free stand-in for `StageRunner`."""
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str) -> None:
         here = [vnode for vnode in graph.vnodes() if vnode in vnodes]
@@ -307,7 +307,7 @@ class HashingRunner(Hosted):
         shared: Mapping[str, Collection[int]],
         repeats: int,
     ) -> None:
-        """See `StageRunner`: what is computed again comes out the same."""
+        """See `StageRunner`. Recomputed steps give the same hashes."""
         self.shared, self.repeats = shared, repeats
         for step in range(from_step, from_step + self.graph.window):
             self._share(step)

@@ -22,12 +22,12 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
-        self._now = 0.0  # the latest that the core was told; it never goes back
+        self._now = 0.0  # the last time passed to the core; monotonic
         self._tick_at: float | None = None  # by the machine's clock
 
     @property
     def peer_id(self) -> str:
-        """The peer id of the core."""
+        """The machine's peer id."""
         return self.machine.peer_id
 
     @abstractmethod
@@ -37,7 +37,7 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
     def _carry_out(self, effect: EffectT) -> None: ...
 
     def hand_in(self, event: EventT | Tick, code: int, digest: bytes) -> Sequence[EffectT]:
-        """Passes the core an event, and carries out the effects.
+        """Passes an event to the core and performs the resulting effects.
 
         `code` and `digest` identify the event in the trace.
         """
@@ -61,13 +61,13 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
             self.machine.after(max(due - self._now, _TICK_S_MIN), self._tick, due)
 
     def booted(self) -> None:
-        """Called when there is a new core."""
+        """Restarts the timer after the core has been replaced."""
         self._tick_at = None
         self.schedule()
 
     def _tick(self, at: float) -> None:
         if self._tick_at != at:
-            return  # an earlier one was set after this
+            return  # superseded by an earlier deadline
         self._tick_at = None
         due = self._driven().deadline()
         if due is None:

@@ -1,6 +1,6 @@
-"""What one machine finds in the DHT and keeps there: a simple model, or the DHT that ships. Pure.
+"""DHT record access for a simulated machine, through the real DHT or a simple model. Sans-I/O.
 
-In the model records arrive late, never, or outdated. It is for runs that do not test the DHT.
+In the model, records can be late, lost or stale. It serves runs that do not test the DHT itself.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2
 
-_SAY_AGAIN_S = 2.0
+_REPUBLISH_S = 2.0
 _RECORD_S = 60.0
 _DELAY_S = 0.5  # at most
-_LOSS = 0.1  # of updates, in addition to those stopped by partitions
+_LOSS = 0.1  # of updates, in addition to those that partitions block
 
 
 class Records(Protocol):
-    """The records of the DHT, for one machine."""
+    """One machine's access to DHT records."""
 
     async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
-        """Those under a key, newest first."""
+        """Returns the records under a key, newest first."""
 
     async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
-        """Puts one and renews it; returns how many peers have it."""
+        """Publishes a record and keeps renewing it. Returns the number of holders."""
 
     def drop(self, key: bytes) -> None:
-        """Lets it expire."""
+        """Stops renewing a record."""
 
 
 class DhtRecords:
-    """Those of the DHT that ships, through the machine's node."""
+    """Records in the real Kademlia core, accessed through the machine's node."""
 
     def __init__(self, node: DhtNode) -> None:
         self._node = node
@@ -79,12 +79,12 @@ class DhtRecords:
 
 
 class Hints:
-    """The model: a map of which each machine has a copy, somewhat delayed."""
+    """The DHT model: every machine has an eventually consistent copy of one map."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng: random.Random = world.rng_of("hints")
-        self._copies: dict[tuple[int, bytes], tuple[OpenRecord, float]] = {}  # with its end
+        self._copies: dict[tuple[int, bytes], tuple[OpenRecord, float]] = {}  # with its expiry time
 
     def put(self, machine: Machine, record: OpenRecord) -> None:
         """Stores a record, which expires unless it is put again."""
@@ -99,7 +99,7 @@ class Hints:
                 world.after(late_s, self._arrive, other, record, until)
 
     def get(self, machine: Machine, key: bytes) -> OpenRecord | None:
-        """The record that this machine finds."""
+        """Returns this machine's copy of a record, unless it has expired."""
         record, until = self._copies.get((machine.number, key), (None, 0.0))
         return record if until > self._world.now else None
 
@@ -112,12 +112,12 @@ class Hints:
 
 
 class HintedRecords:
-    """What the model knows."""
+    """Records in the DHT model."""
 
     def __init__(self, machine: Machine, hints: Hints) -> None:
         self._machine = machine
         self._hints = hints
-        self._kept: dict[bytes, None] = {}
+        self._renewed: dict[bytes, None] = {}
 
     async def find(self, key: bytes, timeout_s: float) -> Sequence[OpenRecord]:
         """See `Records`."""
@@ -126,15 +126,15 @@ class HintedRecords:
 
     async def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> int:
         """See `Records`."""
-        self._kept[key] = None
-        self._say(open_record(make(), key, self._machine.wall_ms))
+        self._renewed[key] = None
+        self._publish(open_record(make(), key, self._machine.wall_ms))
         return 1
 
     def drop(self, key: bytes) -> None:
         """See `Records`."""
-        self._kept.pop(key, None)
+        self._renewed.pop(key, None)
 
-    def _say(self, record: OpenRecord) -> None:
-        if self._machine.alive and record.key in self._kept:
+    def _publish(self, record: OpenRecord) -> None:
+        if self._machine.alive and record.key in self._renewed:
             self._hints.put(self._machine, record)
-            self._machine.after(_SAY_AGAIN_S, self._say, record)
+            self._machine.after(_REPUBLISH_S, self._publish, record)

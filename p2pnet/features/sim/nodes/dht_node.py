@@ -19,23 +19,23 @@ from p2pnet.records.validators import open_record
 
 DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
 RECORD_PROTOCOL = kad_wire.RECORD_PROTOCOL
-# As the shell has them.
+# The same values as in the real shell.
 CHECK_TIMEOUT_S = 5.0
 CHECKS_MAX = 256
 _FILE = "records"
 
 
 class DhtNode(Driver[ev.Event, ev.Effect]):
-    """One peer of the DHT. Each restart of the machine creates a new `core`.
+    """One DHT peer. Each restart of the machine creates a new `core`.
 
-    `save_s`: how often records stored for others are saved to the machine's disk; None: never.
+    `save_s` is the interval at which held records are saved to disk; None disables saving.
     """
 
     protocol = DHT_PROTOCOL
 
     def __init__(self, machine: Machine, *, save_s: float | None = None) -> None:
         super().__init__(machine)
-        self.results: dict[int, ev.Result] = {}  # of operations, until `ask` takes them
+        self.results: dict[int, ev.Result] = {}  # by operation id, until `ask` takes them
         self.requests = 0  # sent
         self._then: dict[int, Callable[[ev.Result], None]] = {}
         self._makers: dict[bytes, Callable[[], OpenRecord]] = {}
@@ -50,22 +50,22 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
     # For scenarios
 
     def meet(self, other: Machine) -> None:
-        """Tells it the address of a peer, such as a bootstrap peer. Takes a moment."""
+        """Introduces a peer, such as a bootstrap peer. Takes effect asynchronously."""
         self.seen(other.peer_id, other.addrs)
 
     def seen(self, peer_id: str, addrs: Sequence[str] = (), *, hidden: bool | None = None) -> None:
-        """A peer is alive, or said to be: see `Dht.seen`."""
+        """Reports that a peer is believed to be alive; see `Dht.seen`."""
         self.feed(ev.PeerMoved(peer_id, tuple(addrs), hidden))
         self._consider(peer_id, tuple(addrs))
 
     def gone(self, peer_id: str) -> None:
-        """A peer has left or failed."""
+        """Reports that a peer has left or failed."""
         self.feed(ev.PeerGone(peer_id))
 
     def start(
         self, make: Callable[[int], ev.Event], then: Callable[[ev.Result], None] | None = None
     ) -> int:
-        """Starts an operation, created with its id; the result goes to `then` or `results`."""
+        """Starts the operation `make(op_id)`. The result goes to `then`, or else to `results`."""
         self._last_id += 1
         if then is not None:
             self._then[self._last_id] = then
@@ -73,30 +73,30 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         return self._last_id
 
     def ask(self, make: Callable[[int], ev.Event], *, limit_s: float = 60.0) -> ev.Result:
-        """Runs the world until an operation is done. AssertionError: not within `limit_s`."""
+        """Runs the world until the operation is done, asserting that it meets `limit_s`."""
         op_id = self.start(make)
         took_s = self.machine.world.run(lambda: op_id in self.results, limit_s)
         assert took_s is not None, f"not done within {limit_s} s of virtual time"
         return self.results.pop(op_id)
 
     def keep(self, key: bytes, make: Callable[[], OpenRecord]) -> None:
-        """Keeps a record alive: puts the one that `make` creates, and renews it in time."""
+        """Publishes the record that `make` creates, and renews it before it expires."""
         self.feed(self.keeping(key, make, 0))
 
     def keeping(self, key: bytes, make: Callable[[], OpenRecord], op_id: int) -> ev.Event:
-        """The operation that does so, for `start`."""
+        """Like `keep`, but returns the operation, for use with `start`."""
         self._makers[key] = make
         return ev.Keep(make(), op_id)
 
     def unkeep(self, key: bytes) -> None:
-        """Lets it expire."""
+        """Stops renewing a record."""
         self._makers.pop(key, None)
         self.feed(ev.Unkeep(key))
 
     # Events
 
     def feed(self, event: ev.Event) -> Sequence[ev.Effect]:
-        """Passes the core an event, and carries out the effects."""
+        """Passes an event to the core and performs the resulting effects."""
         match event:
             case ev.RequestArrived(_, peer_id, message):
                 return self.hand_in(event, 12, peer_id.encode() + _digest(message))
@@ -179,7 +179,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
             case ev.Renew(key):
                 self._renew(key)
             case _:
-                pass  # whether a connection is dead is the network's to say
+                pass  # the simulated wire detects dead connections itself
 
     def _ask(self, request: ev.SendRequest) -> None:
         rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER
@@ -205,7 +205,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         )
 
     def _consider(self, peer_id: str, addrs: tuple[str, ...]) -> None:
-        """Checks whether a peer that we met serves the DHT, and so may enter the table."""
+        """Checks whether a peer serves the DHT, and so may enter the routing table."""
         if (
             not self.core.wants(peer_id)
             or peer_id in self._checking

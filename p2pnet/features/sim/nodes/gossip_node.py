@@ -14,7 +14,7 @@ from p2pnet.gossip.statements import Capabilities
 
 GOSSIP_PROTOCOL = "/p2pnet/gossip/1.0.0"
 
-# (node, change): called at each change that a node sees
+# Called with (node, change) for each membership change that a node observes.
 Watcher = Callable[["GossipNode", ev.MemberChanged], None]
 
 
@@ -27,7 +27,7 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
         super().__init__(machine)
         self.config = config or ev.GossipConfig()
         self.watchers: list[Watcher] = []
-        self.synced: dict[str, None] = {}  # who told this process everything
+        self.synced: dict[str, None] = {}  # peers with which this process has done a full sync
         self.core: Membership
         machine.install(self)
         machine.on_move.append(self._moved)
@@ -43,7 +43,7 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
         self.feed(ev.SyncWith(other.peer_id))
 
     def leave(self) -> None:
-        """Announces that it leaves; the process continues."""
+        """Announces a graceful leave. The process keeps running."""
         self.feed(ev.Leave())
 
     def members(self) -> list[ev.Member]:
@@ -61,9 +61,9 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
     # Events
 
     def feed(self, event: ev.Event) -> Sequence[ev.Effect]:
-        """Passes the core an event, and carries out the effects.
+        """Passes an event to the core and performs the resulting effects.
 
-        Raises RemoteError: a request that no honest peer sends.
+        Raises RemoteError for a request that no honest peer would send.
         """
         match event:
             case ev.Request(peer_id, message):
@@ -142,7 +142,7 @@ def _description(machine: Machine) -> ev.Description:
 
 
 def fresh_membership(node: GossipNode, base: Roster | None = None) -> Membership:
-    """A core that knows no members, or those of a shared roster."""
+    """Creates a membership core that starts empty, or from the shared roster `base`."""
     machine = node.machine
     return Membership(
         machine.key,

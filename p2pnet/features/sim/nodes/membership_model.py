@@ -1,6 +1,6 @@
-"""A simple model of membership: each machine's view is late, and sometimes wrong. Pure.
+"""A model of the failure detector: each machine's view is delayed and sometimes wrong. Sans-I/O.
 
-For runs that do not test the membership; `GossipNode` runs the real core.
+It serves runs that do not test membership itself; `GossipNode` runs the real core.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.gossip.gossip_events import MemberChanged
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
-# (peer id, alive): a peer came or went
+# Called with (peer id, alive) when a peer joins or fails.
 Changed = Callable[[str, bool], None]
 
 
@@ -26,13 +26,13 @@ class View(Protocol):
     watchers: list[Changed]
 
     def alive(self) -> Sequence[str]:
-        """The living members, sorted, itself included."""
+        """The live members, sorted, including this machine."""
 
 
 class Oracle:
-    """Tells every machine about all others, after a random delay in the range `late_s`.
+    """Updates every machine's view after a random delay in the range `late_s`.
 
-    `wrong`: how often per second a machine wrongly considers another dead, for a while.
+    `wrong` is the rate, per machine and second, of temporary false positives.
     """
 
     def __init__(
@@ -50,50 +50,50 @@ class Oracle:
         self.rng: random.Random = world.rng_of("views")
         peers = [machine.peer_id for machine in machines]
         self.views = {machine.number: ToldView(machine, peers) for machine in machines}
-        self._last: dict[tuple[int, int], bool] = {}  # (seer, other), where it was ever False
-        self._here = [True] * len(self.machines)
-        self._parted = False
-        world.after(_LOOK_S, self._look)
+        self._last: dict[tuple[int, int], bool] = {}  # by (observer, subject); missing means True
+        self._up = [True] * len(self.machines)
+        self._any_cut = False
+        world.after(_POLL_S, self._poll)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         links = self.world.links
-        here = [machine.phase is Phase.UP for machine in self.machines]
+        up_now = [machine.phase is Phase.UP for machine in self.machines]
         parted = links.any_snapshot
-        if here != self._here or parted or self._parted:
-            self._compare(here)
-        self._here, self._parted = here, parted
+        if up_now != self._up or parted or self._any_cut:
+            self._compare(up_now)
+        self._up, self._any_cut = up_now, parted
         if self.wrong:
-            self._mistake()
-        self.world.after(_LOOK_S, self._look)
+            self._inject_false_positives()
+        self.world.after(_POLL_S, self._poll)
 
-    def _compare(self, here: Sequence[bool]) -> None:
+    def _compare(self, up_now: Sequence[bool]) -> None:
         links, last = self.world.links, self._last
-        for seer in self.machines:
-            if not seer.alive:
+        for observer in self.machines:
+            if not observer.alive:
                 continue
-            for other, up in zip(self.machines, here, strict=True):
-                seen = up and not links.parted(other.number, seer.number)
-                at = seer.number, other.number
-                if other is not seer and last.get(at, True) is not seen:
+            for other, up in zip(self.machines, up_now, strict=True):
+                seen = up and not links.parted(other.number, observer.number)
+                at = observer.number, other.number
+                if other is not observer and last.get(at, True) is not seen:
                     last[at] = seen
                     late_s = self.rng.uniform(*self.late_s)
-                    self.world.after(late_s, self._tell, at, other.peer_id)
+                    self.world.after(late_s, self._notify, at, other.peer_id)
 
-    def _mistake(self) -> None:
-        for seer in self.machines:
-            if self.rng.random() < self.wrong * _LOOK_S:
+    def _inject_false_positives(self) -> None:
+        for observer in self.machines:
+            if self.rng.random() < self.wrong * _POLL_S:
                 other = self.rng.choice(self.machines)
-                if other is not seer:
-                    self.views[seer.number].set(other.peer_id, False)
-                    at, late_s = (seer.number, other.number), self.rng.uniform(*self.late_s)
-                    self.world.after(late_s, self._tell, at, other.peer_id)
+                if other is not observer:
+                    self.views[observer.number].set(other.peer_id, False)
+                    at, late_s = (observer.number, other.number), self.rng.uniform(*self.late_s)
+                    self.world.after(late_s, self._notify, at, other.peer_id)
 
-    def _tell(self, at: tuple[int, int], peer_id: str) -> None:
+    def _notify(self, at: tuple[int, int], peer_id: str) -> None:
         self.views[at[0]].set(peer_id, self._last.get(at, True))
 
 
 class ToldView:
-    """What one machine was told. A new process starts with it, as if from a bootstrap peer."""
+    """One machine's view in the model. It survives restarts, as if synced from a bootstrap peer."""
 
     def __init__(self, machine: Machine, alive: Iterable[str]) -> None:
         self.watchers: list[Changed] = []
@@ -105,7 +105,7 @@ class ToldView:
         return sorted(self._alive)
 
     def set(self, peer_id: str, alive: bool) -> None:
-        """A peer came or went."""
+        """Marks a peer as alive or failed."""
         if (peer_id in self._alive) is alive:
             return
         if alive:
@@ -118,7 +118,7 @@ class ToldView:
 
 
 class GossipView:
-    """A view by the real membership core."""
+    """A view backed by the real membership core."""
 
     def __init__(self, node: GossipNode) -> None:
         self.watchers: list[Changed] = []

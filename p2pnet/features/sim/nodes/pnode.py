@@ -1,4 +1,4 @@
-"""PNodes above their network, on simulated machines: the shells that ship."""
+"""Runs the production shells of a PNode on simulated machines, without libp2p."""
 
 from __future__ import annotations
 
@@ -52,15 +52,15 @@ M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
 MEMORY_BYTES = 1 << 30
-NEAR_BYTES_PER_S = 300_000_000  # between machines in one place
+NEAR_BYTES_PER_S = 300_000_000  # between machines on one local network
 _CALL_TIMEOUT_S = 5.0
 
 
 class Process(Transfers):
-    """One process after another on a machine; implements `hops.peers.Peers` for their shells.
+    """The successive processes of one machine. Implements `hops.peers.Peers` for their shells.
 
     Attributes:
-        errors: that nobody caught, of all of them.
+        errors: the uncaught exceptions of all these processes.
     """
 
     records: Records  # of the DHT
@@ -73,7 +73,7 @@ class Process(Transfers):
         machine.on_boot.append(self.boot)
 
     def boot(self) -> None:
-        """A process begins with what the disk holds."""
+        """Starts a process from the contents of the disk."""
         self.loop = self.server.loop = ProcessLoop(self.machine, self.errors)
         self.loop.enter(self._boot)
 
@@ -81,25 +81,25 @@ class Process(Transfers):
         raise NotImplementedError
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Does something in this process, unless that is over."""
+        """Runs a coroutine in the current process, unless that has ended."""
         if self.loop.alive:
             self.loop.enter(lambda: self.loop.create_task(work))
         else:
             work.close()
 
     def open_log(self, manifest: common_pb2.Signed) -> Log:
-        """The log of a network, as this node reads and writes it."""
+        """Opens a network's log."""
         return open_log(self, network_id_of(manifest), manifest)
 
     def _serve(self, part: Any) -> None:
         for service, methods in part.services().items():
-            self.server.methods |= {f"{service}/{name}": it for name, it in methods.items()}
+            self.server.methods |= {f"{service}/{name}": method for name, method in methods.items()}
 
     # As `Peers`
 
     @property
     def peer_id(self) -> str:
-        """The machine's."""
+        """See `Peers`."""
         return self.machine.peer_id
 
     @property
@@ -116,9 +116,9 @@ class Process(Transfers):
         return None
 
     async def introduce(self, peer_id: str, member_record: common_pb2.Signed) -> None:
-        """See `Peers`: everybody is known already."""
+        """See `Peers`. All peers are known already, so this only validates the record."""
         if open_member_record(member_record).peer_id != peer_id:
-            raise RefusedError("an advert that is somebody else's")
+            raise RefusedError("the member record belongs to another peer")
 
     def members(self) -> Sequence[MemberView]:
         """See `Peers`."""
@@ -165,16 +165,16 @@ class Process(Transfers):
         """See `Peers`."""
 
     def emit(self, event: str, **fields: Any) -> None:
-        """See `Peers`; who wants to know watches the cores."""
+        """Does nothing: observers instrument the cores instead."""
 
 
 def contact_of(peer_id: str) -> PeerContact:
-    """Machines find each other by their ids alone."""
+    """A contact without addresses, since the simulator routes by peer id."""
     return PeerContact(peer_id, (), b"")
 
 
 class KeepingNode(Process):
-    """One that only keeps logs. `learned` is called with each entry of which it learns."""
+    """A node that is only a log replica. `learned` is called with each decided entry."""
 
     def __init__(
         self,
@@ -198,12 +198,12 @@ class KeepingNode(Process):
 
 
 class ShellNode(Process):
-    """All roles that a PNode has.
+    """A PNode with all its roles.
 
     Args:
-        nodes: all of them, by peer id; this one is added.
-        compute: makes what computes, for each process: `Hashing`, or torch's `ComputeThread`.
-        disk: what outlasts a process; by default in memory.
+        nodes: all nodes, by peer id; this one adds itself.
+        compute: creates each process's executor: `HashingCompute`, or a `ComputeThread`.
+        disk: its persistent storage; in memory by default.
     """
 
     def __init__(
@@ -231,13 +231,13 @@ class ShellNode(Process):
         self._gflops = gflops
         self._hosting = hosting
         self._state_url = state_url
-        self._said: tuple[Usage, MemberView] | None = None
+        self._cached_view: tuple[Usage, MemberView] | None = None
         nodes[machine.peer_id] = self
         view.watchers.append(self._member_changed)
         self.boot()
 
     def register(self, dataset: OpenDataset, part: bytes) -> None:
-        """Has peers keep a dataset of one part, as `p2pnet data register` does."""
+        """Registers a dataset with one shard, like `p2pnet data register`."""
         log_replicas = nearest(dataset.dataset_id, self._view.alive())[:COPIES]
 
         async def keep() -> None:
@@ -251,12 +251,12 @@ class ShellNode(Process):
         self.begin(keep())
 
     def leave(self, then: Callable[[], None] | None = None) -> None:
-        """Moves everything away, as `p2pnet drain` does; then the process starts anew."""
+        """Drains the node like `p2pnet drain`, then calls `then`, or else restarts it."""
 
         async def drain() -> None:
-            keeps_for = [history.orchestrator for history in self.log_replica.histories()]
+            orchestrators = [history.orchestrator for history in self.log_replica.histories()]
             await Draining(
-                self, self.host, self.orchestrator, lambda: keeps_for, lambda: None
+                self, self.host, self.orchestrator, lambda: orchestrators, lambda: None
             ).drain()
             self.machine.after(0.0, then or self.machine.restart)
 
@@ -290,21 +290,21 @@ class ShellNode(Process):
             self._serve(part)
         self.server.hop = self.host.hop
         for each in (self.orchestrator, self.datasets):
-            machine.after(0.0, self.loop.enter, each.start)  # when all are there
+            machine.after(0.0, self.loop.enter, each.start)  # once all nodes exist
 
     def _member_changed(self, peer_id: str, alive: bool) -> None:
         self.loop.enter(self.orchestrator.member_changed, peer_id, alive, "has failed")
 
     def members(self) -> Sequence[MemberView]:
-        """See `Peers`: the living, and what they say of themselves is never out of date."""
+        """See `Peers`. Liveness comes from the view; capabilities are always current."""
         return [self._nodes[peer_id].member() for peer_id in self._view.alive()]
 
     def member(self) -> MemberView:
         """This node as others see it."""
         usage = self.host.usage
-        if self._said is None or self._said[0] is not usage:
-            self._said = usage, self._member(usage)
-        return self._said[1]
+        if self._cached_view is None or self._cached_view[0] is not usage:
+            self._cached_view = usage, self._member(usage)
+        return self._cached_view[1]
 
     def _member(self, usage: Usage) -> MemberView:
         return MemberView(
@@ -322,24 +322,24 @@ class ShellNode(Process):
         )
 
 
-# What only scenarios ask for
+# Introspection for scenarios
 
 
 class _Host(Host):
     def hosted(self) -> list[pnode_pb2.HostedVNode]:
-        """The VNodes that run here."""
+        """The primary replicas on this host."""
         return [row for row in self._hosted.rows("") if not row.standby]
 
 
 class _Orchestrator(Orchestrator):
     def conducted(self, network_id: str) -> ControllerState | None:
-        """What it knows of a network that it orchestrates."""
+        """The controller's state for a network, or None if it does not orchestrate it."""
         network = self._networks.get(network_id)
         return None if network is None else network.state
 
 
 class Hashing(ComputeThread):
-    """Computes hashes in the place of tensors, each in a fixed time."""
+    """An executor that computes hashes instead of tensors, each in a fixed time."""
 
     make_runner = HashingRunner
 
@@ -362,7 +362,7 @@ class Hashing(ComputeThread):
 
 
 class Disk:
-    """What a node keeps, in memory: `files` outlasts its processes."""
+    """A node's persistent storage, in memory. `files` survives restarts."""
 
     guards: Path | None = None
     hosts: Path | None = None
@@ -372,27 +372,27 @@ class Disk:
         self._files = files
 
     def blobs(self) -> BlobStore:
-        """Its states."""
+        """Opens the blob store."""
         return _Blobs(self._files.setdefault("blobs", {}))
 
     @property
     def hosting(self) -> TenancyFiles | Path:
-        """What it knows of networks that it hosts."""
+        """The storage for hosted networks' metadata."""
         return _Tenancy(self._files.setdefault("hosting", {}))
 
     def log_replica(
         self, key: KeyPair, emit: Callable[..., None] | None = None
     ) -> LogReplicaService:
-        """Its part of networks' logs."""
+        """Opens the log replica."""
         return _LogReplica(key, self._files.setdefault("logs", {}), emit)
 
     def datasets(self, swarm: Peers, blobs: BlobService) -> DatasetService:
-        """The datasets that it keeps."""
+        """Opens the dataset store."""
         return _Datasets(swarm, blobs, self._files.setdefault("datasets", {}))
 
 
 class Folder(Disk):
-    """The same in a directory, as a real node does."""
+    """Persistent storage in a real directory."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,7 +1,7 @@
-"""What shells stand on in a simulated world: gRPC between its machines, and their clocks.
+"""Simulated gRPC and clocks, on which the production shells run.
 
-Messages cross as bytes. Lost ones come after TCP's time-outs; streams are ordered and complete, or
-over. A hop is a call of its own, though it shares a stream in reality.
+Messages are serialized. Lost ones are retransmitted after TCP's timeouts, and streams are either
+reliable and ordered, or broken. Each hop is a separate call, although real hops share a stream.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from p2pnet.v1 import vnode_pb2
 M = TypeVar("M", bound=Message)
 
 PROTOCOL = "calls"
-CALL = 40  # in the trace
+CALL = 40  # the event code in the trace
 HOP = "VNode/Hop"
 _OPEN_TIMEOUT_S = 5.0
-_ALMOST_S = 0.001
+_EPSILON_S = 0.001
 
-# (method, request, reply): what was answered
+# Called with (method, request, reply) for each answered call.
 Witness = Callable[[str, bytes, bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A hop's message, or its answer, with the bytes that it carries."""
+    """A serialized hop request or reply, with its tensor payload."""
 
     kind: type[Message]
     message: bytes
@@ -52,32 +52,32 @@ class Packet:
 
     @classmethod
     def of(cls, message: Message, payload: Buffer | None = None) -> Packet:
-        """What crosses of a message."""
+        """Serializes a message and copies its payload."""
         data = None if payload is None else bytes(payload)
         return cls(type(message), message.SerializeToString(deterministic=True), data)
 
     @property
     def data(self) -> memoryview | None:
-        """What it carries."""
+        """A view of the payload."""
         return None if self.payload is None else memoryview(self.payload)
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """What gRPC makes of a handler's error."""
+    """A handler's error, as gRPC would report it."""
 
     why: str
 
 
 class Server(Program):
-    """What one machine answers.
+    """The gRPC server of one machine.
 
     Attributes:
-        methods: by "Service/Method"; `hop` answers hops.
-        loop: of the process that answers.
-        witness: is told of each answer.
-        caller: makes a `Caller` of a peer id and a time limit.
-        replays: the share of requests that are replayed once more, up to `replay_s` later.
+        methods: handlers by "Service/Method"; `hop` handles hops.
+        loop: the event loop of the serving process.
+        witness: called for each reply.
+        caller: creates a `Caller` from a peer id and a timeout.
+        replays: the fraction of requests that are delivered again, up to `replay_s` later.
     """
 
     protocol = PROTOCOL
@@ -107,13 +107,14 @@ class Server(Program):
         """See `Program`."""
         return len(_bytes(payload[1] if isinstance(payload, tuple) else payload))
 
-    # Answering
+    # Request handling
 
     def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Later:
         machine, later = self.machine, Later()
         machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode() + _bytes(request))
         if isinstance(request, End):
-            # Else the request came twice, or after its caller gave up: nothing would end its task.
+            # Skip duplicates and streams that the caller has abandoned: nothing would end their
+            # task.
             if request.heard is None and request.open:
                 self.loop.enter(self._stream, peer_id, method, request)
             later.answer(b"")
@@ -143,10 +144,10 @@ class Server(Program):
             later.answer(answer)
 
     def _stream(self, peer_id: str, method: str, end: End) -> None:
-        came: asyncio.Queue[bytes | None] = asyncio.Queue()
+        received: asyncio.Queue[bytes | None] = asyncio.Queue()
 
         async def requests() -> AsyncIterator[bytes]:
-            while (raw := await came.get()) is not None:
+            while (raw := await received.get()) is not None:
                 yield raw
 
         async def write(reply: bytes) -> None:
@@ -165,7 +166,7 @@ class Server(Program):
 
         loop = self.loop
         task = loop.create_task(run())
-        end.heard = lambda raw: loop.enter(came.put_nowait, raw)
+        end.heard = lambda raw: loop.enter(received.put_nowait, raw)
         end.ended = lambda why: loop.enter(task.cancel)
 
     def _method(self, name: str) -> Method:
@@ -209,13 +210,13 @@ def _bytes(message: Any) -> bytes:
 
 
 class Dialer:
-    """Calls from a machine, by whichever task; `net.dialer.Dialer` and `hops_shell.Hops` in one.
+    """Makes a machine's outgoing calls, replacing both the real `Dialer` and `Hops`.
 
-    `where`: the addresses at which the machine knows a peer.
+    `where` returns the addresses that the machine knows for a peer.
     """
 
     def __init__(self, machine: Machine) -> None:
-        self.where: Callable[[str], Sequence[str]] = self._anywhere
+        self.where: Callable[[str], Sequence[str]] = self._true_addrs
         self._machine = machine
         machine.world.wire.repeated[PROTOCOL] = None
 
@@ -228,7 +229,7 @@ class Dialer:
         *,
         timeout_s: float,
     ) -> M:
-        """See `net.dialer.Dialer`."""
+        """See `net.rpc.dialer.Dialer`."""
         raw = request.SerializeToString(deterministic=True)
         return reply_type.FromString(await self._ask(contact.peer_id, method, raw, timeout_s))
 
@@ -243,7 +244,7 @@ class Dialer:
     async def stream(
         self, contact: PeerContact, method: str, reply_type: type[M], *, timeout_s: float
     ) -> AsyncIterator[MessageStream[M]]:
-        """See `net.dialer.Dialer`."""
+        """See `net.rpc.dialer.Dialer`."""
         machine, peer_id = self._machine, contact.peer_id
         if (other := machine.world.by_id.get(peer_id)) is None:
             raise UnreachableError(f"peer {short(peer_id)} is unknown")
@@ -260,10 +261,10 @@ class Dialer:
                 mine.close()
 
     async def forget(self, peer_id: str) -> None:
-        """See `net.dialer.Dialer`; connections are the machine's."""
+        """Does nothing: the machine owns the connections."""
 
     async def close(self) -> None:
-        """See `net.dialer.Dialer`."""
+        """Does nothing."""
 
     async def _ask(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Any:
         loop, machine = running(), self._machine
@@ -275,10 +276,10 @@ class Dialer:
                 loop.enter(answer.set_result, reply)
 
         if not (loop.alive and machine.alive):
-            pass  # it has died within the call that it is in
+            pass  # the process died during the current callback
         elif peer_id == machine.peer_id:
-            # A node calls itself without a socket, but not within its own call either.
-            machine.after(0.0, self._ask_here, (method, request, timeout_s), done)
+            # A node calls itself without a socket, but still asynchronously.
+            machine.after(0.0, self._ask_self, (method, request, timeout_s), done)
         else:
             machine.world.wire.request(
                 machine,
@@ -291,7 +292,7 @@ class Dialer:
             )
         reply = await answer
         if reply is None:
-            late = loop.time() >= until - _ALMOST_S
+            late = loop.time() >= until - _EPSILON_S
             who = f"peer {short(peer_id)}"
             raise UnreachableError(
                 f"{who} did not answer in time" if late else f"cannot reach {who}"
@@ -300,28 +301,28 @@ class Dialer:
             raise RefusedError(f"the peer refused: {reply.why}")
         return reply
 
-    def _ask_here(self, payload: Any, done: Callable[[Any], None]) -> None:
+    def _ask_self(self, payload: Any, done: Callable[[Any], None]) -> None:
         machine = self._machine
         boots, later = machine.boots, machine.programs[PROTOCOL].serve(machine.peer_id, payload)
         later.then(lambda what, good: machine.does(boots, done, what if good else None))
 
-    def _anywhere(self, peer_id: str) -> Sequence[str]:
+    def _true_addrs(self, peer_id: str) -> Sequence[str]:
         other = self._machine.world.by_id.get(peer_id)
         return () if other is None else other.addrs
 
 
 class MessageStream(Generic[M]):
-    """What `Dialer.stream` opens: as much of `net.channel.Stream` as its callers need."""
+    """The subset of a gRPC stream that callers of `Dialer.stream` use."""
 
     def __init__(self, loop: ProcessLoop, end: End, reply_type: type[M]) -> None:
         self._end = end
         self._reply_type = reply_type
-        self._came: asyncio.Queue[bytes | P2PNetError | None] = asyncio.Queue()
-        end.heard = lambda raw: loop.enter(self._came.put_nowait, raw)
-        end.ended = lambda why: loop.enter(self._came.put_nowait, _error_of(why))
+        self._received: asyncio.Queue[bytes | P2PNetError | None] = asyncio.Queue()
+        end.heard = lambda raw: loop.enter(self._received.put_nowait, raw)
+        end.ended = lambda why: loop.enter(self._received.put_nowait, _error_of(why))
 
     def reset(self) -> None:
-        """The connection breaks."""
+        """Simulates a lost connection."""
         self._end.reset("the connection was lost")
 
     async def write(self, message: Message) -> None:
@@ -329,19 +330,19 @@ class MessageStream(Generic[M]):
         self._end.send(message.SerializeToString(deterministic=True))
 
     async def done_writing(self) -> None:
-        """Says that it was the last one."""
+        """Half-closes the stream."""
         self._end.send(None)
 
     async def read(self, *, timeout_s: float | None = None) -> M | None:
-        """The next one, or None after the last; raises why the stream is over."""
+        """Returns the next message, or None after the last. Raises the stream's error, if any."""
         try:
             async with asyncio.timeout(timeout_s):
-                raw = await self._came.get()
+                raw = await self._received.get()
         except TimeoutError:
             raise UnreachableError("the peer sent nothing in time") from None
         if isinstance(raw, bytes):
             return self._reply_type.FromString(raw)
-        self._came.put_nowait(raw)  # it stays over
+        self._received.put_nowait(raw)  # later reads end in the same way
         if raw is not None:
             raise raw
         return None
@@ -354,7 +355,7 @@ def _error_of(why: object) -> P2PNetError | None:
 
 
 class Clocks(clock.Clocks):
-    """Those of the machine whose process runs."""
+    """The clocks of the machine whose process is running."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -372,7 +373,7 @@ class Clocks(clock.Clocks):
 
 @contextmanager
 def clocks_of(world: World) -> Iterator[None]:
-    """As long as this lasts, the shells' clocks are the machines'."""
+    """Makes the shells read the simulated machines' clocks within the `with` block."""
     usual, clock.clocks = clock.clocks, Clocks(world)
     try:
         yield

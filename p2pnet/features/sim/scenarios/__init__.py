@@ -1,4 +1,4 @@
-"""The scenarios of `p2pnet sim --scenario`: one module each, with a `SCENARIO`. Pure."""
+"""The scenarios of `p2pnet sim --scenario`. Each module defines one `SCENARIO`."""
 
 from __future__ import annotations
 
@@ -9,5 +9,7 @@ from p2pnet.features.sim.scenario import Scenario
 
 SCENARIOS: dict[str, Scenario] = {
     module.SCENARIO.name: module.SCENARIO
-    for module in (import_module(f"{__name__}.{it.name}") for it in pkgutil.iter_modules(__path__))
+    for module in (
+        import_module(f"{__name__}.{info.name}") for info in pkgutil.iter_modules(__path__)
+    )
 }

@@ -1,8 +1,8 @@
-"""Accusers: colluders accuse, resurrect and impersonate, but must evict nobody (R20). Pure.
+"""Colluding members accuse, resurrect and impersonate others, but must evict nobody.
 
-The colluders know everything at once: they see a victim's new incarnation as soon as it exists, and
-accuse it. They have generated identities right behind their victims on the ring, in several IP
-groups. They also spread old adverts of dead members, and adverts that they signed in others' names.
+The colluders are omniscient: they accuse each new incarnation of a victim as soon as it exists.
+Their identities directly follow their victims on the ring, and come from several IP groups. They
+also replay old member records of dead members, and forge records in others' names.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from p2pnet.v1 import common_pb2, gossip_pb2
 
 _SETTLE_S = 1.0
 _DEAD = 2
-_TOLD = 8  # how many honest members a colluder tells each time
-_AHEAD = 1000  # incarnations in forged adverts are so far ahead
+_TARGETS = 8  # honest members that a colluder contacts in each round
+_AHEAD = 1000  # added to the incarnation in forged member records
 _GRIND_MAX = 1_000_000
 
 
-class _Plot:
+class _Collusion:
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]))
@@ -43,11 +43,11 @@ class _Plot:
         others = [peer for peer in self.honest if peer not in self.victims]
         self.dead = self.rng.sample(others, _DEAD)
         self.old_member_records = [_member_record(peer) for peer in self.dead]
-        self.evicted: dict[tuple[str, str], None] = {}  # (subject, by whom)
+        self.evicted: dict[tuple[str, str], None] = {}  # (subject, observer)
         self.ended: dict[str, float] = {}
         self.accusations = self.refused = 0
         self.colluders = [self._colluder(number) for number in range(int(options["colluders"]))]
-        self._acquaint()
+        self._share_roster()
         for peer in self.honest:
             peer.gossip.watchers.append(self._changed)
 
@@ -56,14 +56,14 @@ class _Plot:
         group = number // len(self.victims) % int(self.options["groups"])
         addr = f"/ip4/9.9.{group}.{1 + number}/tcp/4001"
         machine = self.world.machine(addr=addr)
-        _rename(self.world, machine, self._ground(victim))
+        _rename(self.world, machine, self._grind_key(victim))
         member_record = build_member_record(
             machine.key, incarnation=machine.wall_ms, sequence=0, addrs=(machine.addr,)
         )
         return FalseAccuser(machine, member_record)
 
-    def _ground(self, victim: Peer) -> KeyPair:
-        """A key whose position on the ring is between the victim and the next honest member."""
+    def _grind_key(self, victim: Peer) -> KeyPair:
+        """Grinds a key that lies on the ring between the victim and the next honest member."""
         here = position(victim.peer_id)
         places = sorted(position(peer.peer_id) for peer in self.honest)
         behind = places[(places.index(here) + 1) % len(places)]
@@ -74,9 +74,9 @@ class _Plot:
                 return key
         raise AssertionError("no such key: the ring is too full")
 
-    def _acquaint(self) -> None:
+    def _share_roster(self) -> None:
         member_records = [_member_record(peer) for peer in self.honest]
-        member_records += [liar.member_record for liar in self.colluders]
+        member_records += [colluder.member_record for colluder in self.colluders]
         roster = Roster.shared(member_records, 0.0)
         for peer in self.honest:
             peer.gossip.core = fresh_membership(peer.gossip, roster)
@@ -90,45 +90,47 @@ class _Plot:
     # The attack
 
     def begin(self) -> None:
-        """Two honest members die, and the colluders begin."""
+        """Kills two honest members and starts the attack."""
         for peer in self.dead:
             peer.machine.kill()
             self.ended[peer.peer_id] = _member_record(peer).incarnation
-        for liar in self.colluders:
-            self.world.after(self.rng.uniform(0.0, 0.5), self._lie, liar, 0)
+        for colluder in self.colluders:
+            self.world.after(self.rng.uniform(0.0, 0.5), self._attack, colluder, 0)
 
-    def _lie(self, liar: FalseAccuser, turn: int) -> None:
-        told = [peer.machine for peer in self.rng.sample(self.honest, _TOLD)]
+    def _attack(self, colluder: FalseAccuser, turn: int) -> None:
+        targets = [peer.machine for peer in self.rng.sample(self.honest, _TARGETS)]
         for victim in self.victims:
             self.accusations += 1
-            liar.accuse(victim.peer_id, _member_record(victim).incarnation, told)
-        lies = (self._resurrect, self._impersonate)
-        lies[turn % len(lies)](liar, told)
-        self.world.after(self.options["every_s"], self._lie, liar, turn + 1)
+            colluder.accuse(victim.peer_id, _member_record(victim).incarnation, targets)
+        attacks = (self._resurrect, self._impersonate)
+        attacks[turn % len(attacks)](colluder, targets)
+        self.world.after(self.options["every_s"], self._attack, colluder, turn + 1)
 
-    def _resurrect(self, liar: FalseAccuser, told: list[Machine]) -> None:
+    def _resurrect(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
         member_records = [member_record.raw for member_record in self.old_member_records]
-        liar.tell(told, write_message(Kinds.KIND_NEWS, Versions(), member_records=member_records))
+        colluder.tell(
+            targets, write_message(Kinds.KIND_NEWS, Versions(), member_records=member_records)
+        )
 
-    def _impersonate(self, liar: FalseAccuser, told: list[Machine]) -> None:
+    def _impersonate(self, colluder: FalseAccuser, targets: list[Machine]) -> None:
         victim = _member_record(self.rng.choice(self.victims))
         payload = gossip_pb2.Advert.FromString(victim.signed.payload)
         payload.incarnation += _AHEAD
-        ours = liar.machine.key.sign(
+        ours = colluder.machine.key.sign(
             keys.MEMBER_RECORD, payload.SerializeToString(deterministic=True)
         )
         theirs = common_pb2.Signed(
             payload=ours.payload, public_key=victim.signed.public_key, signature=ours.signature
         )
-        for signed in (ours, theirs):  # its own signature, and one that does not hold
-            liar.tell(
-                told, write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(signed)])
+        for signed in (ours, theirs):  # signed with the wrong key, and with an invalid signature
+            colluder.tell(
+                targets, write_message(Kinds.KIND_NEWS, Versions(), member_records=[raw_of(signed)])
             )
 
     # Results
 
     def unsigned(self) -> int:
-        """How many members are known with an incarnation that they never had."""
+        """Counts the member records held with an incarnation that their subject never had."""
         own = {peer.peer_id: _member_record(peer).incarnation for peer in self.honest}
         return sum(
             member.member_record.incarnation > own[member.peer_id]
@@ -139,7 +141,7 @@ class _Plot:
         )
 
     def resurrected(self) -> int:
-        """How many (member, dead member) pairs there are in which the dead counts as alive."""
+        """Counts the (observer, dead member) pairs in which the dead member appears alive."""
         return sum(
             member.state is State.ALIVE
             for peer in self.honest
@@ -150,31 +152,31 @@ class _Plot:
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """See the module."""
-    plot = _Plot(report.nodes, report.seed, options)
-    world = plot.world
+    """Runs the scenario."""
+    collusion = _Collusion(report.nodes, report.seed, options)
+    world = collusion.world
     world.run_for(_SETTLE_S)
-    before = sum(peer.machine.sent_bytes for peer in plot.honest)
-    plot.begin()
+    before = sum(peer.machine.sent_bytes for peer in collusion.honest)
+    collusion.begin()
     world.run_for(options["lasts_s"])
-    spent = sum(peer.machine.sent_bytes for peer in plot.honest) - before
-    subjects = {subject: None for subject, _ in plot.evicted}
+    spent = sum(peer.machine.sent_bytes for peer in collusion.honest) - before
+    subjects = {subject: None for subject, _ in collusion.evicted}
     report.trace = world.trace
     report.figures = {
-        "colluders": len(plot.colluders),
+        "colluders": len(collusion.colluders),
         "groups": int(options["groups"]),
-        "accusations made": plot.accusations,
+        "accusations made": collusion.accusations,
         "live members evicted": len(subjects),
-        "by how many": len(plot.evicted),
-        "unsigned incarnations held": plot.unsigned(),
-        "dead held alive": plot.resurrected(),
-        "refutations": sum(_refuted(peer) for peer in plot.victims),
+        "by how many": len(collusion.evicted),
+        "unsigned incarnations held": collusion.unsigned(),
+        "dead held alive": collusion.resurrected(),
+        "refutations": sum(_refuted(peer) for peer in collusion.victims),
         "bytes/s a node": spent / options["lasts_s"] / report.nodes,
         "events": world.events,
     }
     report.expect(not subjects, f"{len(subjects)} live members were evicted")
-    report.expect(plot.unsigned() == 0, "an incarnation is held that nobody signed")
-    report.expect(plot.resurrected() == 0, "one of the dead is held to be alive")
+    report.expect(collusion.unsigned() == 0, "a member accepted an incarnation that nobody signed")
+    report.expect(collusion.resurrected() == 0, "a dead member is considered alive")
 
 
 def _refuted(peer: Peer) -> int:
@@ -196,7 +198,7 @@ def _rename(world: World, machine: Machine, key: KeyPair) -> None:
 
 SCENARIO = Scenario(
     name="accusers",
-    summary="colluders accuse, resurrect and impersonate: nobody live is evicted (membership)",
+    summary="membership: false accusations and forged records must not evict live members",
     run=run,
     nodes=100,
     nodes_min=20,

@@ -1,11 +1,11 @@
-"""Homes train a network apart, in rounds, while they come and go: how much of it counts? Pure.
+"""DiLoCo rounds under churn: measures how much of the computed work is committed. Sans-I/O.
 
-Each home has a speed of its own, now and then its owner needs the machine, and it leaves without a
-word. The shipped `Round` and `divided` decide who computes how much, and what counts.
+Each worker has its own speed, is sometimes slowed down by its owner, and leaves without notice. The
+production `Round` and `divided` assign the work and decide which updates count.
 
-Some may lie: they train what they should until others have found them honest, and then send
-something else. The shipped `RoundVerification` has others repeat it, and one home, the
-orchestrator, stays and finds out who of two is right.
+Faulty workers behave correctly until they have been verified, and then send wrong updates. The
+production `RoundVerification` has other workers recompute updates. One worker, the orchestrator,
+never leaves and resolves disputes.
 """
 
 from __future__ import annotations
@@ -34,53 +34,53 @@ from p2pnet.features.verification.reputation import Arbiter, Reputation
 from p2pnet.graph.draft import SOME
 from p2pnet.v1 import common_pb2
 
-_NOTICED_S = 12.0  # until the membership knows that a machine has failed
-_TOLD_S = 60.0  # between two answers of a home that trains
+_DETECTION_S = 12.0  # failure detection time
+_PROGRESS_S = 60.0  # interval between a worker's progress reports
 _RETRY_S = 5.0
-_LEAST = 0.9  # of what is computed, that has to count
-_HONEST_UNITS = 3  # of a home that lies
-_FALSE_MAX, _REPEATED_MAX = 0.03, 0.17  # while nobody knows anybody
-_LONGEST = 3.0  # a round, in the time that it would take if all homes were alike and stayed
+_LEAST = 0.9  # minimum fraction of the computed samples that must count
+_HONEST_UNITS = 3  # correct updates before a faulty worker turns
+_FALSE_MAX, _REPEATED_MAX = 0.03, 0.17  # upper bounds while no worker has a reputation
+_LONGEST = 3.0  # maximum round time, relative to identical workers without churn
 
 
 @dataclass(slots=True)
-class _Home:
-    """A machine of a volunteer. `life`: how often it has left; what was begun before is lost."""
+class _Worker:
+    """A volunteer's machine. `life` counts its departures; each one discards unfinished work."""
 
     name: str
-    speed: float  # samples a second
+    speed: float  # samples per second
     life: int = 0
     here: bool = True
-    known: float = 0.0  # its speed, as its last unit showed it
-    sent: int = 0  # the last round whose update others have
+    known: float = 0.0  # its speed as measured in its last inner loop
+    sent: int = 0  # the last round whose update others have fetched
     lies: bool = False
     units: int = 0
-    repeats: Case | None = None  # what another has trained
+    repeats: Case | None = None  # the update that it is recomputing
 
 
 class _Swarm:
-    """Homes, and the rounds that they train."""
+    """The workers and their current round."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.world = World(seed)
         self.options = options
-        self.homes: dict[str, _Home] = {}
+        self.workers: dict[str, _Worker] = {}
         self.round: Round | None = None
         self.number = 0  # of the round
         self.computed = self.counted = 0.0  # samples
-        self.under_way: dict[str, tuple[float, float]] = {}  # since when, and samples a second
+        self.running: dict[str, tuple[float, float]] = {}  # (start time, samples per second)
         self.lasted_s: list[float] = []
         self.began = 0.0
         self.made: dict[str, float] = {}
-        self.repeated = self.updates = 0.0  # samples, and updates that counted
-        self.false: dict[tuple[int, str], bool] = {}  # by round and home: whether that counted
-        self.condemned: dict[str, None] = {}
+        self.repeated = self.updates = 0.0  # recomputed samples; committed updates
+        self.false: dict[tuple[int, str], bool] = {}  # by (round, worker): whether it was committed
+        self.quarantined: dict[str, None] = {}
         self.checks: RoundVerification | None = None
         rng = self.world.rng_of("homes")
         for number in range(nodes):
             name = self.world.machine().peer_id
-            home = self.homes[name] = _Home(name, rng.lognormvariate(0.0, 0.5))
-            home.lies = 0 < number <= nodes * options["liars"]
+            worker = self.workers[name] = _Worker(name, rng.lognormvariate(0.0, 0.5))
+            worker.lies = 0 < number <= nodes * options["liars"]
             if options["liars"] and not number:
                 judge = Arbiter(Reputation(), me=name)
                 self.checks = RoundVerification(SOME, judge, self.world.rng_of("checks").random)
@@ -90,28 +90,30 @@ class _Swarm:
         self._begin()
 
     def _leave(self, name: str) -> None:
-        home, rng = self.homes[name], self.world.rng
-        home.here, home.life = False, home.life + 1
+        worker, rng = self.workers[name], self.world.rng
+        worker.here, worker.life = False, worker.life + 1
         self._stop(name)
-        self.world.after(_NOTICED_S, self._tell, self.number, Failed(name, "has failed"))
+        self.world.after(_DETECTION_S, self._handle, self.number, Failed(name, "has failed"))
         self.world.after(rng.expovariate(1 / self.options["away_s"]), self._return, name)
 
     def _return(self, name: str) -> None:
-        self.homes[name].here = True
+        self.workers[name].here = True
         rate = 1 / self.options["session_s"]
         self.world.after(self.world.rng.expovariate(rate), self._leave, name)
 
     def _stop(self, name: str) -> None:
-        """A home trains no more; what it has done so far may have been in vain."""
-        if name in self.under_way:
-            since, speed = self.under_way.pop(name)
+        """Stops a worker's training, and accounts for the samples computed so far."""
+        if name in self.running:
+            since, speed = self.running.pop(name)
             self.computed += (self.world.now - since) * speed
 
     def _begin(self) -> None:
-        for name in list(self.under_way):  # they are late
+        for name in list(self.running):  # stragglers
             self._stop(name)
         here = self._here()
-        speeds = {it: self.homes[it].known for it in here if self.homes[it].repeats is None}
+        speeds = {
+            name: self.workers[name].known for name in here if self.workers[name].repeats is None
+        }
         if not speeds:
             self.world.after(_RETRY_S, self._begin)
             return
@@ -121,91 +123,98 @@ class _Swarm:
         self.made = {}
         self.round = Round(shares, self.world.now)
         for name, samples in shares.items():
-            self._train(self.homes[name], samples)
+            self._train(self.workers[name], samples)
         self._wake()
 
-    def _train(self, home: _Home, samples: int) -> None:
+    def _train(self, worker: _Worker, samples: int) -> None:
         steps, rng = int(self.options["steps"]), self.world.rng
-        speed = home.speed * rng.uniform(0.8, 1.0)
+        speed = worker.speed * rng.uniform(0.8, 1.0)
         if rng.random() < self.options["busy"]:  # its owner needs the machine
             speed /= 4
         takes_s = steps * samples / speed
-        self.under_way[home.name] = self.world.now, speed
-        point = home.life, self.number
-        for at in range(1, int(takes_s / _TOLD_S) + 1):
-            done = Working(home.name, int(steps * at * _TOLD_S / takes_s))
-            self.world.after(at * _TOLD_S, self._say, home, point, done)
-        self.world.after(takes_s, self._finish, home, point, steps * samples, speed)
+        self.running[worker.name] = self.world.now, speed
+        point = worker.life, self.number
+        for at in range(1, int(takes_s / _PROGRESS_S) + 1):
+            done = Working(worker.name, int(steps * at * _PROGRESS_S / takes_s))
+            self.world.after(at * _PROGRESS_S, self._handle_from, worker, point, done)
+        self.world.after(takes_s, self._finish, worker, point, steps * samples, speed)
 
-    def _finish(self, home: _Home, point: tuple[int, int], samples: int, speed: float) -> None:
-        if (home.life, self.number) == point:  # else it has left, or is told of the next round
-            self._stop(home.name)
-            home.known = speed
-            self.made[home.name] = samples
-            self.world.after(self.options["send_s"], self._send, home, point)
-            unsure = self.checks is not None and self._must_wait(home, samples / speed)
-            self._say(home, point, Finished(home.name, samples, unsure))
+    def _finish(self, worker: _Worker, point: tuple[int, int], samples: int, speed: float) -> None:
+        # otherwise it has left, or the next round has begun
+        if (worker.life, self.number) == point:
+            self._stop(worker.name)
+            worker.known = speed
+            self.made[worker.name] = samples
+            self.world.after(self.options["send_s"], self._send, worker, point)
+            unsure = self.checks is not None and self._must_wait(worker, samples / speed)
+            self._handle_from(worker, point, Finished(worker.name, samples, unsure))
             self._repeat()
 
-    # Checks
+    # Verification
 
     def _here(self) -> dict[str, str]:
-        """The homes that take part, and how they round."""
+        """The participating workers, each with its (empty) numerics fingerprint."""
         return {
-            it.name: "" for it in self.homes.values() if it.here and it.name not in self.condemned
+            worker.name: ""
+            for worker in self.workers.values()
+            if worker.here and worker.name not in self.quarantined
         }
 
-    def _must_wait(self, home: _Home, took_s: float) -> bool:
+    def _must_wait(self, worker: _Worker, took_s: float) -> bool:
         assert self.checks is not None
-        home.units += 1
-        is_false = home.lies and home.units > _HONEST_UNITS
+        worker.units += 1
+        is_false = worker.lies and worker.units > _HONEST_UNITS
         if is_false:
-            self.false[self.number, home.name] = False
-        made = SignedUpdate(home.name, b"false" if is_false else b"right", "", common_pb2.Signed())
+            self.false[self.number, worker.name] = False
+        made = SignedUpdate(
+            worker.name, b"false" if is_false else b"right", "", common_pb2.Signed()
+        )
         return self.checks.made(made, self.number, took_s, self._here())
 
     def _repeat(self) -> None:
-        """Whoever is done repeats what it is asked to."""
+        """Assigns pending recomputations to idle workers."""
         if self.checks is None:
             return
         now = self.world.now
         for found in self.checks.without(self._here(), now):
             self._found(found)
         for name in self._here():
-            home = self.homes[name]
-            if name in self.under_way or home.repeats in self.checks.cases:
+            worker = self.workers[name]
+            if name in self.running or worker.repeats in self.checks.cases:
                 continue
-            home.repeats = self.checks.asked(name, now)
-            if home.repeats is not None:
+            worker.repeats = self.checks.asked(name, now)
+            if worker.repeats is not None:
                 takes_s = (
-                    home.repeats.takes_s * self.homes[home.repeats.made.peer].speed / home.speed
+                    worker.repeats.takes_s
+                    * self.workers[worker.repeats.made.peer].speed
+                    / worker.speed
                 )
-                self.repeated += takes_s * home.speed
-                self.world.after(takes_s, self._has_repeated, home, home.life, home.repeats)
+                self.repeated += takes_s * worker.speed
+                self.world.after(takes_s, self._has_repeated, worker, worker.life, worker.repeats)
 
-    def _has_repeated(self, home: _Home, life: int, case: Case) -> None:
+    def _has_repeated(self, worker: _Worker, life: int, case: Case) -> None:
         assert self.checks is not None
-        if home.life == life and case.by == home.name and case in self.checks.cases:
-            home.repeats = None
-            made = SignedUpdate(home.name, b"right", "", common_pb2.Signed())
+        if worker.life == life and case.by == worker.name and case in self.checks.cases:
+            worker.repeats = None
+            made = SignedUpdate(worker.name, b"right", "", common_pb2.Signed())
             self._found(self.checks.repeated(case, made, self._here()))
         self._repeat()
 
     def _found(self, found: Finding) -> None:
-        self.condemned |= dict.fromkeys(found.liars)
+        self.quarantined |= dict.fromkeys(found.liars)
         if found.after == self.number:
-            self._tell(self.number, Checked(found.peer, found.why))
+            self._handle(self.number, Checked(found.peer, found.why))
 
-    def _send(self, home: _Home, point: tuple[int, int]) -> None:
-        """Others have fetched its update, while they waited for the rest."""
-        if home.life == point[0]:
-            home.sent = point[1]
+    def _send(self, worker: _Worker, point: tuple[int, int]) -> None:
+        """Marks a worker's update as fetched by the peers that were waiting for the others."""
+        if worker.life == point[0]:
+            worker.sent = point[1]
 
-    def _say(self, home: _Home, point: tuple[int, int], event: rounds.Event) -> None:
-        if home.life == point[0]:
-            self._tell(point[1], event)
+    def _handle_from(self, worker: _Worker, point: tuple[int, int], event: rounds.Event) -> None:
+        if worker.life == point[0]:
+            self._handle(point[1], event)
 
-    def _tell(self, number: int, event: rounds.Event) -> None:
+    def _handle(self, number: int, event: rounds.Event) -> None:
         core, now = self.round, self.world.now
         peer = getattr(event, "peer", None)
         if core is None or number != self.number or (peer and peer not in core.parts):
@@ -215,7 +224,7 @@ class _Swarm:
         for effect in core.handle(event, now):
             match effect:
                 case Fold(peers):
-                    self._fold(peers)
+                    self._outer_step(peers)
                 case Commit():
                     self._commit(core)
                 case GiveUp():
@@ -224,17 +233,21 @@ class _Swarm:
         if not isinstance(event, Tick):
             self._wake()
 
-    def _fold(self, peers: tuple[str, ...]) -> None:
-        """Each fetches what it lacks, and can't get that of who has gone."""
-        homes = [self.homes[peer] for peer in peers]
-        gone = tuple(it.name for it in homes if not it.here and it.sent < self.number)
+    def _outer_step(self, peers: tuple[str, ...]) -> None:
+        """Runs the outer step, which fails if a worker left before its update was fetched."""
+        workers = [self.workers[peer] for peer in peers]
+        gone = tuple(
+            worker.name for worker in workers if not worker.here and worker.sent < self.number
+        )
         assert self.round is not None
         for name in self.round.peers:
-            home = self.homes[name]
-            if home.here:
+            worker = self.workers[name]
+            if worker.here:
                 folded = Folded(name, b"" if gone else b"all", gone)
                 takes_s = self.options["send_s"] * self.world.rng.uniform(0.5, 1.5)
-                self.world.after(takes_s, self._say, home, (home.life, self.number), folded)
+                self.world.after(
+                    takes_s, self._handle_from, worker, (worker.life, self.number), folded
+                )
 
     def _commit(self, core: Round) -> None:
         for peer in core.counted:
@@ -252,7 +265,7 @@ class _Swarm:
 
     def _tick(self, number: int, due: float) -> None:
         if self.round is not None and number == self.number and self.round.deadline() == due:
-            self._tell(number, Tick())
+            self._handle(number, Tick())
             self._wake()
 
 
@@ -269,15 +282,15 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         "of equal homes s": swarm.usual_s,
     }
     least = _LEAST * (1 - options["liars"])
-    report.expect(counted >= least, f"only {counted:.0%} of what was computed counts")
+    report.expect(counted >= least, f"only {counted:.0%} of the computed samples count")
     longest_s = _LONGEST * swarm.usual_s
     if swarm.checks is not None:
         false = share(sum(swarm.false.values()), int(swarm.updates))
         again = share(int(swarm.repeated), int(swarm.computed))
         report.figures |= {"false updates that count": false, "repeated": again}
-        honest = [it for it in swarm.condemned if not swarm.homes[it].lies]
-        report.expect(not honest, f"{len(honest)} honest homes are condemned")
-        report.expect(false <= _FALSE_MAX, f"{false:.1%} of the updates that count are false")
+        honest = [name for name in swarm.quarantined if not swarm.workers[name].lies]
+        report.expect(not honest, f"{len(honest)} honest workers are quarantined")
+        report.expect(false <= _FALSE_MAX, f"{false:.1%} of the committed updates are wrong")
         report.expect(again <= _REPEATED_MAX, f"{again:.0%} of the work is repeated")
     is_short = not math.isnan(median_s) and median_s <= longest_s
     report.expect(is_short, f"a round takes {median_s:.0f} s, over {longest_s:.0f} s")
@@ -285,18 +298,18 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "apart",
-    "homes that come and go train a network in rounds: how much of it counts?",
+    "DiLoCo rounds under churn: how much of the work is committed?",
     _run,
     nodes=100,
     nodes_max=1000,
     options={
         "steps": 30.0,
-        "batch": 400.0,  # samples a step, of all homes
+        "batch": 400.0,  # samples per step, over all workers
         "session_s": 3600.0,
-        "away_s": 1200.0,  # so a quarter of them is away
-        "busy": 0.03,  # the share of units while which its owner needs a machine
+        "away_s": 1200.0,  # so a quarter of the workers are offline
+        "busy": 0.03,  # the fraction of inner loops slowed down by the machine's owner
         "send_s": 10.0,
-        "liars": 0.0,  # the share of homes that lie, once others have found them honest
+        "liars": 0.0,  # the fraction of workers that turn faulty once verified
         "lasts_s": 6 * 3600.0,
     },
 )

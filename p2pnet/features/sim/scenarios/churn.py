@@ -1,8 +1,8 @@
-"""Churn: nodes come and go, and others must notice and find them in time. Pure.
+"""Churn: failures must be detected in time, and lookups must find live nodes. Sans-I/O.
 
-Session lengths are exponentially distributed, so how long a node has been here says nothing about
-how long it stays. A session ends by a kill, a pulled plug or a pause; dead nodes return after a
-while, with their disk or without.
+Session lengths are exponentially distributed, so a node's uptime does not predict how long it
+stays. A session ends with a kill, a power loss or a pause. Dead nodes return later, with or without
+their disk.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 from p2pnet.features.sim.swarm_builder import Peer, acquainted
 from p2pnet.gossip.gossip_events import MemberChanged, State
 
-_DETECTED_S = 30.0  # everybody must know of a death within this time
-_SETTLED_S = 10.0  # a peer must be found after this time
+_DETECTED_S = 30.0  # every member must detect a failure within this time
+_SETTLED_S = 10.0  # a peer must be findable this long after it starts
 _TIMEOUT_S = 10.0
-_NEAREST = 8  # a lookup must name all of these
-_NOBODY = 256  # ids that nobody has
+_NEAREST = 8  # a lookup must return this many of the nearest peers
+_UNUSED_IDS = 256  # the number of unused ids to look up
 _OFF_S_MIN = 5.0
 
 
@@ -37,7 +37,8 @@ class _Churn:
         self.by_id = {peer.peer_id: peer for peer in self.peers}
         self.up_since = dict.fromkeys(self.by_id, -_SETTLED_S)
         self.dead_since: dict[str, float] = {}
-        self.upset_until = dict.fromkeys(self.by_id, 0.0)  # by its own pause
+        # false positives are excused after a pause
+        self.excused_until = dict.fromkeys(self.by_id, 0.0)
         self.counts = dict.fromkeys(
             ("killed", "vanished", "paused", "restarted", "missed", "false alarms"), 0
         )
@@ -46,12 +47,12 @@ class _Churn:
         self.requests: list[float] = []
         self.took_s: list[float] = []
         self.found = self.lookups = self.right = self.searches = 0
-        keys = (KeyPair.from_seed(sha256(b"nobody %d" % n)) for n in range(_NOBODY))
-        self.nobody = [key.peer_id for key in keys]
+        keys = (KeyPair.from_seed(sha256(b"nobody %d" % n)) for n in range(_UNUSED_IDS))
+        self.unused_ids = [key.peer_id for key in keys]
         for peer in self.peers:
             peer.gossip.watchers.append(self._changed)
         for number in range(nodes):
-            stays = number in (0, nodes // 2)  # the bootstrap peers of `acquainted`
+            stays = number in (0, nodes // 2)  # the bootstrap peers of `converged_swarm`
             if not stays and self.rng.random() < options["churning"]:
                 self._session(self.peers[number])
         self._look_up()
@@ -68,8 +69,8 @@ class _Churn:
             off_s = rng.uniform(1.0, self.options["pause_s"])
             self.counts["paused"] += 1
             peer.machine.pause()
-            self.upset_until[peer.peer_id] = world.now + off_s + _DETECTED_S
-            world.after(off_s, self._goes_on, peer)
+            self.excused_until[peer.peer_id] = world.now + off_s + _DETECTED_S
+            world.after(off_s, self._resume, peer)
             return
         self.dead_since[peer.peer_id] = world.now
         if rng.random() < 0.5:
@@ -80,15 +81,15 @@ class _Churn:
             peer.machine.vanish()
         off_s = _OFF_S_MIN + rng.expovariate(1.0 / self.options["off_s"])
         if off_s > _DETECTED_S:
-            world.after(_DETECTED_S, self._judge_death, peer, world.now)
-        world.after(off_s, self._back, peer)
+            world.after(_DETECTED_S, self._check_detected, peer, world.now)
+        world.after(off_s, self._restart, peer)
 
-    def _goes_on(self, peer: Peer) -> None:
+    def _resume(self, peer: Peer) -> None:
         peer.machine.resume()
         self.up_since[peer.peer_id] = self.world.now
         self._session(peer)
 
-    def _back(self, peer: Peer) -> None:
+    def _restart(self, peer: Peer) -> None:
         self.counts["restarted"] += 1
         del self.dead_since[peer.peer_id]
         self.up_since[peer.peer_id] = self.world.now
@@ -104,12 +105,12 @@ class _Churn:
         now = self.world.now
         if dead_since is None:
             came_back = now - self.up_since[change.peer_id] < _DETECTED_S
-            if not came_back and now > self.upset_until[change.peer_id]:
+            if not came_back and now > self.excused_until[change.peer_id]:
                 self.counts["false alarms"] += 1
         elif self.up_since[node.peer_id] <= dead_since:
             self.detection_s.append(now - dead_since)
 
-    def _judge_death(self, peer: Peer, dead_since: float) -> None:
+    def _check_detected(self, peer: Peer, dead_since: float) -> None:
         if self.dead_since.get(peer.peer_id) != dead_since:
             return
         for other in self.peers:
@@ -120,12 +121,12 @@ class _Churn:
     # Lookups
 
     def _look_up(self) -> None:
-        """Looks up a peer, or an id that does not exist: then it must name the nearest peers."""
+        """Looks up a peer, or an unused id, for which the nearest peers must be returned."""
         world, rng = self.world, self.rng
         world.after(rng.expovariate(self.options["lookups_s"]), self._look_up)
         asker = rng.choice(self.peers)
         sought = rng.choice(self.peers) if rng.random() < 0.5 else None
-        peer_id = rng.choice(self.nobody) if sought is None else sought.peer_id
+        peer_id = rng.choice(self.unused_ids) if sought is None else sought.peer_id
         if asker is sought or not all(self._settled(p) for p in (asker, sought) if p is not None):
             return
         since = world.now
@@ -136,9 +137,9 @@ class _Churn:
                 self.hops.append(result.hops)
                 self.requests.append(result.requests)
             if sought is None:
-                self._judge_nearest(asker, peer_id, since, result)
+                self._check_nearest(asker, peer_id, since, result)
             elif self._settled(sought) and self.up_since[sought.peer_id] <= since:
-                self._judge_found(sought, result)
+                self._check_found(sought, result)
 
         asker.dht.start(lambda op: ev.FindNode(op, peer_id, _TIMEOUT_S), done)
 
@@ -146,13 +147,13 @@ class _Churn:
         lasts_s = self.world.now - self.up_since[peer.peer_id]
         return peer.machine.running and lasts_s >= _SETTLED_S
 
-    def _judge_found(self, sought: Peer, result: ev.Result) -> None:
+    def _check_found(self, sought: Peer, result: ev.Result) -> None:
         self.lookups += 1
         target = result.target if isinstance(result, ev.Nodes) else None
         self.found += target is not None and sought.machine.addrs[0] in target.addrs
 
-    def _judge_nearest(self, asker: Peer, peer_id: str, since: float, result: ev.Result) -> None:
-        """Checks that a lookup named each of the nearest peers that were here all the time."""
+    def _check_nearest(self, asker: Peer, peer_id: str, since: float, result: ev.Result) -> None:
+        """Checks that a lookup returned all of the nearest peers that were up throughout."""
         self.searches += 1
         named = [p.peer_id for p in result.closest] if isinstance(result, ev.Nodes) else []
         there = [p for p in self.peers if p is not asker and self._settled(p)]
@@ -200,10 +201,10 @@ class _Churn:
             "lookup s": self.took_s,
             "bytes a node a second": [p.machine.sent_bytes / world.now for p in self.peers],
         }
-        report.expect(not self.counts["missed"], "a death was not known to all in time")
-        report.expect(not self.counts["false alarms"], "a node that was here was declared failed")
+        report.expect(not self.counts["missed"], "some members did not detect a failure in time")
+        report.expect(not self.counts["false alarms"], "a live node was declared failed")
         report.expect(found >= 0.99, f"only {found:.2%} of lookups found their peer")
-        report.expect(right >= 0.99, f"only {right:.2%} of lookups named the nearest")
+        report.expect(right >= 0.99, f"only {right:.2%} of lookups found the nearest peers")
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
@@ -212,19 +213,19 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "churn",
-    "whole nodes come and go; are they missed, and are the others found?",
+    "membership and DHT under churn: are failures detected and live nodes found?",
     _run,
     nodes=100,
     nodes_min=10,
     options={
         "duration_s": 120.0,
         "session_s": 600.0,  # mean
-        "off_s": 60.0,  # mean, after 5 s
-        "churning": 1.0,  # the share of nodes that come and go
-        "pauses": 0.3,  # the share of sessions that end in a pause
+        "off_s": 60.0,  # mean downtime beyond the first 5 s
+        "churning": 1.0,  # the fraction of nodes that churn
+        "pauses": 0.3,  # the fraction of sessions that end in a pause
         "pause_s": 20.0,  # at most
-        "lookups_s": 5.0,  # a second
+        "lookups_s": 5.0,  # lookups per second
         "loss": 0.0,
-        "homes": 0.0,  # the share behind routers that let nobody in
+        "homes": 0.0,  # the fraction of nodes behind NAT
     },
 )

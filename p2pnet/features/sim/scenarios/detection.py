@@ -1,7 +1,7 @@
-"""Detection: some machines die, half of them silently, and all others must notice (R1). Pure.
+"""Failure detection: some machines die, and all survivors must notice. Sans-I/O.
 
-Half of them vanish (a pulled plug: silence), half are killed (connections break and ports refuse).
-A detection is one survivor's verdict on one dead machine; its duration counts from the death.
+Half of the victims vanish silently; the others are killed, which resets their connections.
+Detection time is measured per (survivor, victim) pair, from the moment of death.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _IDLE_S = 4.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """See the module."""
+    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     peers = acquainted(world, nodes, dht=False, homes=options["homes"])
@@ -78,13 +78,13 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         "bytes/s a node until all know": spent,
         "events": world.events,
     }
-    report.expect(missed == 0, f"{missed} deaths were missed by somebody")
-    report.expect(not wrong, f"{len(wrong)} of those who are here were declared failed")
+    report.expect(missed == 0, f"{missed} detections are missing")
+    report.expect(not wrong, f"{len(wrong)} live members were declared failed")
 
 
 SCENARIO = Scenario(
     name="detection",
-    summary="machines vanish or are killed: how long until everybody knows (membership)",
+    summary="membership: how long does it take to detect crashed machines?",
     run=run,
     nodes=32,
     options={"loss": 0.01, "dead": 4, "limit_s": 45, "homes": 0.0},

@@ -1,9 +1,9 @@
-"""An eclipse: many identities from a few subnets surround one key. Pure.
+"""An eclipse attack: many Sybil identities from a few subnets surround one key. Sans-I/O.
 
-The attacker has generated peer ids nearer to the key than any honest peer's (identities are free),
-and has addresses in a few /24 subnets (addresses are not). Its peers contact all honest peers
-nearby, name one another, and confirm records but drop them. A newcomer starts from bootstrap peers
-of which only one is honest. Checked are the routing tables, and whether the key is still readable.
+The attacker has generated peer ids closer to the key than any honest peer's (identities are free),
+but has addresses in only a few /24 subnets. The Sybils contact all honest peers nearby, refer only
+to each other, and acknowledge records but drop them. A newcomer has only one honest bootstrap peer.
+The scenario checks the routing tables and that the key stays readable.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _NAME = "digits"
 _TIMEOUT_S = 20.0
 _SETTLE_S = 30.0
 _LIFE_S = 3600
-_VISITS = 40  # honest peers near the key that each sybil makes itself known to
+_VISITS = 40  # honest peers near the key that each Sybil contacts
 _GRIND_MAX = 4_000_000
 _ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 
@@ -107,16 +107,18 @@ class _Eclipse:
 
     def fill(self, report: Report) -> None:
         self.run()
-        liars = {sybil.peer_id: None for sybil in self.sybils}
-        crowds: list[int] = []
+        sybil_ids = {sybil.peer_id: None for sybil in self.sybils}
+        group_sizes: list[int] = []
         shares: list[float] = []
         for peer in (*(self.by_id[peer_id] for peer_id in self.near), self.newcomer):
             table = peer.dht.core.local.table
             where = ((c.peer_id, self.world.by_id[c.peer_id].addr) for c in table)
             groups = Counter(ip_group(peer_id, addr) for peer_id, addr in where)
-            crowds.append(max(groups.values()))
+            group_sizes.append(max(groups.values()))
             neighbours = table.closest(position(self.key), K)
-            shares.append(share(sum(c.peer_id not in liars for c in neighbours), len(neighbours)))
+            shares.append(
+                share(sum(c.peer_id not in sybil_ids for c in neighbours), len(neighbours))
+            )
         askers = self.rng.sample(self.peers, int(self.options["reads"]))
         read = [self._readable(peer) for peer in (*askers, self.newcomer)]
         readable = share(sum(read), len(read))
@@ -124,7 +126,7 @@ class _Eclipse:
         report.figures = {
             "sybils": len(self.sybils),
             "IP groups": int(self.options["groups"]),
-            "of one group in a table": max(crowds),
+            "of one group in a table": max(group_sizes),
             "honest neighbours, least": min(shares),
             "honest neighbours of the newcomer": shares[-1],
             "reads": len(read),
@@ -132,7 +134,10 @@ class _Eclipse:
             "readable by the newcomer": int(read[-1]),
         }
         report.series = {"honest neighbours": shares}
-        report.expect(max(crowds) <= GROUP_TABLE_MAX, "an IP group crowds a table")
+        report.expect(
+            max(group_sizes) <= GROUP_TABLE_MAX,
+            "one IP group has too many entries in a routing table",
+        )
         report.expect(min(shares) >= 0.5, f"a table near the key is {min(shares):.0%} honest")
         report.expect(readable >= 0.99, f"only {readable:.1%} could read the key")
 
@@ -143,7 +148,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "eclipse",
-    "identities from a few networks crowd around one key",
+    "DHT: Sybils from a few subnets try to eclipse one key",
     _run,
     nodes=1000,
     nodes_min=60,

@@ -1,8 +1,8 @@
-"""Copies exchange gradients over links of limited bandwidth: how long is a step? Pure.
+"""All-reduce over links of limited bandwidth: measures the step time. Sans-I/O.
 
-Each machine computes one lane and gives its sum to the shipped `Exchange`. Links do what parallel
-connections do to one: a machine sends to all others in turns, packet by packet, and receives what
-comes first.
+Each machine computes one data-parallel shard and passes its gradients to the production all-reduce.
+Parallel connections share a link: a machine sends packets to its peers round-robin, and receives
+them in order of arrival.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.training.all_reduce import Exchange, Send
 
 _VNODE = "fc"
-_WIDTH = 1024  # its weights are cut for 100 copies, as those of larger networks are
+_WIDTH = 1024  # large enough to be partitioned among 100 replicas, like a real network
 _PACKET_BYTES = 1 << 16
 _LIMIT_S = 1e6
-_OVERHEAD = 1.25  # by which a step may take longer than calculated
+_OVERHEAD = 1.25  # allowed ratio of the step time to the analytic estimate
 
 
 class _Link:
-    """A machine's way to the others: so many bytes a second out, and as many in."""
+    """A machine's full-duplex access link."""
 
     def __init__(
         self, world: World, machine: Machine, bytes_s: float, deliver: Callable[[Send], None]
@@ -38,13 +38,14 @@ class _Link:
         self._machine = machine
         self._bytes_s = bytes_s
         self._deliver = deliver  # called at the receiver
-        self._waiting: dict[_Link, deque[tuple[float, Send]]] = {}  # bytes left of each
+        # (bytes left, message), by receiver
+        self._waiting: dict[_Link, deque[tuple[float, Send]]] = {}
         self._turns: deque[_Link] = deque()
         self._sending = False
         self._busy_until = 0.0  # receiving
 
     def send(self, to: _Link, send: Send, size_bytes: float) -> None:
-        """Sends something once it is its turn."""
+        """Queues a message for round-robin transmission."""
         if to not in self._waiting:
             self._waiting[to] = deque()
             self._turns.append(to)
@@ -74,13 +75,13 @@ class _Link:
         self._next()
 
     def _receive(self, packet_bytes: float) -> float:
-        """When a packet has come in."""
+        """Queues a packet on the downlink, and returns its arrival time."""
         self._busy_until = max(self._busy_until, self._world.now) + packet_bytes / self._bytes_s
         return self._busy_until
 
 
 class _Step:
-    """One step of a network with a copy on each machine."""
+    """One training step of a network with a replica on each machine."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.world = World(seed)
@@ -94,10 +95,10 @@ class _Step:
             "loss": {"id": "loss", "type": "MSELoss"},
             "optimizer": {"type": "SGD", "lr": 0.1},
         }
-        # More than a spec may ask for: what would more copies bring?
+        # Bypass the spec's limit on shards, to see how more replicas would scale.
         graph = dataclasses.replace(load_spec(spec), lanes=nodes, micro_batches=nodes)
         self._size = graph.gradient_values(_VNODE)
-        self._scale = options["mbytes"] * 1e6 / self._size  # bytes a number stands for
+        self._scale = options["mbytes"] * 1e6 / self._size  # simulated bytes per gradient value
         assignment = ReplicaAssignment(nodes, {_VNODE: hosts, "loss": hosts})
         self.cores = {host: Exchange(graph, host, assignment) for host in hosts}
         bytes_s = options["mbit_s"] * 1e6 / 8
@@ -125,7 +126,7 @@ class _Step:
     def _carry_out(self, host: str, sends: list[Send]) -> None:
         for send in sends:
             self._links[host].send(self._links[send.to], send, len(send.values) * self._scale)
-            self.cores[host].delivered(send)  # those who wait for it have their own clock
+            self.cores[host].delivered(send)  # receivers have their own timeouts
         if self.cores[host].gathered():
             self.done_s[host] = self.world.now
 
@@ -147,7 +148,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     right = [host for host in step.done_s if (step.cores[host].totals(1)[_VNODE] == total).all()]
     report.expect(
         len(right) == nodes,
-        f"{len(right)} of {nodes} copies have the right gradients",
+        f"{len(right)} of {nodes} replicas have the right gradients",
     )
     report.expect(
         took_s <= _OVERHEAD * calculated_s, f"a step takes {took_s:.3g} s, not {calculated_s:.3g}"
@@ -156,13 +157,13 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "exchange",
-    "copies add up their gradients over slow links: how long is a step?",
+    "all-reduce over slow links: how long does a step take?",
     _run,
     nodes=100,
     nodes_max=200,
     options={
-        "mbit_s": 100.0,  # of each machine's link, out and in
-        "mbytes": 43.0,  # of gradients
-        "compute_s": 60.0,  # of one machine for the whole batch
+        "mbit_s": 100.0,  # bandwidth of each machine, in each direction
+        "mbytes": 43.0,  # size of the gradients
+        "compute_s": 60.0,  # time for the whole batch on one machine
     },
 )

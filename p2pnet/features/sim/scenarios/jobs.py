@@ -1,8 +1,8 @@
-"""Jobs are submitted one after another while nodes come and go (RELIABILITY, R5).
+"""A stream of training jobs under churn.
 
-Sessions of churning nodes are exponentially distributed and end by a kill or a pulled plug. The
-owner ends each finished network. The duration of an undisturbed job is measured on the first one,
-before the churn.
+Sessions of churning nodes are exponentially distributed, and end with a kill or a power loss. The
+owner cancels each finished network. The first job runs before the churn starts, and gives the
+baseline duration.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
 
-_QUIET_LIMIT_S = 600.0
-_LATER = 3.0  # times the quiet time: so long the last jobs are waited for
+_BASELINE_LIMIT_S = 600.0
+_LATER = 3.0  # wait this many baseline durations for the last jobs
 _IN_TIME = 2.0
 _IN_TIME_SHARE = 0.99
 _CANCEL_S = 5.0
@@ -37,17 +37,17 @@ class _Jobs:
         )
         self.swarm = self.drill.swarm
         self.took_s: list[float] = []
-        self.quiet_s = 0.0
+        self.baseline_s = 0.0
         self.ended = 0  # sessions
         self.churn_s = 0.0
         self.uptime_s = 0.0
 
     def play(self, report: Report) -> None:
-        """One job without churn, then many with it."""
+        """Runs one job without churn, then many with it."""
         first = self._submit()
-        quiet_s = self.world.run(lambda: first.done, _QUIET_LIMIT_S, every_s=0.2)
-        report.expect(quiet_s is not None, "an undisturbed job is not done")
-        self.quiet_s = quiet_s or _QUIET_LIMIT_S
+        baseline_s = self.world.run(lambda: first.done, _BASELINE_LIMIT_S, every_s=0.2)
+        report.expect(baseline_s is not None, "an undisturbed job is not done")
+        self.baseline_s = baseline_s or _BASELINE_LIMIT_S
         for node in self.swarm.nodes:
             if self.rng.random() < self.options["churning"]:
                 self._session(node.machine)
@@ -57,7 +57,7 @@ class _Jobs:
             self.world.run_for(self.rng.expovariate(1.0 / every_s))
         self.churn_s = self.world.now - began_s
         jobs = list(self.swarm.jobs.values())
-        self.world.run(lambda: all(job.done for job in jobs), _LATER * self.quiet_s, every_s=1.0)
+        self.world.run(lambda: all(job.done for job in jobs), _LATER * self.baseline_s, every_s=1.0)
         self.took_s = [
             (job.finished_s if job.finished_s is not None else self.world.now) - job.began_s
             for job in jobs
@@ -71,8 +71,8 @@ class _Jobs:
 
     @property
     def in_time(self) -> float:
-        """The share of jobs that took no more than twice as long as undisturbed."""
-        late = sum(took_s > _IN_TIME * self.quiet_s for took_s in self.took_s)
+        """The fraction of jobs that took at most twice the baseline duration."""
+        late = sum(took_s > _IN_TIME * self.baseline_s for took_s in self.took_s)
         return share(len(self.took_s) - late, len(self.took_s))
 
     def _submit(self) -> Job:
@@ -109,9 +109,9 @@ class _Jobs:
         else:
             machine.vanish()
         off_s = self.rng.expovariate(1.0 / self.options["off_s"])
-        self.world.after(off_s, self._back, machine)
+        self.world.after(off_s, self._restart, machine)
 
-    def _back(self, machine: Machine) -> None:
+    def _restart(self, machine: Machine) -> None:
         machine.restart()
         self._session(machine)
 
@@ -122,7 +122,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     moved = sum(sum(job.relocated.values()) for job in jobs.swarm.jobs.values())
     report.figures |= {
         "sessions that ended": jobs.ended,
-        "a job takes s, undisturbed": jobs.quiet_s,
+        "a job takes s, undisturbed": jobs.baseline_s,
         "a job took s, p50": quantile(jobs.took_s, 0.5),
         "a job took s, p99": quantile(jobs.took_s, 0.99),
         "in twice its time": jobs.in_time,
@@ -132,18 +132,18 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "jobs",
-    "nodes come and go under many jobs: are they done, and how often does a VNode move?",
+    "many jobs under churn: do they finish, and how often are VNodes relocated?",
     _run,
     nodes=40,
     nodes_min=8,
     nodes_max=1000,
     options={
         "duration_s": 600.0,
-        "every_s": 60.0,  # between two submissions
+        "every_s": 60.0,  # mean time between submissions
         "steps": 60.0,
         "vnodes": 4.0,
         "compute_s": 0.1,
-        "churning": 0.2,  # the share of nodes that come and go
+        "churning": 0.2,  # the fraction of nodes that churn
         "session_s": 600.0,
         "off_s": 60.0,
         "loss": 0.01,

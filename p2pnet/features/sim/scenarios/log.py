@@ -1,7 +1,7 @@
-"""Several writers compete for one log on keepers that die, return and are replaced. Pure.
+"""Several writers compete for one Paxos log while its replicas crash, restart and are replaced.
 
-It consists almost only of claims and commits, a hundred times as often as in a network that trains.
-Afterwards `features/sim/checker.py` judges what everybody was told.
+They write claims and commits a hundred times as often as a training network does. Afterwards
+`checker.py` checks all observations.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from p2pnet.features.sim.nodes.pnode import KeepingNode
 
 _LOG_REPLICAS = 3
-_PAUSE_S = 0.3  # between two things that a writer does, on average
+_PAUSE_S = 0.3  # mean time between a writer's attempts
 _GRAPH = b"{}"
 _STORM_PAUSE_S = 0.06
-_DIES_THEN = 0.2  # a writer, as soon as it hears that its entry is decided
-_FAULTS = 0.2  # of what strikes; the rest are restarts
+_DIE_ON_DECISION = 0.2  # probability that a writer dies on learning that its entry is decided
+_FAULTS = 0.2  # the fraction of disruptions that are random faults; the rest are restarts
 _CALM_S = 60.0
 
 
 class _Writer:
-    """Repeatedly reads, claims and commits; a restart loses its memory."""
+    """Repeatedly reads the log and appends a claim or commit. A restart loses its memory."""
 
     def __init__(self, storm: _Storm, node: KeepingNode) -> None:
         self._storm = storm
@@ -59,15 +59,15 @@ class _Writer:
         try:
             history = self.history = await self._log.history()
             for known in history.since(self._next):
-                storm.told(key.peer_id, known)
+                storm.learned(key.peer_id, known)
             self._next = history.next_slot
             entry = self._entry(history)
             storm.tried += 1
             decided = await self._log.append(history, entry)
-        except P2PNetError:  # its keepers cannot be reached, or somebody was faster
+        except P2PNetError:  # no quorum is reachable, or another writer won the slot
             pass
         else:
-            storm.told(key.peer_id, decided)
+            storm.learned(key.peer_id, decided)
             if decided == entry:
                 storm.recording.note(Acknowledged(key.peer_id, entry))
                 storm.acknowledged += 1
@@ -109,51 +109,49 @@ class _Storm:
         self.recording = Recording(self.network_id)
         self.writers: list[_Writer] = []
         self.nodes: list[KeepingNode] = []
-        # A keeper that has lost its disk must be a new one: Paxos relies on its memory.
+        # A replica that loses its disk must rejoin under a new identity: Paxos needs stable
+        # storage.
         self.faults = Faults(world, self.machines, world.rng_of("faults"), keep_disks=True)
 
     def _begin(self) -> None:
-        """Starts the keepers, and those of them that write."""
+        """Starts the log replicas, and a writer on some of them."""
         from p2pnet.features.sim.nodes.pnode import KeepingNode
 
         for machine in self.machines:
-            node = KeepingNode(machine, self.told)
+            node = KeepingNode(machine, self.learned)
             self.nodes.append(node)
             node.server.replays = self.options["replays"]
             if len(self.writers) < self.options["writers"]:
                 self.writers.append(_Writer(self, node))
 
-    def told(self, peer_id: str, entry: common_pb2.Signed) -> None:
-        """A peer learned that an entry is decided."""
+    def learned(self, peer_id: str, entry: common_pb2.Signed) -> None:
+        """Records that a peer learned a decided entry."""
         self.recording.note(Decided(peer_id, entry))
         writer = self.world.by_id[peer_id]
         if not self.storming or writer.key.public_key != entry.public_key:
             return
-        if self.rng.random() < _DIES_THEN:
-            # The worst moment: only the writer knows of the decision, and keepers must remember it.
+        if self.rng.random() < _DIE_ON_DECISION:
+            # The worst case: only the writer knows the decision, and the replicas must recover it.
             writer.kill()
             self.world.after(self.rng.uniform(0.1, 2.0), writer.restart)
-            for log_replica in self.rng.sample(self._keeping(), 2):
-                self.world.after(0.0, log_replica.restart)
+            for replica in self.rng.sample(self._current_replicas(), 2):
+                self.world.after(0.0, replica.restart)
 
     def next_log_replicas(self, history: History, rng: random.Random) -> tuple[str, ...]:
-        """The next keepers; sometimes one of them is replaced."""
+        """The replica set for the next slot, occasionally with one member replaced."""
         log_replicas = list(history.log_replicas or self.log_replicas)
         others = [m.peer_id for m in self.machines if m.alive and m.peer_id not in log_replicas]
         if others and rng.random() < 0.2:
             log_replicas[rng.randrange(len(log_replicas))] = rng.choice(others)
         return tuple(sorted(log_replicas))
 
-    def _keeping(self) -> list[Machine]:
-        """The keepers of the newest slot known to anybody."""
+    def _current_replicas(self) -> list[Machine]:
+        """The replicas of the newest slot that any writer knows."""
         newest = max((w.history for w in self.writers), key=lambda h: h.next_slot)
-        return [
-            self.world.by_id[log_replica]
-            for log_replica in newest.log_replicas or self.log_replicas
-        ]
+        return [self.world.by_id[replica] for replica in newest.log_replicas or self.log_replicas]
 
     def play(self) -> None:
-        """Everything at once; then all is well, and somebody has to get something written."""
+        """Injects faults, then stops them and checks that the log makes progress again."""
         self._begin()
         end = self.world.now + self.options["storm_s"]
         while self.world.now < end:
@@ -161,8 +159,8 @@ class _Storm:
             what = self.rng.random()
             if what < _FAULTS:
                 self.faults.strike()
-            else:  # what a keeper promised and accepted has to outlive its process
-                self.rng.choice(self._keeping()).restart()
+            else:  # a replica's promises and accepted entries must survive a restart
+                self.rng.choice(self._current_replicas()).restart()
         self.storming = False
         self.faults.cease()
         for machine in self.machines:
@@ -171,11 +169,11 @@ class _Storm:
         before = self.acknowledged
         self.world.run(lambda: self.acknowledged >= before + 2, _CALM_S, every_s=0.5)
         if self.acknowledged < before + 2:
-            raise RemoteError(f"nothing is written any more, {_CALM_S:g} s after the last fault")
+            raise RemoteError(f"the log makes no progress {_CALM_S:g} s after the last fault")
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
-    # Here, because shells load gRPC, and other scenarios should not wait for that.
+    # Imported here because the shells load gRPC, which other scenarios do not need.
     from p2pnet.features.sim.nodes.rpc import clocks_of
 
     storm = _Storm(report.nodes, report.seed, options)
@@ -184,7 +182,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
             storm.play()
             for machine in storm.machines:
                 machine.vanish()
-    except Exception as error:  # a core may raise anything: that is what is looked for
+    except Exception as error:  # any exception is a finding
         report.failures.append(f"at {storm.world.now:.3f} s: {type(error).__name__}: {error}")
     report.failures += [error for node in storm.nodes for error in node.errors]
     report.failures += [str(violation) for violation in check(storm.recording)]
@@ -203,7 +201,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "log",
-    "writers race for one log while its keepers die and are replaced: one history?",
+    "Paxos log: competing writers and failing replicas must yield one history",
     _run,
     nodes=6,
     nodes_min=4,
@@ -211,7 +209,7 @@ SCENARIO = Scenario(
     options={
         "writers": 3.0,
         "storm_s": 8.0,
-        "replays": 0.05,  # the share of messages that come again later
+        "replays": 0.05,  # the fraction of messages that are delivered again later
         "log": 0.0,  # 1: list the faults
     },
 )

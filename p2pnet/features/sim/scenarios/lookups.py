@@ -1,8 +1,8 @@
-"""Lookups among liars: do they find the same peers as brute force? Pure.
+"""Kademlia lookups among Byzantine peers, compared with brute force. Sans-I/O.
 
-Some machines are silent, name accomplices, or name peers that do not exist, always in well-formed
-answers. They are in all routing tables, as they were honest before. A lookup is correct if it names
-every honest peer near its key that would store a record.
+Some machines never reply, refer only to accomplices, or refer to nonexistent peers, always in
+well-formed replies. They are in all routing tables, since they used to be honest. A lookup is
+correct if it returns every honest peer that should hold a record for its key.
 """
 
 from __future__ import annotations
@@ -27,31 +27,31 @@ from p2pnet.records.keyspace import POSITION_BITS, position
 _TIMEOUT_S = 20.0
 _PAUSE_S = 0.05
 _INVENTED = 200_000
-_INVENTED_NEAR = 400  # nearest to the key of them, to choose from
-# The multihash of an Ed25519 key, but for the key (libp2p's peer-ids spec).
+_INVENTED_NEAR = 400  # each reply samples from this many invented ids nearest to the key
+# The multihash prefix of an Ed25519 public key (libp2p's peer-ids spec).
 _ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 
 
 class _Inventor:
-    """Names peers that do not exist, nearer to the key than any that does.
+    """Returns nonexistent peers that are closer to the key than any real one.
 
-    Each answer names others, from a large pool created beforehand.
+    Each reply has different ones, sampled from a large precomputed pool.
     """
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         ids = (_ED25519_ID_PREFIX + rng.randbytes(32) for _ in range(_INVENTED))
-        self._crowd = sorted((int.from_bytes(sha256(raw), "big"), raw) for raw in ids)
+        self._pool = sorted((int.from_bytes(sha256(raw), "big"), raw) for raw in ids)
 
     def __call__(self, key: bytes) -> list[PeerInfo]:
         target = position(key)
-        for bits in range(POSITION_BITS):  # the smallest part of the space that has enough
+        for bits in range(POSITION_BITS):  # find the smallest id range that contains enough of them
             size = 1 << bits
-            first = bisect_left(self._crowd, (target // size * size,))
-            last = bisect_left(self._crowd, ((target // size + 1) * size,))
+            first = bisect_left(self._pool, (target // size * size,))
+            last = bisect_left(self._pool, ((target // size + 1) * size,))
             if last - first >= _INVENTED_NEAR:
                 break
-        chosen = self._rng.sample(self._crowd[first:last], PEERS_MAX)
+        chosen = self._rng.sample(self._pool[first:last], PEERS_MAX)
         addr = f"/ip4/9.{self._rng.randrange(256)}.{self._rng.randrange(256)}.1/tcp/4001"
         return [PeerInfo(peer_id_from_bytes(raw), (addr,)) for _, raw in chosen]
 
@@ -63,9 +63,9 @@ class _Lookups:
         self.rng = self.world.rng_of("lookups")
         self.peers = acquainted(self.world, nodes, gossip=False, homes=options["homes"])
         shares = [options[kind] for kind in ("silent", "accomplices", "inventors")]
-        liars = self.rng.sample(self.peers, round(sum(shares) * nodes))
-        self.honest = [peer for peer in self.peers if peer not in liars]
-        self._corrupt(liars, [round(part * nodes) for part in shares])
+        byzantine = self.rng.sample(self.peers, round(sum(shares) * nodes))
+        self.honest = [peer for peer in self.peers if peer not in byzantine]
+        self._corrupt(byzantine, [round(part * nodes) for part in shares])
         self.right = self.lookups = 0
         self.hops: list[float] = []
         self.requests: list[float] = []
@@ -73,13 +73,13 @@ class _Lookups:
         for number in range(int(options["lookups"])):
             self.world.after(number * _PAUSE_S, self._look_up)
 
-    def _corrupt(self, liars: list[Peer], counts: list[int]) -> None:
+    def _corrupt(self, byzantine: list[Peer], counts: list[int]) -> None:
         silent, friends, _ = counts
         among_themselves = nearest_of(
-            [PeerInfo(p.peer_id, p.machine.addrs) for p in liars[silent : silent + friends]]
+            [PeerInfo(p.peer_id, p.machine.addrs) for p in byzantine[silent : silent + friends]]
         )
         invented = _Inventor(self.world.rng_of("invented"))
-        for number, peer in enumerate(liars):
+        for number, peer in enumerate(byzantine):
             if number < silent:
                 SilentPeer(peer.machine)
             elif number < silent + friends:
@@ -89,21 +89,21 @@ class _Lookups:
 
     def _look_up(self) -> None:
         asker = self.rng.choice(self.honest)
-        nobody = peer_id_from_bytes(_ED25519_ID_PREFIX + self.rng.randbytes(32))
+        unused_id = peer_id_from_bytes(_ED25519_ID_PREFIX + self.rng.randbytes(32))
         since = self.world.now
 
         def done(result: ev.Result) -> None:
             self.took_s.append(self.world.now - since)
-            self._judge(asker, nobody, result)
+            self._check(asker, unused_id, result)
 
-        asker.dht.start(lambda op: ev.FindNode(op, nobody, _TIMEOUT_S), done)
+        asker.dht.start(lambda op: ev.FindNode(op, unused_id, _TIMEOUT_S), done)
 
-    def _judge(self, asker: Peer, nobody: str, result: ev.Result) -> None:
+    def _check(self, asker: Peer, unused_id: str, result: ev.Result) -> None:
         self.lookups += 1
         if not isinstance(result, ev.Nodes):
             return
         others = [peer.machine for peer in self.honest if peer is not asker]
-        true = nearest(others, peer_id_bytes(nobody), REPLICAS)
+        true = nearest(others, peer_id_bytes(unused_id), REPLICAS)
         named = [peer.peer_id for peer in result.closest]
         self.right += all(peer_id in named for peer_id in true)
         self.hops.append(result.hops)
@@ -145,16 +145,16 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "lookups",
-    "lookups among silent and lying peers, against brute force",
+    "DHT: lookups among unresponsive and Byzantine peers, against brute force",
     _run,
     nodes=1000,
     nodes_min=40,
     options={
         "lookups": 300,
-        "silent": 0.07,  # shares of all machines
+        "silent": 0.07,  # fractions of all machines
         "accomplices": 0.07,
         "inventors": 0.06,
         "loss": 0.0,
-        "homes": 0.0,  # the share behind routers that let nobody in
+        "homes": 0.0,  # the fraction of nodes behind NAT
     },
 )

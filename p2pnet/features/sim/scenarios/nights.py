@@ -1,9 +1,8 @@
-"""All machines are switched off, and started again by `join` alone (RELIABILITY, R27).
+"""All machines are switched off and later restarted with a plain `join`.
 
-They stop in the middle of whatever they do: all at once, or each after it has moved its VNodes
-away. Some stay off, but never most of those who keep the network's log, nor all who have a copy of
-something. The members, a dataset and the network must be there again, and the network is then
-trained to its end. At last those who stayed away come back, too.
+They stop in the middle of their work, either all at once or each after draining. Some stay off, but
+never a majority of the log replicas or all holders of a blob. The members, a dataset and the
+network must reappear, and training must then finish. Finally the remaining machines return.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from p2pnet.v1 import records_pb2
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
 
-READY_S = 30.0  # T is 1 s
+READY_S = 30.0  # 30 gossip periods
 _LIMIT_S = 200.0
 _BEFORE_S = 10.0
 _LEAVE_S = 10.0
@@ -38,14 +37,14 @@ _LOOK_S = 0.25
 _CALL_TIMEOUT_S = 5.0
 
 
-class _Nights:
+class _Blackout:
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         world = self.world = World(seed, Links(loss=0.01))
         self.rng = world.rng_of("nights")
         self.peers = acquainted(world, nodes, save_s=_SAVE_S)
         for peer in self.peers:
-            peer.bootstrap = []  # `join` is the only command
+            peer.bootstrap = []  # a plain `join` has no bootstrap peers
         self.drill = Drill(world, self.peers)
         self.swarm = self.drill.swarm
         self.ready_s: list[float] = []
@@ -53,7 +52,7 @@ class _Nights:
         self.job: Job
 
     def play(self, report: Report) -> None:
-        """Some nights; then the network is trained to its end."""
+        """Runs several blackouts, then trains the network to the end."""
         nights = round(self.options["nights"])
         steps = round(self.options["steps"])
         self.world.run_for(_BEFORE_S)
@@ -65,9 +64,9 @@ class _Nights:
             self.world.run_for(self.options["off_s"])
             away = self._away()
             self._start([peer for peer in self.peers if peer not in away])
-            self._ready(report, "after the night")
+            self._ready(report, "after the blackout")
             self._start(away)
-            self._ready(report, "when the last were back")
+            self._ready(report, "after the last machines returned")
             if self.job.done:
                 break
             here = next(n for n, peer in enumerate(self.peers) if peer.machine.alive)
@@ -75,7 +74,7 @@ class _Nights:
         self.drill.finish(report, _LIMIT_S)
 
     def _register(self) -> None:
-        """Has some nodes keep a dataset."""
+        """Registers a dataset with several holders."""
         node, part = self.swarm.nodes[0], b"two samples"
         dataset = self.dataset = sign_dataset(
             OWNER,
@@ -112,7 +111,7 @@ class _Nights:
         peer.machine.kill()
 
     def _away(self) -> list[Peer]:
-        """Who stays off: fewer than half, also of those who keep the network's log."""
+        """Chooses the machines that stay off: a minority, also of the log replicas."""
         log = self.swarm.newest(self.job)
         log_replicas = () if log is None else log.log_replicas
         copies = Counter(name for peer in self.peers for name in _blobs(peer))
@@ -135,14 +134,14 @@ class _Nights:
         self.world.run_for(self.options["over_s"])
 
     def _ready(self, report: Report, when: str) -> None:
-        took_s = self.world.run(lambda: not self._lacks(), READY_S, every_s=_LOOK_S)
+        took_s = self.world.run(lambda: not self._missing(), READY_S, every_s=_LOOK_S)
         if took_s is None:
-            report.failures.append(f"{READY_S:g} s {when}: {self._lacks()}")
+            report.failures.append(f"{READY_S:g} s {when}: {self._missing()}")
         else:
             self.ready_s.append(took_s)
 
-    def _lacks(self) -> str:
-        """What is not as it was."""
+    def _missing(self) -> str:
+        """Describes what has not recovered yet, or returns ""."""
         running = [peer for peer in self.peers if peer.machine.running]
         here = sorted(peer.peer_id for peer in running)
         for peer in running:
@@ -157,10 +156,10 @@ class _Nights:
         for what, key in keys.items():
             found = self.rng.choice(running).dht.ask(partial(_get, key))
             living = isinstance(found, ev.Records) and [
-                it for it in found.records if it.author in here
+                record for record in found.records if record.author in here
             ]
             if not living:
-                return f"the DHT does not know the {what}, or only from somebody who is off"
+                return f"the DHT does not know the {what}, or only from a peer that is off"
         return ""
 
 
@@ -173,14 +172,14 @@ def _get(key: bytes, op_id: int) -> ev.Get:
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
-    nights = _Nights(report.nodes, report.seed, options)
+    nights = _Blackout(report.nodes, report.seed, options)
     nights.drill.play(report, nights.play, options)
     report.series["ready s"] = nights.ready_s
 
 
 SCENARIO = Scenario(
     "nights",
-    "all machines are switched off and on again: is everything there?",
+    "all machines are switched off and on again: does everything recover?",
     _run,
     nodes=5,
     nodes_min=1,
@@ -188,9 +187,9 @@ SCENARIO = Scenario(
     options={
         "nights": 2.0,
         "off_s": 180.0,
-        "over_s": 5.0,  # in which they are started, one by one
-        "power_cuts": 0.5,  # the share of nights in which all stop at once, without a word
-        "ports": 1.0,  # 0: each start has another address, as if ports were not kept
+        "over_s": 5.0,  # the restarts are spread over this time
+        "power_cuts": 0.5,  # the fraction of blackouts in which all machines stop without draining
+        "ports": 1.0,  # 0: each start has a new address, as if ports were not remembered
         "steps": 30.0,
         "log": 0.0,
     },

@@ -1,9 +1,9 @@
-"""A small swarm trains while everything happens to it (RELIABILITY, R26).
+"""A small swarm trains under all kinds of random faults.
 
-First the seed draws faults of every kind while jobs are submitted, sometimes one to two nodes at
-once. Then all faults end, and every job must finish within a while. Afterwards
-`features/sim/checker.py` checks what everybody was told: one history, nothing acknowledged was
-lost, and every state results from applying each earlier step once.
+First the seed injects faults while a job runs, which is sometimes submitted to two nodes at once.
+Then all faults end, and the job must finish in time. Afterwards `checker.py` checks that there is
+one history, that nothing acknowledged was lost, and that every state results from applying each
+earlier step exactly once.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class _Storm:
             replays=rng.choice((0.0, 0.1, 0.5)),
         )
         self.swarm = self.drill.swarm
-        # Who has lost its disk has lost its key with it: that is somebody else.
+        # Losing the disk would lose the key too, which makes the machine a different peer.
         machines = list(world.machines)
         self.faults = Faults(world, machines, world.rng_of("faults"), keep_disks=True)
-        self.took_s: float | None = None  # from the last fault until all was done
+        self.took_s: float | None = None  # from the last fault until the job finished
         self.job: Job
-        self.villain: Villain | None = None
+        self.byzantine: Villain | None = None
 
-    def _turn(self, node: ShellNode) -> Villain:
+    def _corrupt(self, node: ShellNode) -> Villain:
         from p2pnet.features.sim.byzantine_orchestrator import Villain
 
         job, who = self.job, node.machine.peer_id
@@ -72,15 +72,15 @@ class _Storm:
         )
 
     def _drain(self, node: ShellNode) -> None:
-        """A node announces that it leaves, but then stays."""
-        self.drill.say(f"{node.machine.number} wants to leave")
+        """Drains a node, which then restarts."""
+        self.drill.say(f"{node.machine.number} drains")
         node.leave()
 
     def play(self, report: Report) -> None:
-        """Everything at once; then all is well, and the job has to be done."""
+        """Injects faults, then stops them and waits for the job to finish."""
         self.job = self._submit()
         if self.rng.random() < self.options["villains"]:
-            self.villain = self._turn(self.rng.choice(self.swarm.nodes))
+            self.byzantine = self._corrupt(self.rng.choice(self.swarm.nodes))
         end = self.world.now + self.options["storm_s"]
         while self.world.now < end:
             self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
@@ -88,8 +88,8 @@ class _Storm:
                 self.faults.strike()
             elif self.rng.random() < self.options["drains"]:
                 self._drain(self.rng.choice(self.swarm.nodes))
-            elif self.villain is not None and self.villain.able:
-                self.drill.say(f"a villain: {self.villain.strike()}")
+            elif self.byzantine is not None and self.byzantine.able:
+                self.drill.say(f"Byzantine orchestrator: {self.byzantine.strike()}")
         self.faults.cease()
         for node in self.swarm.nodes:
             if not node.machine.alive:
@@ -111,7 +111,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "orchestration",
-    "a swarm trains while the seed does everything to it: one history, and all jobs done?",
+    "training under all kinds of random faults: one history, and do jobs finish?",
     _run,
     nodes=8,
     nodes_min=_NODES_MIN,
@@ -119,11 +119,11 @@ SCENARIO = Scenario(
     options={
         "storm_s": 12.0,
         "steps": 8.0,
-        "faults": 0.7,  # the share of what might strike that does
-        "drains": 0.1,  # the share of what else happens that is somebody who wants to leave
-        "villains": 0.5,  # the share of seeds in which a node breaks the rules
-        "gossip": 0.0,  # the share of seeds with the shipped membership
+        "faults": 0.7,  # the fraction of disruptions that are faults
+        "drains": 0.1,  # the fraction of the remaining disruptions that are drains
+        "villains": 0.5,  # the fraction of seeds with a Byzantine orchestrator
+        "gossip": 0.0,  # the fraction of seeds that use the real membership core
         "recover_s": 200.0,
-        "log": 0.0,  # 1: list the faults, and what orchestrators note
+        "log": 0.0,  # 1: list the faults and the orchestrators' events
     },
 )

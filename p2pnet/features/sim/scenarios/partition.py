@@ -1,8 +1,8 @@
-"""A swarm that trains is partitioned, and merges again (RELIABILITY, R8).
+"""A training swarm is partitioned, and then heals.
 
-`kind` 0: two halves; 1: the orchestrator alone against all others; 2: a ring, in which each machine
-hears only its two neighbours; 3: one half cannot hear the other; 4: two hosts of the network cannot
-reach each other, though everybody else reaches both.
+`kind` 0: two halves; 1: the orchestrator against all others; 2: a ring, in which each machine
+reaches only its two neighbors; 3: an asymmetric partition, in which one half cannot receive from
+the other; 4: two hosts of the network cannot reach each other, but all others reach both.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
 
 _BEGIN_S = 3.0
-_ONE_VIEW_S = 30.0
+_ONE_LEADER_S = 30.0
 _LIMIT_S = 300.0
-_HALVES, _ALONE, _RING, _DEAF, _PAIR = range(5)
+_HALVES, _ALONE, _RING, _ASYMMETRIC, _PAIR = range(5)
 
 
 class _Partition:
@@ -38,39 +38,39 @@ class _Partition:
         self.job: Job
 
     def play(self, report: Report) -> None:
-        """A partition, its end, and the rest of the run."""
+        """Partitions the swarm, heals it and finishes the job."""
         steps = round(self.options["steps"])
         self.job = self.swarm.submit(steps=steps, vnodes=4, cut_every=3)
         self.world.run_for(_BEGIN_S)
-        if round(self.options["kind"]) == _PAIR:  # of its hosts
-            self.world.run(self._one_view, _ONE_VIEW_S, every_s=0.2)
-        sides = self._apart(round(self.options["kind"]))
+        if round(self.options["kind"]) == _PAIR:  # wait until the network has hosts
+            self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
+        sides = self._partition(round(self.options["kind"]))
         began_s = self.world.now
         self.world.run_for(self.options["apart_s"])
         if round(self.options["kind"]) == _PAIR:
             commits = [at for at, _, _ in self.drill.committed if at > began_s + 1.0]
-            report.expect(bool(commits), "two hosts do not reach each other, and nothing goes on")
+            report.expect(bool(commits), "a cut between two hosts stops all commits")
         writers = {who for at, who, _ in self.drill.committed if at > began_s + 1.0}
         if sides:
             wrote = [side for side in sides if any(m.number in writers for m in side)]
             report.expect(len(wrote) <= 1, "both sides of a partition have committed")
         self.world.links.heal()
         self.drill.say("healed")
-        took_s = self.world.run(self._one_view, _ONE_VIEW_S, every_s=0.2)
-        report.expect(took_s is not None, f"{_ONE_VIEW_S:g} s after the heal two orchestrate")
+        took_s = self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
+        report.expect(took_s is not None, f"{_ONE_LEADER_S:g} s after healing, no single leader")
         report.figures["one view after s"] = took_s if took_s is not None else -1.0
         done_s = self.drill.finish(report, _LIMIT_S)
         report.figures["done after s"] = done_s if done_s is not None else -1.0
 
-    def _one_view(self) -> bool:
-        """Whether there is one orchestrator: all that believe to be are at the same epoch."""
+    def _has_one_leader(self) -> bool:
+        """Whether the job is done, or has exactly one orchestrator that is ready."""
         found = list(self.swarm.conductors(self.job).values())
         return self.job.done or (len(found) == 1 and found[0].ready)
 
-    def _apart(self, kind: int) -> list[Sequence[Machine]]:
+    def _partition(self, kind: int) -> list[Sequence[Machine]]:
         links, machines = self.world.links, [node.machine for node in self.swarm.nodes]
         if kind == _PAIR:
-            return self._part_a_pair()
+            return self._cut_one_pair()
         feeder = self.job.feeder.machine
         first = list(self.swarm.conductors(self.job))[:1]
         shuffled = self.rng.sample(machines, len(machines))
@@ -89,16 +89,16 @@ class _Partition:
                             links.cut(machine, far)
                 self.drill.say("a ring")
                 return []
-        if kind == _DEAF:
-            for deaf in one:
-                for mute in other:
-                    links.cut(mute, deaf)
+        if kind == _ASYMMETRIC:
+            for receiver in one:
+                for sender in other:
+                    links.cut(sender, receiver)
         else:
             links.split(one, other)
-        self.drill.say(f"apart: {[m.number for m in one]} | the others")
+        self.drill.say(f"partition: {[m.number for m in one]} | the others")
         return [one, other]
 
-    def _part_a_pair(self) -> list[Sequence[Machine]]:
+    def _cut_one_pair(self) -> list[Sequence[Machine]]:
         placement = next(iter(self.swarm.conductors(self.job).values())).placement
         hosts = [self.world.by_id[placement[vnode]] for vnode in self.job.graph.vnodes()]
         pairs = [(a, b) for a, b in pairwise(hosts) if a is not b]
@@ -116,13 +116,13 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "partition",
-    "a swarm that trains falls apart for a while: does one side go on, and only one?",
+    "a network partition during training: at most one side may commit",
     _run,
     nodes=32,
     nodes_min=6,
     nodes_max=200,
     options={
-        "kind": 0.0,  # 0: halves, 1: one alone, 2: a ring, 3: one half is deaf, 4: a pair
+        "kind": 0.0,  # 0: halves, 1: orchestrator alone, 2: ring, 3: asymmetric, 4: one pair
         "apart_s": 60.0,
         "steps": 60.0,
         "compute_s": 0.05,

@@ -1,8 +1,8 @@
-"""Pauses: some machines stall repeatedly, which must not harm others (R2). Pure.
+"""Some machines stall repeatedly, which must not get healthy members evicted. Sans-I/O.
 
-A machine that wakes up has missed all answers, and without self-doubt would declare healthy members
-failed. `local_health` 0 disables the self-doubt; a quorum of 1 and no time to refute disable the
-other protections.
+A machine that resumes has missed all replies, and without Lifeguard's local health awareness it
+would declare healthy members failed. `local_health` 0 disables that; a quorum of 1 and no
+refutation time disable the other protections.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SETTLE_S = 2.0
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """See the module."""
+    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     config = GossipConfig(
@@ -42,8 +42,8 @@ def run(report: Report, options: Mapping[str, float]) -> None:
             verdicts += 1
             evicted[change.peer_id] = None
 
-    def accusing(node: GossipNode) -> None:
-        # An observer's accusation does not change a member's state yet.
+    def count_accusations(node: GossipNode) -> None:
+        # A single accusation does not change a member's state, so watchers would miss it.
         handle = node.core.handle
 
         def handled(event: Event, now: float) -> Sequence[Effect]:
@@ -69,7 +69,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
 
     for peer in peers:
         peer.gossip.watchers.append(changed)
-        accusing(peer.gossip)
+        count_accusations(peer.gossip)
     for peer in pausing:
         world.after(_SETTLE_S + rng.uniform(0.0, options["pause_s"] / 2), pause, peer)
     world.run_for(_SETTLE_S + options["lasts_s"])
@@ -87,7 +87,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     name="pauses",
-    summary="some machines stand still again and again: nobody healthy is given up (membership)",
+    summary="membership: machines that stall repeatedly must not evict healthy members",
     run=run,
     nodes=100,
     options={

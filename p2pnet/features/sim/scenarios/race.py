@@ -1,7 +1,7 @@
-"""Two orchestrators race for one network (RELIABILITY, R7).
+"""Two orchestrators race for one network, and the log must pick one.
 
-Either it was submitted to both at once, or its orchestrator dies, and two nodes that consider each
-other dead both take over. The log decides.
+Either the network is submitted to both at once, or its orchestrator dies and two nodes that
+consider each other dead both attempt the takeover.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from p2pnet.features.sim.scenario import Report, Scenario
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
 
-_LEASES_S = 20.0  # two of them: within this one has won
+_LEASES_S = 20.0  # two leases: one must have won by then
 _LIMIT_S = 120.0
-_MOVES_MAX = 2  # of one VNode
+_MOVES_MAX = 2  # per VNode
 
 
 class _Race:
@@ -39,12 +39,12 @@ class _Race:
         self.job: Job
 
     def play(self, report: Report) -> None:
-        """The race, and the rest of the run."""
+        """Runs the race and finishes the job."""
         rng, machines = self.rng, [node.machine for node in self.swarm.nodes]
         self.job = self.swarm.submit(
             steps=round(self.options["steps"]), cut_every=2, orchestrators=self.racers
         )
-        if rng.random() < 0.5:  # the two do not hear each other, or not both ways
+        if rng.random() < 0.5:  # cut the link between the two, in one or both directions
             one, other = machines[:2]
             self.world.links.cut(one, other, both_ways=rng.random() < 0.5)
             self.world.after(rng.uniform(0.5, 6.0), self.world.links.mend, one, other)
@@ -52,7 +52,7 @@ class _Race:
             self.world.run_for(rng.uniform(0.5, 4.0))
             assert self.swarm.oracle is not None
             views = self.swarm.oracle.views
-            for machine in machines:  # most take most for dead: all think that it is their turn
+            for machine in machines:  # most nodes suspect most others, so many attempt a takeover
                 for other in machines:
                     if other is not machine and rng.random() < 0.6:
                         views[machine.number].set(other.peer_id, False)
@@ -62,7 +62,7 @@ class _Race:
         self.world.run(
             lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
         )
-        busy = [it.term for it in self.swarm.conductors(self.job).values() if it.ready]
+        busy = [state.term for state in self.swarm.conductors(self.job).values() if state.ready]
         winners = busy.count(max(busy, default=0))
         report.expect(
             winners <= 1 and (self.job.done or bool(busy)),
@@ -85,7 +85,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "race",
-    "two orchestrators race for one network: does one win, and only one?",
+    "two orchestrators race for one network: exactly one must win",
     _run,
     nodes=5,
     nodes_min=4,

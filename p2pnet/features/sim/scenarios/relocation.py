@@ -1,7 +1,7 @@
-"""A third of a swarm dies in the middle of training, and later another (RELIABILITY, R4).
+"""A third of the swarm dies during training, and later another third.
 
-A majority of each log's keepers survives, and at least one holder of each committed state: without
-them nothing could be decided or continued.
+A majority of each log's replicas and one holder of each committed state always survive, since no
+progress is possible without them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 
 _BEGIN_S = 5.0
-_APART_S = 30.0
+_BETWEEN_KILLS_S = 30.0
 
 
 class _Relocation:
@@ -44,7 +44,7 @@ class _Relocation:
         kills = round(nodes * options["kills"])
         self.world.run_for(_BEGIN_S)
         first = self._kill(kills)
-        self.world.run_for(_APART_S)
+        self.world.run_for(_BETWEEN_KILLS_S)
         self._kill(kills)
         for machine in first:
             self.drill.say(f"restart {machine.number}")
@@ -61,14 +61,14 @@ class _Relocation:
         return killed
 
     def _can_spare(self, machine: Machine) -> bool:
-        """Whether every log keeps a majority without it, and every committed state a holder."""
+        """Whether every log would keep its quorum, and every committed state a holder."""
         others = {node.machine.peer_id for node in self.swarm.nodes if node.machine.alive}
         others.discard(machine.peer_id)
         for job in self.swarm.jobs.values():
             newest = self.swarm.newest(job)
             if newest is None:
                 continue
-            left = [log_replica for log_replica in newest.log_replicas if log_replica in others]
+            left = [replica for replica in newest.log_replicas if replica in others]
             if 2 * len(left) <= len(newest.log_replicas):
                 return False
             states = newest.commit.states.values() if newest.commit is not None else ()
@@ -85,7 +85,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "relocation",
-    "a third of a swarm dies while it trains, then another: are all jobs done?",
+    "a third of the swarm dies during training, twice: do all jobs finish?",
     _run,
     nodes=32,
     nodes_min=8,
@@ -94,11 +94,11 @@ SCENARIO = Scenario(
         "jobs": 2.0,
         "steps": 60.0,
         "vnodes": 6.0,
-        "compute_s": 0.03,  # of each piece of a step
-        "copies": 1.0,  # of each network, which compute together
-        "kills": 0.3125,  # the share of nodes that dies, twice
+        "compute_s": 0.03,  # per computation within a step
+        "copies": 1.0,  # data-parallel replicas of each network
+        "kills": 0.3125,  # the fraction of nodes that die, twice
         "loss": 0.01,
-        "gossip": 0.0,  # 1: the shipped membership
+        "gossip": 0.0,  # 1: use the real membership core
         "limit_s": 600.0,
         "log": 0.0,
     },

@@ -1,4 +1,4 @@
-"""Spread: one member changes its advert, and all others must learn of it (R3). Pure."""
+"""Gossip dissemination: one member changes its record, and all others must learn it. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ _VNODES = 7
 
 
 def run(report: Report, options: Mapping[str, float]) -> None:
-    """See the module."""
+    """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
     peers = acquainted(world, nodes, dht=False)
     author = world.rng.choice(peers)
     knows_after_s: dict[str, float] = {}
-    said_at = 0.0
+    updated_at = 0.0
 
     def changed(node: GossipNode, change: MemberChanged) -> None:
-        told = change.member_record.capabilities.vnodes == _VNODES
-        if change.peer_id == author.peer_id and told:
-            knows_after_s.setdefault(node.peer_id, world.now - said_at)
+        is_update = change.member_record.capabilities.vnodes == _VNODES
+        if change.peer_id == author.peer_id and is_update:
+            knows_after_s.setdefault(node.peer_id, world.now - updated_at)
 
     for peer in peers:
         peer.gossip.watchers.append(changed)
     world.run_for(_SETTLE_S)
     before = [peer.machine.sent_bytes for peer in peers]
-    said_at = world.now
+    updated_at = world.now
     description = Description(addrs=(author.machine.addr,))
     richer = replace(description, capabilities=Capabilities(vnodes=_VNODES))
     author.gossip.feed(Describe(richer))
@@ -56,13 +56,13 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         "bytes/s a node p99": quantile(spent, 0.99),
         "events": world.events,
     }
-    ignorant = nodes - len(knows_after_s)
-    report.expect(ignorant == 0, f"{ignorant} members never heard of it")
+    missed = nodes - len(knows_after_s)
+    report.expect(missed == 0, f"{missed} members never received the update")
 
 
 SCENARIO = Scenario(
     name="spread",
-    summary="one member changes: how long until everybody knows, and how many bytes (membership)",
+    summary="membership: the time and traffic needed to disseminate one update",
     run=run,
     nodes=300,
     options={"loss": 0.05, "watched_s": 20},

@@ -1,8 +1,7 @@
-"""Machines stall, clocks are wrong, and messages are duplicated, late or replayed.
+"""Training with stalled machines, wrong clocks, and duplicated, late or replayed messages.
 
-It covers RELIABILITY R9 (some machines are paused for a while, the orchestrator among them), R10
-(wrong clocks that drift and jump, and sleep) and R15 (duplicates, reordering, replays), with
-different options.
+The options select among pauses (often of the orchestrator), clocks that drift and jump, and
+unreliable delivery.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 
 _BEGIN_S = 3.0
 _LIMIT_S = 400.0
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class _Stalls:
@@ -47,7 +46,7 @@ class _Stalls:
         self.job: Job
 
     def play(self, report: Report) -> None:
-        """Several stalls, then the rest of the run."""
+        """Runs several stalls, then finishes the job."""
         steps = round(self.options["steps"])
         self.job = self.swarm.submit(steps=steps, vnodes=4, cut_every=3)
         self.world.run_for(_BEGIN_S)
@@ -79,19 +78,19 @@ class _Stalls:
         node.machine.clock.offset_s = self.rng.uniform(-offset_s, offset_s)
 
     def _watch(self, woken: list[ShellNode]) -> None:
-        """Measures how long they still run VNodes that the newest claim assigns to others."""
+        """Measures how long resumed nodes keep VNodes that the newest claim has reassigned."""
         since = self.world.now
         waiting = dict.fromkeys(node for node in woken if self._has_lost(node))
 
-        def look() -> None:
+        def poll() -> None:
             for node in list(waiting):
                 if not self._has_lost(node):
                     del waiting[node]
                     self.dropped_s.append(self.world.now - since)
             if waiting:
-                self.world.after(_LOOK_S, look)
+                self.world.after(_POLL_S, poll)
 
-        look()
+        poll()
 
     def _has_lost(self, node: ShellNode) -> bool:
         newest = self.swarm.newest(self.job)
@@ -112,18 +111,18 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "stalls",
-    "machines stand still, clocks are wrong, messages come twice and late: one history?",
+    "stalls, clock skew, and duplicated or late messages must yield one history",
     _run,
     nodes=10,
     nodes_min=5,
     nodes_max=200,
     options={
-        "share": 0.2,  # of the machines, that is stopped
+        "share": 0.2,  # the fraction of machines that stall
         "stall_s": 10.0,
         "times": 2.0,
-        "offset_s": 0.0,  # how wrong a wall clock may be
+        "offset_s": 0.0,  # maximum wall clock error
         "drift": 0.0,
-        "repeats": 0.0,  # the share of messages that is doubled, reordered, replayed
+        "repeats": 0.0,  # the fraction of messages that are duplicated, reordered or replayed
         "steps": 30.0,
         "compute_s": 0.05,
         "log": 0.0,

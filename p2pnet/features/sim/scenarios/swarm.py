@@ -1,8 +1,8 @@
-"""A small swarm under all kinds of faults (RELIABILITY, R26). Pure.
+"""Membership and the DHT of a small swarm under all kinds of random faults. Sans-I/O.
 
-First the seed draws faults of every kind while nodes put, get and look up; the properties in
-`safety.py` must always hold. Then all faults end, and within a while all nodes must agree on the
-membership, find the newest record of every living author, and find the same peers as brute force.
+First the seed injects faults while nodes put, get and look up; the properties in `safety.py` must
+hold throughout. Then all faults end. Within a time limit, all nodes must agree on the membership,
+find the newest record of every live author, and find the same peers as brute force.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
 
 _NODES_MIN = 4
-_NODES_USUAL = 6  # at least so many, unless fewer are asked for
+_NODES_USUAL = 6  # the minimum, unless fewer are requested
 _BOOTSTRAP = 2
-_NAMES = ("ant", "bee", "cat")  # networks, under whose keys several authors put records
+_NAMES = ("ant", "bee", "cat")  # names of networks; several authors put records under each
 _SAVE_S = 2.0
 _KEPT_TTL_S = 30
 _TIMEOUT_S = 6.0
-_GRACE_S = 3.0  # an operation that has not ended so long after its time hangs
-_PAUSE_S = 0.2  # between two things that happen, on average
-_ROUND_S = 0.5  # between two looks whether all is well again
-_FRESH_S = 3.0  # a record signed so lately may still be under way
+_GRACE_S = 3.0  # an operation that exceeds its timeout by this much is considered hung
+_PAUSE_S = 0.2  # mean time between faults or operations
+_ROUND_S = 0.5  # interval between recovery checks
+_FRESH_S = 3.0  # a record this recent may still be propagating
 
 
 class _Swarm:
@@ -51,7 +51,7 @@ class _Swarm:
         self.options = options
         self.world, self.rng = world, rng = any_world(seed, "swarm")
         wrong = rng.random() < 0.5
-        # All faults happen to few peers, as their cost grows with the square of the number.
+        # Prefer small swarms, since the cost of a run is quadratic in their size.
         self.peers = [
             settle(world, clock=any_clock(rng, wrong=wrong), save_s=_SAVE_S)
             for _ in range(min(rng.randint(min(_NODES_USUAL, nodes), nodes) for _ in range(3)))
@@ -63,9 +63,9 @@ class _Swarm:
         self.records = RecordSafety(world, self.peers, self.ledger)
         machines = [peer.machine for peer in self.peers]
         self.faults = Faults(world, machines, world.rng_of("faults"))
-        self.kept: dict[tuple[int, str], int] = {}  # (machine, name) -> epoch
+        self.kept: dict[tuple[int, str], int] = {}  # renewed records, by (machine, name)
         self.operations = 0
-        self.open: dict[int, tuple[Peer, int, float, str]] = {}  # operations under way
+        self.open: dict[int, tuple[Peer, int, float, str]] = {}  # pending operations
         for peer in self.peers:
             peer.bootstrap = machines[:_BOOTSTRAP]
             peer.machine.on_boot.insert(0, partial(self.membership.booted, peer))
@@ -75,7 +75,7 @@ class _Swarm:
     # The storm
 
     def storm(self) -> None:
-        """A random sequence of faults and operations."""
+        """Runs a random sequence of faults and operations."""
         end = self.world.now + self.options["storm_s"]
         work = [self._put, self._keep, self._replay, self._get, self._get, self._find]
         while self.world.now < end:
@@ -86,10 +86,10 @@ class _Swarm:
                 running = [peer for peer in self.peers if peer.machine.running]
                 if running:
                     self.rng.choice(work)(self.rng.choice(running))
-            self._judge()
+            self._check()
 
     def calm(self) -> None:
-        """Ends all faults: dead peers return or stay away for good."""
+        """Ends all faults. Each dead peer either restarts or stays down permanently."""
         self.faults.cease()
         for peer in self.peers:
             first = peer.machine.number < _BOOTSTRAP
@@ -97,22 +97,22 @@ class _Swarm:
                 peer.machine.restart(keep_disk=self.rng.random() < 0.5)
 
     def recovery(self) -> dict[str, float]:
-        """How long full recovery takes, in seconds. Raises SafetyViolation if it takes too long."""
+        """Returns the seconds that each part took to recover. Raises SafetyViolation on timeout."""
         limit_s = self.options["recover_s"]
         took_s: dict[str, float] = {}
         start = self.world.now
         goals: list[tuple[str, Callable[[], str]]] = [
-            ("membership", self._one_view),
-            ("lookups", self._lookups_right),
-            ("records", self._records_found),
+            ("membership", self._membership_problem),
+            ("lookups", self._lookup_problem),
+            ("records", self._record_problem),
         ]
-        for name, trouble in goals:
-            while why := trouble():
+        for name, problem in goals:
+            while why := problem():
                 if self.world.now - start > limit_s:
                     raise SafetyViolation(f"{limit_s:g} s after the last fault: {why}")
                 self.world.run_for(_ROUND_S if name != "membership" else 0.25)
             took_s[name] = self.world.now - start
-        self._judge()
+        self._check()
         return took_s
 
     # Operations
@@ -145,7 +145,7 @@ class _Swarm:
         peer.dht.keep(name_key(name), make)
 
     def _sign(self, peer: Peer, name: str, ttl_s: int) -> OpenRecord:
-        """An author's next record, newer than all its others."""
+        """Signs an author's next record, which supersedes its earlier ones."""
         last = self.ledger.latest(name_key(name), peer.peer_id, self.world.now)
         term = last.term + 1 if last is not None else 1
         signed = network_record(peer.machine, name, term=term, ttl_s=ttl_s)
@@ -158,12 +158,12 @@ class _Swarm:
         due = self.records.before(key)
         boots = [(other.machine.boots, other.machine.phase) for other in self.peers]
 
-        def judge(result: ev.Result) -> None:
+        def check(result: ev.Result) -> None:
             if isinstance(result, ev.Records):
                 after = [(other.machine.boots, other.machine.phase) for other in self.peers]
                 self.records.after(key, due, result, whole=boots == after)
 
-        self._start(peer, lambda op: ev.Get(op, key, _TIMEOUT_S), "get", judge)
+        self._start(peer, lambda op: ev.Get(op, key, _TIMEOUT_S), "get", check)
 
     def _find(self, peer: Peer) -> None:
         other = self.rng.choice(self.peers)
@@ -174,20 +174,20 @@ class _Swarm:
         peer: Peer,
         make: Callable[[int], ev.Event],
         what: str,
-        judge: Callable[[ev.Result], None] | None = None,
+        check: Callable[[ev.Result], None] | None = None,
     ) -> None:
         self.operations += 1
         number = self.operations
 
         def then(result: ev.Result) -> None:
             self.open.pop(number, None)
-            if judge is not None:
-                judge(result)
+            if check is not None:
+                check(result)
 
         self.open[number] = (peer, peer.machine.boots, peer.machine.now, what)
         peer.dht.start(make, then)
 
-    def _judge(self) -> None:
+    def _check(self) -> None:
         self.records.sweep()
         for number, (peer, boots, since, what) in list(self.open.items()):
             machine = peer.machine
@@ -202,7 +202,7 @@ class _Swarm:
     def _running(self) -> list[Peer]:
         return [peer for peer in self.peers if peer.machine.running]
 
-    def _one_view(self) -> str:
+    def _membership_problem(self) -> str:
         running = self._running()
         here = sorted(peer.peer_id for peer in running)
         for peer in running:
@@ -213,7 +213,7 @@ class _Swarm:
                 return f"{peer.machine} lacks {missing} members and has {extra} that are gone"
         return ""
 
-    def _lookups_right(self) -> str:
+    def _lookup_problem(self) -> str:
         target = KeyPair.from_seed(sha256(b"nobody %d" % self.rng.randrange(64))).peer_id
         for peer in self._running():
             others = [p.machine for p in self._running() if p is not peer]
@@ -224,7 +224,7 @@ class _Swarm:
                 return f"a lookup of {peer.machine} named {len(named)} of {len(true)} peers"
         return ""
 
-    def _records_found(self) -> str:
+    def _record_problem(self) -> str:
         asker = self.rng.choice(self._running())
         for name in _NAMES:
             key, since = name_key(name), self.world.now - _FRESH_S
@@ -235,14 +235,14 @@ class _Swarm:
             self.records.after(key, due, result, whole=True)
             found, others = result.records, len(self._running()) - 1
             if found and result.answers < min(QUORUM, others):
-                return f"a read of {asker.machine} heard {result.answers} of {others} holders"
+                return f"a read of {asker.machine} reached {result.answers} of {others} holders"
             newest = {record.author: record.rank for record in found}
             for peer in self._running():
                 if (peer.machine.number, name) not in self.kept:
                     continue
                 wanted = self.ledger.latest(key, peer.peer_id, since)
                 if wanted is not None and newest.get(peer.peer_id, (-1, -1, b"")) < wanted.rank:
-                    return f"{asker.machine} does not find the newest of {peer.machine}"
+                    return f"{asker.machine} does not find the newest record of {peer.machine}"
         return ""
 
     def _ask(self, peer: Peer, make: Callable[[int], ev.Event]) -> ev.Result:
@@ -269,7 +269,7 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
         swarm.storm()
         swarm.calm()
         took_s = swarm.recovery()
-    except Exception as error:  # a core may raise anything: that is what is looked for
+    except Exception as error:  # any exception is a finding
         where = traceback.extract_tb(error.__traceback__)[-1]
         report.failures.append(
             f"at {swarm.world.now:.3f} s: {type(error).__name__}: {error} "
@@ -292,14 +292,14 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "swarm",
-    "the seed draws all faults: is it safe all the time, and well again afterwards?",
+    "membership and DHT under all kinds of random faults: safety and recovery",
     _run,
     nodes=12,
     nodes_min=_NODES_MIN,
     nodes_max=64,
     options={
         "storm_s": 4.0,
-        "faults": 0.5,  # the share of what happens in the storm that is a fault
+        "faults": 0.5,  # the fraction of the storm's events that are faults
         "recover_s": 90.0,
         "log": 0.0,  # 1: list the faults
     },

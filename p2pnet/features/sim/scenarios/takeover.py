@@ -1,7 +1,7 @@
-"""An orchestrator dies before or after each of its effects (RELIABILITY, R6).
+"""Leader takeover: the orchestrator crashes before or after each of its effects.
 
-There is one run for each effect that the conductor has in an undisturbed run, and for each of
-before and after it: with kill -9, and with a pulled plug.
+There are two runs for each effect that the controller emits in a fault-free run, one crashing
+before it and one after. The crash is a kill -9 or a power loss.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.orchestrator import controller_events as m
 
-_LATE_S = (1.0, 6.0)  # after how long the membership tells of a death
-_LOOK_S = 0.5  # in which it looks
-_TAKEOVER_S = 10.0  # what R6 asks of it, after the end of the lease
+_LATE_S = (1.0, 6.0)  # range of the failure detection delay
+_POLL_S = 0.5  # the membership model's polling interval
+_TAKEOVER_S = 10.0  # the time allowed for a takeover after the lease expires
 _LIMIT_S = 120.0
 
 
 @dataclass
 class _Run:
     drill: Drill
-    points: int  # effects that were carried out, or were about to be
-    died: str  # at which, and when
+    points: int  # the number of crash points passed
+    died: str
 
 
 def _play(report: Report, options: Mapping[str, float], point: int, *, after: bool) -> _Run:
@@ -59,7 +59,7 @@ def _play(report: Report, options: Mapping[str, float], point: int, *, after: bo
     before = len(report.failures)
     drill.judge(report, play)
     for took_s in drill.takeover_s:
-        limit_s = _LATE_S[1] + _LOOK_S + _TAKEOVER_S
+        limit_s = _LATE_S[1] + _POLL_S + _TAKEOVER_S
         report.expect(took_s <= limit_s, f"taken over {took_s:.1f} s after the death")
     report.failures[before:] = [
         f"{died}: {failure} (--option point={point} --option after={after:d})"
@@ -89,17 +89,17 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 SCENARIO = Scenario(
     "takeover",
-    "an orchestrator dies before and after every thing that it does: is it taken over?",
+    "the orchestrator crashes at every possible point: does another take over?",
     _run,
     nodes=6,
     nodes_min=4,
     nodes_max=64,
     options={
         "steps": 4.0,
-        "point": -1.0,  # at which effect it dies; -1: at each, in a run of its own
-        "after": 0.0,  # 1: after it, 0: before
-        "back_s": 0.0,  # it comes back so long after; 0: never
-        "homes": 0.0,  # the share behind routers that let nobody in
+        "point": -1.0,  # the effect at which it crashes; -1: each one, in separate runs
+        "after": 0.0,  # 1: crash after the effect, 0: before it
+        "back_s": 0.0,  # it restarts after this time; 0: never
+        "homes": 0.0,  # the fraction of nodes behind NAT
         "log": 0.0,
     },
 )
