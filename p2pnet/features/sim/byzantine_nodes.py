@@ -15,7 +15,8 @@ from typing import Any
 from p2pnet.dht.wire import PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
 from p2pnet.features.sim.environment.connections import Silence
-from p2pnet.features.sim.environment.machine import Machine, Program
+from p2pnet.features.sim.environment.machine import Program
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
 from p2pnet.features.sim.nodes.dht_node import RECORD_PROTOCOL, DhtNode
 from p2pnet.features.sim.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL

@@ -10,8 +10,9 @@ import random
 from collections.abc import Callable, Sequence
 
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Clock, Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.machine import Clock
+from p2pnet.features.sim.environment.scheduler import Scheduler
+from p2pnet.features.sim.environment.world import Machine, World
 
 _CLOCK_OFFSET_S = 3000.0  # two such clocks differ by less than the skew that DHT records tolerate
 _DRIFT = 0.02
@@ -33,11 +34,8 @@ def any_links(rng: random.Random) -> Links:
 
 def any_world(seed: int, what: str) -> tuple[World, random.Random]:
     """A world with random links, and a generator for the scenario named `what`."""
-    world = World(seed)
-    rng = world.rng_of(what)
-    world.links = any_links(rng)
-    world.links.rng = world.rng_of("links")
-    return world, rng
+    rng = Scheduler(seed).rng_of(what)
+    return World(seed, any_links(rng)), rng
 
 
 def any_clock(rng: random.Random, *, wrong: bool) -> Clock:

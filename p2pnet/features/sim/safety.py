@@ -13,8 +13,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.swarm_builder import Peer
 from p2pnet.gossip.gossip_events import MemberChanged

@@ -9,9 +9,9 @@ from functools import partial
 
 from p2pnet.base.backoff import Tries
 from p2pnet.dht.routing_table import Contact, K
-from p2pnet.features.sim.environment.machine import Clock, Machine
+from p2pnet.features.sim.environment.machine import BaseMachine, Clock
 from p2pnet.features.sim.environment.nat import connect_homes, send_home
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.dht_node import DhtNode
 from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
@@ -91,7 +91,7 @@ class Peer:
     ) -> None:
         machine = self.machine
 
-        def ended(peer_id: str, _: None, who: Machine | None) -> None:
+        def ended(peer_id: str, _: None, who: BaseMachine | None) -> None:
             if who is not None:
                 if self.maybe_gossip is not None:
                     self.maybe_gossip.join(who)
@@ -210,7 +210,7 @@ def acquaint_dht(nodes: Sequence[DhtNode]) -> None:
     rng = world.rng_of("acquaintances")
     contacts = sorted((_contact(node) for node in nodes), key=lambda c: peer_position(c.peer_id))
     places = [peer_position(contact.peer_id) for contact in contacts]
-    hidden = {node.peer_id for node in nodes if node.machine.home is not None}
+    hidden = {node.peer_id for node in nodes if node.machine.nat is not None}
     many = _MET * K if hidden else K  # publicly reachable peers displace the others
     for node in nodes:
         own, table = peer_position(node.peer_id), node.core.local.table
@@ -242,7 +242,7 @@ def acquaint_gossip(nodes: Sequence[GossipNode]) -> None:
     """Starts all nodes from one shared, complete roster."""
     member_records = []
     for node in nodes:
-        if node.machine.home is not None:
+        if node.machine.nat is not None:
             node.core = fresh_membership(node)  # so that it announces its relays' addresses
         own = node.core.member(node.peer_id)
         assert own is not None, "a client is no member"

@@ -22,9 +22,9 @@ from p2pnet.errors import P2PNetError
 from p2pnet.features.sim import checker
 from p2pnet.features.sim.checker import Recording, Violation
 from p2pnet.features.sim.environment.event_loop import ProcessLoop, current
-from p2pnet.features.sim.environment.machine import Clock, Machine
+from p2pnet.features.sim.environment.machine import Clock
 from p2pnet.features.sim.environment.nat import connect_homes, send_home
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.job import ClientSession, Job, cancel, feed
 from p2pnet.features.sim.nodes.compute import Golden, stored
 from p2pnet.features.sim.nodes.dht_model import DhtRecords, HintedRecords, Hints, Records

@@ -8,8 +8,7 @@ import pytest
 
 from p2pnet.features.sim.environment import streams
 from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.rpc import Server
 
 

@@ -8,14 +8,9 @@ idle ones.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
-from p2pnet.features.sim.environment.connections import HERE, Line, Request
-from p2pnet.features.sim.environment.machine import Machine, Phase
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.environment.wire import Wire
-    from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.machine import BaseMachine, Phase, Request
+from p2pnet.features.sim.environment.wire import Wire
 
 # The same limits as in `net.libp2p.open_network`.
 CONNECTIONS_MAX = 512
@@ -48,9 +43,10 @@ class _Dial:
 class Dialler:
     """Manages all pending dials of a simulation."""
 
-    def __init__(self, wire: Wire, world: World) -> None:
+    def __init__(self, wire: Wire) -> None:
         self._wire = wire
-        self._world = world
+        self._scheduler = wire.scheduler
+        self._links = wire.links
         self._dials: dict[tuple[int, str], _Dial] = {}  # by (machine, peer id)
 
     def dial(self, request: Request, addrs: Sequence[str]) -> None:
@@ -62,8 +58,8 @@ class Dialler:
             if new := tuple(addr for addr in addrs if addr not in pending.addrs):
                 pending.addrs += new
                 self._next_addr(pending, len(pending.addrs) - len(new))
-            if self._world.now >= pending.syn_sent_at + _SYN_RETRY_S:
-                pending.syn_sent_at = self._world.now
+            if self._scheduler.now >= pending.syn_sent_at + _SYN_RETRY_S:
+                pending.syn_sent_at = self._scheduler.now
                 for turn in range(pending.turn + 1):
                     self._send_syn(pending, turn, _SYN_RETRY_S)
             return
@@ -72,15 +68,15 @@ class Dialler:
         if not candidates or peer_id == asker.peer_id or not self._make_room(asker):
             self._wire.soon(request, None)
             return
-        dial = self._dials[asker.number, peer_id] = _Dial(request, candidates, self._world.now)
+        dial = self._dials[asker.number, peer_id] = _Dial(request, candidates, self._scheduler.now)
         if request.protocol in self._wire.repeated:
-            dial.until = max(dial.until, self._world.now + _CHANNEL_S)
+            dial.until = max(dial.until, self._scheduler.now + _CHANNEL_S)
         # Slightly earlier than the request's timeout, so that the dial ends first.
-        lasts_s = (dial.until - self._world.now) * 0.999
-        self._world.after(lasts_s, asker.does, dial.boots, self._failed, dial)
+        lasts_s = (dial.until - self._scheduler.now) * 0.999
+        self._scheduler.after(lasts_s, asker.does, dial.boots, self._failed, dial)
         self._next_addr(dial, 0)
 
-    def _make_room(self, machine: Machine) -> bool:
+    def _make_room(self, machine: BaseMachine) -> bool:
         if len(machine.lines) < CONNECTIONS_MAX:
             return True
         idle = [line for line in machine.lines.values() if not line.asked]
@@ -95,7 +91,7 @@ class Dialler:
         dial.turn = turn
         if turn + 1 < len(dial.addrs):
             next_addr = (dial.boots, self._next_addr, dial, turn + 1)
-            self._world.after(dial.share_s, dial.asker.does, *next_addr)
+            self._scheduler.after(dial.share_s, dial.asker.does, *next_addr)
         self._send_syn(dial, turn, _SYN_RETRY_S)
 
     def _refused(self, dial: _Dial, turn: int) -> None:
@@ -106,67 +102,69 @@ class Dialler:
             self._next_addr(dial, turn + 1)
 
     def _send_syn(self, dial: _Dial, turn: int, again_s: float) -> None:
-        asker, world = dial.asker, self._world
+        asker, scheduler = dial.asker, self._scheduler
         if dial.over or dial.boots != asker.boots or not asker.alive:
             return
-        door = world.doors.get(dial.addrs[turn])
-        target = world.by_addr.get(dial.addrs[turn]) if door is None else door.relay
+        door = self._wire.doors.get(dial.addrs[turn])
+        target = self._wire.by_addr.get(dial.addrs[turn]) if door is None else door.relay
         if target is None:
             return  # no machine has this address, so the dial times out
-        out_s = world.links.carry_s(asker, target)
-        back_s = world.links.carry_s(target, asker)
+        out_s = self._links.carry_s(asker, target)
+        back_s = self._links.carry_s(target, asker)
         if out_s is None or back_s is None:
-            world.after(again_s, self._send_syn, dial, turn, 2 * again_s)
+            scheduler.after(again_s, self._send_syn, dial, turn, 2 * again_s)
         else:
-            world.after(out_s, self._syn_arrived, dial, turn, target, back_s)
+            scheduler.after(out_s, self._syn_arrived, dial, turn, target, back_s)
 
-    def _syn_arrived(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
-        world, asker = self._world, dial.asker
+    def _syn_arrived(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
+        scheduler, asker = self._scheduler, dial.asker
         if target.phase is Phase.DOWN:
-            world.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
+            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
         elif target.phase is Phase.VANISHED:
             return
         elif dial.addrs[turn] != target.addr:
             target.does(target.boots, self._dial_back, dial, turn, target, back_s)
         else:
             # The kernel accepts on behalf of a paused process, which does the handshake later.
-            more_s = (_HANDSHAKE_TRIPS - 1) * 2 * world.links.base_s(asker, target)
-            world.after(
+            more_s = (_HANDSHAKE_TRIPS - 1) * 2 * self._links.base_s(asker, target)
+            scheduler.after(
                 more_s, target.does, target.boots, self._handshake, dial, turn, target, back_s
             )
 
-    def _dial_back(self, dial: _Dial, turn: int, relay: Machine, back_s: float) -> None:
+    def _dial_back(self, dial: _Dial, turn: int, relay: BaseMachine, back_s: float) -> None:
         """The relay notifies the peer behind NAT, which dials back to accept the caller."""
-        world, asker = self._world, dial.asker
-        door = world.doors.get(dial.addrs[turn])
+        scheduler, asker = self._scheduler, dial.asker
+        door = self._wire.doors.get(dial.addrs[turn])
         if door is None or not door.open:
-            world.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
+            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
             return
         home = door.home
-        inner_s, outer_s = world.links.base_s(relay, home), world.links.base_s(asker, relay)
+        inner_s, outer_s = self._links.base_s(relay, home), self._links.base_s(asker, relay)
         more_s = 3 * inner_s + (_HANDSHAKE_TRIPS - 1) * 2 * (inner_s + outer_s)
-        if home.alive and not world.links.parted(relay.number, home.number):
+        if home.alive and not self._links.parted(relay.number, home.number):
             back_s += inner_s
-            world.after(more_s, home.does, home.boots, self._handshake, dial, turn, home, back_s)
+            scheduler.after(
+                more_s, home.does, home.boots, self._handshake, dial, turn, home, back_s
+            )
 
-    def _handshake(self, dial: _Dial, turn: int, target: Machine, back_s: float) -> None:
-        world, asker = self._world, dial.asker
+    def _handshake(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
+        scheduler, asker = self._scheduler, dial.asker
         full = len(target.lines) >= INBOUND_CONNECTIONS_MAX
         if target.peer_id != dial.peer_id or (full and asker.peer_id not in target.lines):
-            world.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
-        elif not world.links.parted(target.number, asker.number):
-            world.after(
+            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
+        elif not self._links.parted(target.number, asker.number):
+            scheduler.after(
                 back_s, asker.does, dial.boots, self._established, dial, turn, target, target.boots
             )
 
-    def _established(self, dial: _Dial, turn: int, target: Machine, boots: int) -> None:
+    def _established(self, dial: _Dial, turn: int, target: BaseMachine, boots: int) -> None:
         asker = dial.asker
         if dial.over or not target.alive or target.boots != boots:
             return
         if not target.running:
             target.does(boots, asker.does, dial.boots, self._established, dial, turn, target, boots)
             return
-        door = self._world.doors.get(dial.addrs[turn])
+        door = self._wire.doors.get(dial.addrs[turn])
         # the relay has closed the port in the meantime
         if door is None and dial.addrs[turn] != target.addr:
             self._refused(dial, turn)
@@ -175,43 +173,18 @@ class Dialler:
         line = asker.lines.get(target.peer_id)
         new = line is None or target.lines.get(asker.peer_id) is not line.twin
         if new:
-            self.join(asker, target, dial.addrs[turn], None if door is None else door.relay)
+            self._wire.join(asker, target, dial.addrs[turn], None if door is None else door.relay)
         line = asker.lines[target.peer_id]
         self._finish(dial)
         for request in dial.waiting:
             if request.done is not None:
                 self._wire.send(request, line)
 
-    def join(
-        self, asker: Machine, target: Machine, addr: str, relay: Machine | None = None
-    ) -> None:
-        """Connects two machines instantly, as if `asker` had dialed `target`."""
-        now = self._world.now
-        for machine, peer in ((asker, target), (target, asker)):
-            stale = machine.lines.get(peer.peer_id)
-            if stale is not None:  # half-open: the other end has closed unnoticed
-                self._wire.end(stale)
-        near = Line(asker, target, now, addr, relay)
-        far = Line(target, asker, now, asker.addr if relay is None else HERE, relay)
-        if relay is not None:
-            relay.relayed[near] = None
-        near.twin, far.twin = far, near
-        asker.lines[target.peer_id] = near
-        target.lines[asker.peer_id] = far
-        for program in asker.programs.values():
-            program.connected(target.peer_id, near.addr)
-        target.does(target.boots, self._accepted, far)
-
-    def _accepted(self, line: Line) -> None:
-        if line.owner.lines.get(line.peer.peer_id) is line:
-            for program in line.owner.programs.values():
-                program.connected(line.peer.peer_id, line.addr)
-
     def _failed(self, dial: _Dial) -> None:
         if dial.over:
             return
         self._finish(dial)
-        now = self._world.now
+        now = self._scheduler.now
         timed_out = now >= dial.until - _EPSILON_S
         for request in dial.waiting:
             if timed_out and request.until > now + _EPSILON_S and request.done is not None:

@@ -12,7 +12,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, TypeVar
 
-from p2pnet.features.sim.environment.machine import Machine, Phase
+from p2pnet.features.sim.environment.machine import Phase
+from p2pnet.features.sim.environment.world import Machine
 
 T = TypeVar("T")
 

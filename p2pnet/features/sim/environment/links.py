@@ -6,10 +6,8 @@ import math
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.machine import BaseMachine
 
 _DIAGONAL = math.sqrt(2.0)  # of the unit square that contains the machines
 
@@ -39,7 +37,7 @@ class Links:
     _cut: dict[tuple[int, int], None] = field(default_factory=dict)  # (from, to)
     _side: dict[int, int] = field(default_factory=dict)
 
-    def carry_s(self, sender: Machine, receiver: Machine) -> float | None:
+    def carry_s(self, sender: BaseMachine, receiver: BaseMachine) -> float | None:
         """Draws the delay of one message. None means that it is dropped."""
         rng = self.rng
         a, b = sender.number, receiver.number
@@ -53,7 +51,7 @@ class Links:
             delay_s += self.late_s * rng.random()
         return delay_s
 
-    def base_s(self, sender: Machine, receiver: Machine) -> float:
+    def base_s(self, sender: BaseMachine, receiver: BaseMachine) -> float:
         """The latency without jitter."""
         (ax, ay), (bx, by) = sender.place, receiver.place
         distance = math.hypot(ax - bx, ay - by) / _DIAGONAL  # 0 to 1
@@ -77,22 +75,22 @@ class Links:
 
     # Faults
 
-    def cut(self, sender: Machine, receiver: Machine, *, both_ways: bool = False) -> None:
+    def cut(self, sender: BaseMachine, receiver: BaseMachine, *, both_ways: bool = False) -> None:
         """Cuts the link from `sender` to `receiver`."""
         self._cut[sender.number, receiver.number] = None
         if both_ways:
             self._cut[receiver.number, sender.number] = None
 
-    def mend(self, sender: Machine, receiver: Machine) -> None:
+    def mend(self, sender: BaseMachine, receiver: BaseMachine) -> None:
         """Repairs the link in both directions."""
         self._cut.pop((sender.number, receiver.number), None)
         self._cut.pop((receiver.number, sender.number), None)
 
-    def split(self, *groups: Iterable[Machine]) -> None:
+    def split(self, *groups: Iterable[BaseMachine]) -> None:
         """Partitions the network. Machines in no group belong to the first."""
         self._side = {m.number: side for side, group in enumerate(groups) for m in group}
 
-    def worsen(self, sender: Machine, receiver: Machine, loss: float) -> None:
+    def worsen(self, sender: BaseMachine, receiver: BaseMachine, loss: float) -> None:
         """Overrides the loss rate in one direction."""
         self._loss[sender.number, receiver.number] = loss
 

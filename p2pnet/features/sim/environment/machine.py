@@ -1,23 +1,20 @@
-"""A simulated machine: its clocks, process state, disk and programs. Sans-I/O."""
+"""A simulated machine: its clocks, process state, disk, programs and connections. Sans-I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2pnet.base.keys import KeyPair
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.environment.connections import Line
-    from p2pnet.features.sim.environment.nat import Home
-    from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.scheduler import Scheduler
 
 # The reading of a correct wall clock at virtual time 0, in ms since 1970.
 WALL_MS = 1_800_000_000_000
 # The kernel buffers up to this many messages for a paused machine.
 HELD_MAX = 10_000
+HERE = "/ip4/127.0.0.1/tcp/4001"  # the observed address of a peer that dials through a relay
 
 
 class Phase(Enum):
@@ -80,22 +77,30 @@ def default_addr(number: int) -> str:
     return f"/ip4/{16 + (number >> 16)}.{number >> 8 & 255}.{number & 255}.1/tcp/4001"
 
 
-class Machine:
+@dataclass(slots=True)
+class Nat:
+    """The NAT in front of a machine."""
+
+    hole_punching: bool
+    relay_addrs: dict[str, str] = field(default_factory=dict)  # forwarding addresses, by relay
+
+
+class BaseMachine:
     """A machine and its process, as the link and connection layers see it.
 
     Only its identity and `disk` survive a restart. Each program uses its own key in `disk`.
     """
 
     def __init__(
-        self, world: World, number: int, clock: Clock, addr: str, key: KeyPair | None = None
+        self, scheduler: Scheduler, number: int, clock: Clock, addr: str, key: KeyPair | None = None
     ) -> None:
-        self.world = world
+        self._scheduler = scheduler
         self.number = number
         self.key = key or KeyPair.from_seed((number + 1).to_bytes(32, "big"))
         self.peer_id = self.key.peer_id
         self.addr = addr  # its observed address
         self.addrs: tuple[str, ...] = (addr,)  # the addresses that it announces
-        self.home: Home | None = None  # None: publicly reachable
+        self.nat: Nat | None = None  # None: publicly reachable
         self.clock = clock
         self.place = (0.0, 0.0)
         self.phase = Phase.UP
@@ -119,12 +124,12 @@ class Machine:
     @property
     def now(self) -> float:
         """The monotonic clock, in seconds."""
-        return self.clock.local(self.world.now)
+        return self.clock.local(self._scheduler.now)
 
     @property
     def wall_ms(self) -> int:
         """The wall clock."""
-        return self.clock.wall_ms(self.world.now)
+        return self.clock.wall_ms(self._scheduler.now)
 
     @property
     def running(self) -> bool:
@@ -136,11 +141,6 @@ class Machine:
         """Whether it is up or paused."""
         return self.phase is Phase.UP or self.phase is Phase.PAUSED
 
-    def seen_at(self, peer_id: str) -> str:
-        """The observed address of a peer."""
-        line = self.lines.get(peer_id)
-        return self.world.by_id[peer_id].addr if line is None else line.addr
-
     def install(self, program: Program) -> None:
         """Starts a program, now and at every restart."""
         self.programs[program.protocol] = program
@@ -150,12 +150,6 @@ class Machine:
     def speaks(self, protocol: str) -> bool:
         """Whether it supports a protocol, as libp2p's identify would report."""
         return protocol in self.programs or protocol in self.announces
-
-    def move(self, addr: str) -> None:
-        """Changes its address. Call this while the machine is off."""
-        del self.world.by_addr[self.addr]
-        self.addr, self.addrs = addr, (addr,)
-        self.world.by_addr[addr] = self
 
     # Actions
 
@@ -183,16 +177,10 @@ class Machine:
 
     def after(self, local_s: float, action: Callable[..., object], *arguments: Any) -> None:
         """Schedules an action by the local clock. It is dropped if the process ends first."""
-        when = self.world.now + self.clock.real(local_s)
-        self.world.at(when, self.does, self.boots, action, *arguments)
+        when = self._scheduler.now + self.clock.real(local_s)
+        self._scheduler.at(when, self.does, self.boots, action, *arguments)
 
     # Faults
-
-    def kill(self) -> None:
-        """Kills the process (kill -9): peers see their connections break."""
-        if self.alive:
-            self.world.wire.killed(self)
-            self._end(Phase.DOWN)
 
     def vanish(self) -> None:
         """Powers the machine off, without notifying any peer."""
@@ -214,24 +202,12 @@ class Machine:
             for action, arguments in held:
                 self.does(boots, action, *arguments)
 
-    def restart(self, *, keep_disk: bool = True) -> None:
-        """Starts a new process, after killing the old one if necessary."""
-        self.kill()
-        self.phase = Phase.UP
-        self.boots += 1
-        if not keep_disk:
-            self.disk.clear()
-        for program in self.programs.values():
-            program.boot()
-        for action in self.on_boot:
-            action()
-
     def starve(self, *, off_s: float, on_s: float, times: int) -> None:
         """Simulates CPU starvation by pausing the process repeatedly."""
         for turn in range(times):
             start_s = turn * (off_s + on_s)
-            self.world.after(start_s, self.pause)
-            self.world.after(start_s + off_s, self.resume)
+            self._scheduler.after(start_s, self.pause)
+            self._scheduler.after(start_s + off_s, self.resume)
 
     def _end(self, phase: Phase) -> None:
         self.phase = phase
@@ -242,3 +218,53 @@ class Machine:
         self.remembered.clear()
         for action in tuple(self.on_end):
             action()
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Line:
+    """One machine's end of a connection."""
+
+    owner: BaseMachine
+    peer: BaseMachine
+    heard_at: float
+    addr: str  # the peer's address, as observed by the owner
+    relay: BaseMachine | None  # the relay that carries it, if any
+    rises: bool = False  # a direct connection is being attempted
+    asked: dict[Request, None] = field(default_factory=dict)  # requests awaiting a reply
+    relay_boots: int = field(init=False)
+    used_at: float = field(init=False)
+    twin: Line = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.relay_boots = 0 if self.relay is None else self.relay.boots
+        self.used_at = self.heard_at
+        self.twin = self  # until the other end is created
+
+    @property
+    def came_through_relay(self) -> bool:
+        """Whether the peer dialed this connection through a relay."""
+        return self.addr == HERE
+
+
+# Called with (reply, responder). The reply is None if the protocol has none; the responder is None
+# if the request failed.
+Done = Callable[[Any, BaseMachine | None], None]
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Request:
+    """A pending request. An empty `protocol` only establishes the connection."""
+
+    asker: BaseMachine
+    peer_id: str
+    protocol: str
+    payload: Any
+    until: float
+    wants_reply: bool
+    done: Done | None
+    line: Line | None = None
+    again: bool = False  # already retried on a second connection
+    boots: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.boots = self.asker.boots

@@ -10,36 +10,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from p2pnet.errors import RefusedError
-from p2pnet.features.sim.environment.machine import Machine, Program
+from p2pnet.features.sim.environment.machine import BaseMachine, Nat, Program
+from p2pnet.features.sim.environment.wire import Door
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, KEPT_S, RELAYS, SOON_S, refusal, to_ask
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.environment.world import World
 
 RELAY_PROTOCOL, RELAYED_PROTOCOL = "/p2pnet/relay/1", "/p2pnet/relayed/1"
 HOLE_PUNCH_RATE = 0.7  # the fraction of NATs that allow hole punching
 _ASK_S = 5.0
 _RELAY_BYTES_PER_S = 1.25e6
 _FIRST_PORT = 20_000
-
-
-class Door:
-    """A relay's port that forwards to a machine behind NAT."""
-
-    def __init__(self, relay: Machine, home: Machine, addr: str) -> None:
-        self.relay = relay
-        self.home = home
-        self.addr = addr
-        self.boots = relay.boots
-        self.asked_at = relay.now
-
-    @property
-    def open(self) -> bool:
-        """Whether the relay still listens on the port and is connected to the machine."""
-        return self.boots == self.relay.boots and self.home.peer_id in self.relay.lines
 
 
 class Relay(Program):
@@ -63,7 +45,7 @@ class Relay(Program):
             self._ports += 1
             addr = f"{self._machine.addr.rpartition('/')[0]}/{self._ports}"
             door = Door(self._machine, world.by_id[peer_id], addr)
-            self._reserved[peer_id] = world.doors[addr] = door
+            self._reserved[peer_id] = world.wire.doors[addr] = door
             self._machine.after(KEPT_S, self._expire, door)
         door.asked_at = self._machine.now
         return door
@@ -81,7 +63,7 @@ class Relay(Program):
         door = self._reserved.pop(peer_id, None)
         if door is not None:
             world = self._machine.world
-            del world.doors[door.addr]
+            del world.wire.doors[door.addr]
             world.wire.part(self._machine, door.home)
 
     # As a `Program`
@@ -89,7 +71,7 @@ class Relay(Program):
     def boot(self) -> None:
         """See `Program`."""
         for door in self._reserved.values():
-            self._machine.world.doors.pop(door.addr, None)
+            self._machine.world.wire.doors.pop(door.addr, None)
         self._reserved.clear()
 
     def disconnected(self, peer_id: str) -> None:
@@ -112,7 +94,6 @@ class Home(Program):
     def __init__(
         self, machine: Machine, *, hole_punching: bool, known: Callable[[], Iterable[str]] = tuple
     ) -> None:
-        self.hole_punching = hole_punching
         self.known = known
         self.doors: dict[str, str] = {}  # forwarding address, by relay
         self._machine = machine
@@ -121,14 +102,9 @@ class Home(Program):
         self._rng = machine.world.rng_of("relays", machine.number)
         number = machine.number
         self._own = f"/ip4/192.168.{number >> 8 & 255}.{number & 255}/tcp/4001"
-        del machine.world.by_addr[machine.addr]  # its NAT blocks inbound connections
-        machine.home = self
+        del machine.world.wire.by_addr[machine.addr]  # its NAT blocks inbound connections
+        machine.nat = Nat(hole_punching, self.doors)
         machine.install(self)
-
-    @property
-    def relays(self) -> tuple[str, ...]:
-        """The peer ids of its relays."""
-        return tuple(self.doors)
 
     def preassign(self, relays: Sequence[Machine]) -> None:
         """Reserves ports on these relays instantly, as in a long-running swarm."""
@@ -158,7 +134,7 @@ class Home(Program):
         if len(self.doors) < RELAYS:
             others = list(dict.fromkeys((*others, *self.known())))
         self._refreshing = True
-        self._ask(to_ask(self.relays, others, self._rng))
+        self._ask(to_ask(tuple(self.doors), others, self._rng))
 
     def _ask(self, queue: list[str]) -> None:
         while queue and queue[0] not in self.doors and len(self.doors) >= RELAYS:
@@ -171,7 +147,7 @@ class Home(Program):
         peer_id, *rest = queue
         world = self._machine.world
 
-        def done(addr: str | None, who: Machine | None) -> None:
+        def done(addr: str | None, who: BaseMachine | None) -> None:
             if addr is None:
                 self.doors.pop(peer_id, None)
             else:
@@ -231,6 +207,6 @@ def send_home(
 def connect_homes(world: World) -> None:
     """Connects every machine behind NAT to its relays."""
     for machine in world.machines:
-        if machine.home is not None:
-            for relay in machine.home.relays:
+        if machine.nat is not None:
+            for relay in machine.nat.relay_addrs:
                 world.wire.link(machine, world.by_id[relay])

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from p2pnet.features.sim.environment.machine import Machine, Phase
-
-if TYPE_CHECKING:
-    from p2pnet.features.sim.environment.connections import Line
+from p2pnet.features.sim.environment.machine import Line, Phase
+from p2pnet.features.sim.environment.world import Machine
 
 _RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout; it doubles
 SILENCE_S = 5.0

@@ -8,16 +8,13 @@ be offset and can drift.
 from __future__ import annotations
 
 import hashlib
-import random
 import struct
-from collections.abc import Callable
-from heapq import heappop, heappush
-from typing import Any
 
 from p2pnet.base.keys import KeyPair
+from p2pnet.features.sim.environment.dialing import Dialler
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Clock, Machine, default_addr
-from p2pnet.features.sim.environment.nat import Door
+from p2pnet.features.sim.environment.machine import BaseMachine, Clock, Phase, default_addr
+from p2pnet.features.sim.environment.scheduler import Scheduler
 from p2pnet.features.sim.environment.wire import Wire
 
 # With fewer machines than this, a core's invariants are checked after every event. With N machines
@@ -26,11 +23,48 @@ CHECK_ALL_BELOW = 200
 
 _stamp = struct.Struct("<dIB").pack
 
-Action = Callable[..., object]
+
+class Machine(BaseMachine):
+    """A machine in a `World`. Created by `World.machine`."""
+
+    def __init__(
+        self, world: World, number: int, clock: Clock, addr: str, key: KeyPair | None
+    ) -> None:
+        super().__init__(world, number, clock, addr, key)
+        self.world = world
+
+    def seen_at(self, peer_id: str) -> str:
+        """The observed address of a peer."""
+        line = self.lines.get(peer_id)
+        return self.world.by_id[peer_id].addr if line is None else line.addr
+
+    def move(self, addr: str) -> None:
+        """Changes its address. Call this while the machine is off."""
+        del self.world.wire.by_addr[self.addr]
+        self.addr, self.addrs = addr, (addr,)
+        self.world.wire.by_addr[addr] = self
+
+    def kill(self) -> None:
+        """Kills the process (kill -9). Its peers see their connections close."""
+        if self.alive:
+            self.world.wire.killed(self)
+            self._end(Phase.DOWN)
+
+    def restart(self, *, keep_disk: bool = True) -> None:
+        """Starts a new process, after killing the old one if necessary."""
+        self.kill()
+        self.phase = Phase.UP
+        self.boots += 1
+        if not keep_disk:
+            self.disk.clear()
+        for program in self.programs.values():
+            program.boot()
+        for action in self.on_boot:
+            action()
 
 
-class World:
-    """One discrete-event simulation. Times are in virtual seconds, starting at 0.
+class World(Scheduler):
+    """One discrete-event simulation.
 
     `count_bytes` serializes DHT messages to count their bytes (gossip messages are always counted).
     """
@@ -38,74 +72,15 @@ class World:
     def __init__(
         self, seed: int = 0, links: Links | None = None, *, count_bytes: bool = False
     ) -> None:
-        self.seed = seed
-        self.now = 0.0
+        super().__init__(seed)
         self.rng = self.rng_of("world")
         self.links = links if links is not None else Links()
         self.links.rng = self.rng_of("links")
         self.machines: list[Machine] = []
         self.by_id: dict[str, Machine] = {}
-        self.by_addr: dict[str, Machine] = {}
-        self.doors: dict[str, Door] = {}  # ports of relays that lead elsewhere, by their address
-        self.wire = Wire(self, count_bytes=count_bytes)
+        self.wire = Wire(self, self.links, lambda wire: Dialler(wire).dial, count_bytes)
         self.events = 0  # the number of events passed to cores
-        self._queue: list[tuple[float, int, Action, tuple[Any, ...]]] = []
-        self._order = 0
         self._trace = hashlib.blake2b(digest_size=16)
-        self._watchers: list[Action] = []
-
-    # Randomness
-
-    def rng_of(self, *names: object) -> random.Random:
-        """Returns a generator for one purpose, so that adding a purpose does not affect others."""
-        return random.Random(" ".join(map(str, (self.seed, *names))))
-
-    # Time
-
-    def at(self, when: float, action: Action, *arguments: Any) -> None:
-        """Schedules an action. Actions due at the same time run in FIFO order."""
-        self._order += 1
-        heappush(self._queue, (when, self._order, action, arguments))
-
-    def after(self, delay_s: float, action: Action, *arguments: Any) -> None:
-        """Schedules an action after a delay."""
-        self.at(self.now + delay_s, action, *arguments)
-
-    def run_for(self, seconds: float) -> None:
-        """Advances virtual time by `seconds`."""
-        self._run_to(self.now + seconds)
-
-    def run(
-        self, until: Callable[[], bool], limit_s: float = 60.0, *, every_s: float = 0.0
-    ) -> float | None:
-        """Runs until a condition holds. Returns the elapsed time, or None on timeout.
-
-        The condition is evaluated after each event, or every `every_s` seconds.
-        """
-        start, end = self.now, self.now + limit_s
-        queue = self._queue
-        while not until():
-            if self.now >= end:
-                return None
-            if every_s:
-                self._run_to(min(end, self.now + every_s))
-            elif queue and queue[0][0] <= end:
-                self._step()
-            else:
-                self.now = end
-        return self.now - start
-
-    def _run_to(self, end: float) -> None:
-        queue = self._queue
-        while queue and queue[0][0] <= end:
-            self._step()
-        self.now = end
-
-    def _step(self) -> None:
-        when, _, action, arguments = heappop(self._queue)
-        if when > self.now:
-            self.now = when
-        action(*arguments)
 
     # Machines
 
@@ -127,7 +102,7 @@ class World:
         machine.place = (self.links.rng.random(), self.links.rng.random())
         self.machines.append(machine)
         self.by_id[machine.peer_id] = machine
-        self.by_addr[machine.addr] = machine
+        self.wire.by_addr[machine.addr] = machine
         return machine
 
     def running(self) -> list[Machine]:

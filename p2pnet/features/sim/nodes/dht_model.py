@@ -12,8 +12,7 @@ from typing import Protocol
 from p2pnet.dht import dht_events as ev
 from p2pnet.errors import UnreachableError
 from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.dht_node import DhtNode
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record

@@ -11,7 +11,8 @@ from p2pnet.dht import wire as kad_wire
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
-from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.machine import BaseMachine
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.core_driver import Driver
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import OpenRecord
@@ -49,7 +50,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
 
     # For scenarios
 
-    def meet(self, other: Machine) -> None:
+    def meet(self, other: BaseMachine) -> None:
         """Introduces a peer, such as a bootstrap peer. Takes effect asynchronously."""
         self.seen(other.peer_id, other.addrs)
 
@@ -185,7 +186,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         rpc_id, wants_reply = request.rpc_id, request.message.kind is not Kind.ADD_PROVIDER
         self.requests += 1
 
-        def done(message: Message | None, who: Machine | None) -> None:
+        def done(message: Message | None, who: BaseMachine | None) -> None:
             if who is None:
                 self.feed(ev.RequestFailed(rpc_id))
                 return
@@ -214,7 +215,7 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
             return
         self._checking[peer_id] = None
 
-        def done(reply: None, who: Machine | None) -> None:
+        def done(reply: None, who: BaseMachine | None) -> None:
             self._checking.pop(peer_id, None)
             if who is not None:
                 server, holder = who.speaks(DHT_PROTOCOL), who.speaks(RECORD_PROTOCOL)

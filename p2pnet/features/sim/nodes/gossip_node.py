@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from p2pnet.base.core import Core, Tick
-from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.machine import BaseMachine
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.core_driver import Driver
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import Roster
@@ -37,7 +38,7 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
 
     # For scenarios
 
-    def join(self, other: Machine) -> None:
+    def join(self, other: BaseMachine) -> None:
         """Syncs with a peer whose address is known, such as a bootstrap peer."""
         self.machine.remembered[other.peer_id] = other.addrs[0]
         self.feed(ev.SyncWith(other.peer_id))
@@ -119,7 +120,7 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
     def _ask(self, send: ev.Send) -> None:
         rpc_id = send.rpc_id
 
-        def done(reply: bytes | None, who: Machine | None) -> None:
+        def done(reply: bytes | None, who: BaseMachine | None) -> None:
             if who is None or reply is None:
                 self.feed(ev.Unanswered(rpc_id))
             else:
@@ -137,7 +138,7 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
 
 
 def _description(machine: Machine) -> ev.Description:
-    relays = () if machine.home is None else machine.home.relays
+    relays = () if machine.nat is None else tuple(machine.nat.relay_addrs)
     return ev.Description(addrs=machine.addrs, capabilities=Capabilities(relays=relays))
 
 

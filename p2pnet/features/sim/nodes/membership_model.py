@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from p2pnet.features.sim.environment.machine import Machine, Phase
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.machine import Phase
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.gossip.gossip_events import MemberChanged
 

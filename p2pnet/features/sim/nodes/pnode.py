@@ -14,7 +14,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
 from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.compute import HashingRunner
 from p2pnet.features.sim.nodes.dht_model import Records
 from p2pnet.features.sim.nodes.membership_model import View

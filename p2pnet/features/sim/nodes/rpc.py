@@ -21,9 +21,9 @@ from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableErr
 from p2pnet.features.sim.environment import streams
 from p2pnet.features.sim.environment.connections import Later
 from p2pnet.features.sim.environment.event_loop import ProcessLoop, current, running
-from p2pnet.features.sim.environment.machine import WALL_MS, Machine, Program
+from p2pnet.features.sim.environment.machine import WALL_MS, Program
 from p2pnet.features.sim.environment.streams import End
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.net.rpc.dialer import PeerContact

@@ -14,8 +14,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.features.sim.byzantine_nodes import FalseAccuser
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, acquainted

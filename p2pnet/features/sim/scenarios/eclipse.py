@@ -16,8 +16,7 @@ from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
 from p2pnet.features.sim.byzantine_nodes import LyingRouter, nearest_of
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenario import Report, Scenario, share
 from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle

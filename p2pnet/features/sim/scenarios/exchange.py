@@ -13,8 +13,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.spec import load_spec

@@ -11,8 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 

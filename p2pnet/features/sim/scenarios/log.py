@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from p2pnet.base.keys import sha256
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.sim.checker import Acknowledged, Decided, Recording, check
-from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.faults import Faults, any_clock, any_world
 from p2pnet.features.sim.sample_networks import manifest_of
 from p2pnet.features.sim.scenario import Report, Scenario

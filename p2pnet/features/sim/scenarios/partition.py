@@ -12,8 +12,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Machine
-from p2pnet.features.sim.environment.world import World
+from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 
