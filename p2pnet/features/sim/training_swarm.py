@@ -314,13 +314,13 @@ class Orchestra:
             if isinstance(event, m.Appended) and event.entry.public_key == machine.key.public_key:
                 self.saw(core.network.network_id, checker.Acknowledged(who, event.entry))
             for effect in effects:
-                if isinstance(effect, m.Note):
+                if isinstance(effect, m.EmitEvent):
                     self._noted(machine, core.network, effect)
-                elif isinstance(effect, m.Tell) and effect.event.HasField("committed"):
+                elif isinstance(effect, m.SendToFeeder) and effect.event.HasField("committed"):
                     step = int(effect.event.committed.step)
                     self.saw(core.network.network_id, checker.ToldCommitted("the feeder", step))
 
-    def _noted(self, machine: Machine, network: ControllerState, note: m.Note) -> None:
+    def _noted(self, machine: Machine, network: ControllerState, note: m.EmitEvent) -> None:
         job = self.jobs[network.network_id]
         if note.event == "claimed":
             job.claims += 1
