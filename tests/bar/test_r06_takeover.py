@@ -97,4 +97,4 @@ def test_r06_mutant_that_goes_on_from_the_states_that_it_has(
         failures += SCENARIO.play(5, 0, {"steps": 4.0, "point": float(point)}).failures
         if failures:
             break
-    assert any("each once and in order" in failure for failure in failures)
+    assert any("each step once and in order" in failure for failure in failures)

@@ -71,7 +71,7 @@ def test_r09_mutant_log_that_takes_stale_commits(monkeypatch: pytest.MonkeyPatch
         failures += ORCHESTRATION.play(8, seed, {"villains": 1.0, "recover_s": 60.0}).failures
         if failures:
             break
-    assert any("cannot count" in failure for failure in failures)
+    assert any("has a void entry" in failure for failure in failures)
 
 
 def test_r15_mutant_that_takes_a_repeated_report_for_the_next(

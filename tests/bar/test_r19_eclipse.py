@@ -36,7 +36,7 @@ def test_r19_mutant_whose_table_takes_any_number_of_a_group(
 ) -> None:
     monkeypatch.setattr(routing_table, "GROUP_TABLE_MAX", 1000)
     failures = play(150, 5, figure).failures
-    assert any("crowds a table" in failure for failure in failures)
+    assert any("too many entries" in failure for failure in failures)
     assert any("honest" in failure for failure in failures)
 
 

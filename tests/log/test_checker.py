@@ -206,7 +206,7 @@ def test_a_violation_says_what_shows_it() -> None:
     recording = Recording(NETWORK, [*(Decided("a", entry) for entry in log.entries), *more])
     (violation,) = check(recording)
     assert str(violation) == (
-        "two commits of step 4 count; "
-        f"slot 4: a commit of step 4 in epoch 2 by …{TWO.peer_id[-8:]}; "
-        f"slot 5: a commit of step 4 in epoch 2 by …{TWO.peer_id[-8:]}"
+        "step 4 has two valid commits; "
+        f"slot 4: a commit of step 4 in term 2 by …{TWO.peer_id[-8:]}; "
+        f"slot 5: a commit of step 4 in term 2 by …{TWO.peer_id[-8:]}"
     )

@@ -50,7 +50,7 @@ def test_a_failure_names_the_command_that_replays_it() -> None:
     replay = "p2pnet sim --scenario coin --nodes 5 --seed 8 --option bad=8"
     assert result.output.splitlines()[-2:] == [
         "FAILED: it fell on its edge",
-        f"to see it again: {replay}",
+        f"to reproduce: {replay}",
     ]
     again = CliRunner().invoke(sim, replay.split()[2:])
     assert again.output == result.output
@@ -89,7 +89,7 @@ def test_the_list_says_what_there_is() -> None:
         (["--option", "bad=x"], "KEY=NUMBER"),
         (["--option", "worse=1"], "it has: bad"),
         (["--plot", "x.png", "--seeds", "2"], "--plot draws a single run"),
-        (["--plot", "x.nonsense"], "end it in one of"),
+        (["--plot", "x.nonsense"], "use one of the suffixes"),
         (["--plot", "/nowhere/at/all/x.png"], "no directory"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
