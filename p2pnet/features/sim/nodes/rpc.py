@@ -111,7 +111,7 @@ class Server(Program):
 
     def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Later:
         machine, later = self.machine, Later()
-        machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode() + _bytes(request))
+        machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode())
         if isinstance(request, End):
             # Skip duplicates and streams that the caller has abandoned: nothing would end their
             # task.
