@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from p2pnet.features.diloco.outer_step import GRAIN, beta_of, momentum_of, share_of
+from p2pnet.features.diloco.outer_step import GRAIN, inner_beta1, outer_momentum, warmup_factor
 from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
 
@@ -127,9 +127,9 @@ def train_apart(
         for it, part, gen in zip(peers, parts, gens, strict=True):
             it.put(weights)
             if how == APART:
-                it.forget(beta_of(BETA, warmup))
+                it.forget(inner_beta1(BETA, warmup))
             for step in range(begin, min(begin + length, steps)):
-                it.step(step, part, [gen], share_of(warmup, step - begin))
+                it.step(step, part, [gen], warmup_factor(warmup, step - begin))
             change = weights - it.weights()
             if how == APART:
                 noise = random.random(len(weights), np.float32) - np.float32(0.5)
@@ -137,7 +137,7 @@ def train_apart(
             total += change / len(gens)
         momentum = 0.0 if how == HIVEMIND else rounds.round_momentum  # the mean of all weights
         if how == APART:
-            momentum = momentum_of(momentum, length, begin + length)
+            momentum = outer_momentum(momentum, length, begin + length)
         speed = speed * momentum + total
         weights = weights - rounds.round_rate * (total + speed * momentum)
     peers[0].put(weights)

@@ -151,10 +151,10 @@ def _one(ref: str) -> Array | TrainingData:
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.data.arrays import SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
-    from p2pnet.data.images import has_pictures
+    from p2pnet.data.images import has_images
 
     suffix = name_in(ref).suffix.lower()
-    is_other = suffix not in SUFFIXES and os.path.isfile(ref) and not has_pictures(ref)
+    is_other = suffix not in SUFFIXES and os.path.isfile(ref) and not has_images(ref)
     if suffix == ".npy" or is_other:
         if not ref.startswith(URLS):
             return read_npy(Path(ref))
@@ -173,9 +173,9 @@ def _fetched(x: Any, network: Network, name: str = "") -> Any:
 
 
 def _classifies(graph: CompiledGraph) -> bool:
-    from p2pnet.client.training.evaluation import CLASSIFIES
+    from p2pnet.client.training.evaluation import CLASSIFICATION_LOSSES
 
-    return graph.loss.type in CLASSIFIES
+    return graph.loss.type in CLASSIFICATION_LOSSES
 
 
 def _check_table(graph: CompiledGraph, output: Path) -> None:

@@ -39,7 +39,7 @@ from typing import (
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.aio import AsyncClient, SubmitOptions
-from p2pnet.client.callbacks import Callback, Functions
+from p2pnet.client.callbacks import Callback, FunctionCallback
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.open_network import CALL_TIMEOUT_S
 from p2pnet.client.session import NetworkInfo, Session
@@ -358,7 +358,7 @@ class Network:
         """
         portal = Portal(self._client.thread)
         callbacks = options.pop("callbacks", ())
-        functions = Functions(options.pop("on_step", None), options.pop("on_epoch", None))
+        functions = FunctionCallback(options.pop("on_step", None), options.pop("on_epoch", None))
         called = [_Called(portal, it) for it in (functions, *callbacks)]
         here = self._here(portal, batches, **options)
         try:

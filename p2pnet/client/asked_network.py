@@ -12,7 +12,7 @@ from p2pnet.client.inference.batched import Chunk, Missing
 from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
 from p2pnet.client.open_network import OpenNetwork
 from p2pnet.client.training.epochs import all_samples
-from p2pnet.client.training.evaluation import Errors, evaluate, score_json
+from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
 from p2pnet.errors import UsageError
 from p2pnet.features.language import import_export
 from p2pnet.features.language.generation import generator
@@ -52,7 +52,7 @@ class AskedNetwork(OpenNetwork):
         step = await self.finish() or int((await self.status()).committed_step)
         graph = await self.graph()
         x, y = await all_samples(self._trainer.data, data)
-        errors = Errors(graph)
+        errors = ErrorMetrics(graph)
         score = await evaluate(await self._open_passes(), x, y, step, errors.add)
         if self.info.release is not None:  # its own network has never been trained
             score.step = self.info.release.step

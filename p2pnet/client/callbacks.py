@@ -41,7 +41,7 @@ class Callback:
         """The run is over, or has failed."""
 
 
-class Functions(Callback):
+class FunctionCallback(Callback):
     """Hears by functions alone."""
 
     def __init__(
@@ -76,7 +76,7 @@ async def report_step(listeners: Sequence[Callback], done: int, step: int, loss:
 COLUMNS = ("step", "epoch", "loss", "accuracy", "val_loss", "val_accuracy", "samples_per_s")
 
 
-class Table(Callback):
+class CsvLogger(Callback):
     """Adds a line to a .csv file for each epoch and each judgement between."""
 
     def __init__(self, path: Path) -> None:
@@ -111,7 +111,7 @@ class Table(Callback):
         self._file.flush()  # whoever looks at it meanwhile sees the last epoch
 
 
-class Board(Callback):
+class TensorBoardLogger(Callback):
     """Writes events for TensorBoard into a directory."""
 
     def __init__(self, directory: Path) -> None:
@@ -161,10 +161,10 @@ def log_to(path: str | Path) -> Callback:
     """
     path = Path(path)
     if path.suffix.lower() == ".csv":
-        return Table(path)
+        return CsvLogger(path)
     if path.suffix and not path.is_dir():
         raise UsageError(f"{path}: a log is a .csv file, or a directory for TensorBoard")
-    return Board(path)
+    return TensorBoardLogger(path)
 
 
 class NotebookBar(Callback):

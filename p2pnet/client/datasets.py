@@ -15,7 +15,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.shards import Assembled, divide, part_samples
+from p2pnet.data.shards import AssembledDataset, encode_shards, part_samples
 from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import (
@@ -95,7 +95,7 @@ async def prepare(
         )
     except MalformedError as error:
         raise UsageError(str(error)) from None
-    return dataset, partial(_upload, session, dataset, partial(divide, x, y, in_part, names))
+    return dataset, partial(_upload, session, dataset, partial(encode_shards, x, y, in_part, names))
 
 
 async def _upload(
@@ -121,7 +121,7 @@ async def _upload(
 
 def _digests(x: Array, y: Array, in_part: int, names: Names = NAMELESS) -> tuple[list[bytes], int]:
     digests, size_bytes = [], 0
-    for part in divide(x, y, in_part, names):
+    for part in encode_shards(x, y, in_part, names):
         digests.append(sha256(part))
         size_bytes += len(part)
     return digests, size_bytes
@@ -208,7 +208,7 @@ async def _records(session: Session, name: str) -> list[tuple[OpenDataset, str]]
     return found
 
 
-async def fetch(session: Session, name: str) -> tuple[OpenDataset, Assembled]:
+async def fetch(session: Session, name: str) -> tuple[OpenDataset, AssembledDataset]:
     """The samples and targets of a dataset, by name or id.
 
     Raises:
@@ -220,7 +220,7 @@ async def fetch(session: Session, name: str) -> tuple[OpenDataset, Assembled]:
     return dataset, await download(session, dataset, holders)
 
 
-async def fetch_near(session: Session, name: str, here: str) -> Assembled:
+async def fetch_near(session: Session, name: str, here: str) -> AssembledDataset:
     """As `fetch`, for who reads it again and again: `here`, a peer close by, keeps it from now on.
 
     So whoever feeds a network has its data on the same machine, also after a restart.
@@ -234,7 +234,7 @@ async def fetch_near(session: Session, name: str, here: str) -> Assembled:
     return await download(session, dataset, holders)
 
 
-async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[Assembled, slice]:
+async def fetch_rows(session: Session, name: str, rows: slice) -> tuple[AssembledDataset, slice]:
     """Some samples of a dataset: whole parts, and where in them these are. Raises as `fetch`.
 
     Raises:
@@ -255,14 +255,14 @@ async def download(
     dataset: OpenDataset,
     holders: Sequence[str],
     parts_wanted: range | None = None,
-) -> Assembled:
+) -> AssembledDataset:
     """Fetches parts of a dataset, by default all, from these peers; raises as `fetch`."""
     about = dataset.about
     columns = [(it.dtype, tuple(map(int, it.shape))) for it in about.columns]
     wanted = parts_wanted or range(len(about.parts))
     before = wanted.start * about.part_samples
     size = min(wanted.stop * about.part_samples, about.samples) - before
-    data = await asyncio.to_thread(Assembled, int(size), columns)
+    data = await asyncio.to_thread(AssembledDataset, int(size), columns)
     turns = asyncio.Semaphore(FETCHED_AT_ONCE)
 
     async def part(number: int, digest: bytes) -> None:

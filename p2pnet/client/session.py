@@ -28,7 +28,7 @@ from p2pnet.client.networks import (
     who_serves,
 )
 from p2pnet.client.replicated_logs import kept_logs, read_kept_log, status_of
-from p2pnet.client.training.orchestrator_link import is_another
+from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import (
     ForgedError,
     P2PNetError,
@@ -253,7 +253,7 @@ class Session(Transfers):
             except RefusedError as error:
                 if error.code == CLOSED:
                     raise UsageError(str(error)) from None
-                if not is_another(error.code):
+                if not is_not_orchestrator(error.code):
                     raise
                 problem = error
             except UnreachableError as error:

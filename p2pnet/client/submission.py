@@ -18,7 +18,7 @@ from p2pnet.client.connection import raise_refusal
 from p2pnet.client.networks import DESCRIBE_TIMEOUT_S, NetworkInfo, describe
 from p2pnet.client.ownership import reclaim
 from p2pnet.client.session import Session
-from p2pnet.client.training.orchestrator_link import is_another
+from p2pnet.client.training.orchestrator_link import is_not_orchestrator
 from p2pnet.errors import (
     P2PNetError,
     RefusedError,
@@ -227,7 +227,7 @@ async def _submit(
                 # An earlier candidate, or its successor, has claimed the network: use that.
                 status = await session.status(info)
                 return replace(info, orchestrator=status.orchestrator, term=status.epoch)
-            if not is_another(error.code):
+            if not is_not_orchestrator(error.code):
                 if request.states and error.code != common_pb2.REFUSAL_CODE_BUSY:
                     await reclaim(session, info.network_id, _holders(request.states))
                 raise UsageError(f"{info.name} cannot be placed: {error}") from None

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO, NamedTuple
 import numpy as np
 
 from p2pnet.data import tables
-from p2pnet.data.column_selection import ALL, LABELS, Choice
+from p2pnet.data.column_selection import ALL, LABELS, ColumnSelection
 from p2pnet.data.columns import ROW_SUFFIXES, Column, columns_of
 from p2pnet.data.labels import Names, read_labels
 from p2pnet.errors import UsageError
@@ -45,7 +45,7 @@ def read_samples(
     file: BinaryIO | None = None,
     *,
     needs_labels: bool = True,
-    choice: Choice = ALL,
+    choice: ColumnSelection = ALL,
 ) -> Samples:
     """The samples and labels in a file. Both are numbers.
 
@@ -91,7 +91,7 @@ def read_samples(
 
 
 def _columns(
-    path: Path, file: BinaryIO, choice: Choice, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """The arrays in a file, to be read in part; those of other formats are read whole."""
     if path.suffix.lower() in tables.SUFFIXES:

@@ -9,7 +9,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pnet.data.labels import places, tidy
+from p2pnet.data.labels import normalize_name, places
 from p2pnet.errors import UsageError
 
 LABELS = ("y", "y_train", "labels", "label", "targets", "target", "classes", "class")
@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ColumnSelection:
     """Which columns of a table a user wants.
 
     `label`: that with the labels; "": the one that is called so. `columns`: those with the samples,
@@ -31,7 +31,7 @@ class Choice:
     columns: tuple[str, ...] = ()
 
 
-ALL = Choice()
+ALL = ColumnSelection()
 
 
 class ColumnsError(UsageError):
@@ -39,7 +39,7 @@ class ColumnsError(UsageError):
 
 
 def chosen_columns(
-    path: object, names: Sequence[str], choice: Choice, *, needs_labels: bool
+    path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
 ) -> tuple[list[int], int]:
     """The places of the columns with the samples, and that of the labels; -1: there is none.
 
@@ -61,7 +61,7 @@ def chosen_columns(
     return taken, label_at
 
 
-def unlike_numbers(
+def reject_text_columns(
     path: object, names: Sequence[str], taken: Sequence[int], texts: Mapping[int, str]
 ) -> None:
     """Raises ColumnsError if there are columns without numbers: by place, with what they have."""
@@ -90,7 +90,9 @@ def unique_names(names: Sequence[str]) -> list[str]:
     return found
 
 
-def _label_column(path: object, names: Sequence[str], choice: Choice, *, needs_labels: bool) -> int:
+def _label_column(
+    path: object, names: Sequence[str], choice: ColumnSelection, *, needs_labels: bool
+) -> int:
     if choice.label and (needs_labels or places(names, [choice.label]) != [-1]):
         return _place(path, names, choice.label)
     found = [at for at, name in enumerate(names) if name.lower() in LABELS]
@@ -107,7 +109,7 @@ def _label_column(path: object, names: Sequence[str], choice: Choice, *, needs_l
 
 
 def _place(path: object, names: Sequence[str], name: str) -> int:
-    (found,) = places(names, [tidy(name)])
+    (found,) = places(names, [normalize_name(name)])
     if found < 0:
         raise UsageError(f"{path} has no column {name!r}: it has {_shown(names)}")
     return found

@@ -122,7 +122,7 @@ def _read(path: Path) -> bytes:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
-def pick(
+def sample_token(
     logits: Array, rng: np.random.Generator, temperature: float, top_k: int, top_p: float = 1.0
 ) -> int:
     """Samples the next token from the softmax of its logits [tokens], divided by the temperature.

@@ -20,9 +20,9 @@ import numpy as np
 
 from p2pnet.base.text import counted
 from p2pnet.data.arrays import BY_ROWS, SUFFIXES, Samples, read_samples
-from p2pnet.data.column_selection import Choice
+from p2pnet.data.column_selection import ColumnSelection
 from p2pnet.data.downloads import PINNED, URLS, RemoteFile, check_digest, downloaded, name_in
-from p2pnet.data.labels import Names, numbering, ordered, places, renumbered
+from p2pnet.data.labels import Names, numbering, places, remap_labels, reorder_columns
 from p2pnet.data.references import files_of, is_pattern, parse_reference
 from p2pnet.data.references import rows_of as rows_of
 from p2pnet.errors import UsageError
@@ -83,7 +83,7 @@ def open_samples(ref: str, *, needs_labels: bool = True) -> Samples:
     return found._replace(x=found.x.astype(np.float32, copy=False))
 
 
-def _one(ref: str, rows: slice | None, choice: Choice, *, needs_labels: bool) -> Samples:
+def _one(ref: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
     """The samples in one file, whose SHA-256 may stand behind its name."""
     if ref.startswith(URLS):
         return _from_url(ref, rows, choice, needs_labels=needs_labels)
@@ -94,7 +94,7 @@ def _one(ref: str, rows: slice | None, choice: Choice, *, needs_labels: bool) ->
     return read_samples(path, rows, needs_labels=needs_labels, choice=choice)
 
 
-def _joined(pattern: str, choice: Choice, *, needs_labels: bool) -> Samples:
+def _joined(pattern: str, choice: ColumnSelection, *, needs_labels: bool) -> Samples:
     """The samples of several files, one after the other; their columns and labels go by name."""
     files = files_of(pattern, SUFFIXES)
     parts = [_one(it, None, choice, needs_labels=needs_labels) for it in files]
@@ -107,8 +107,8 @@ def _joined(pattern: str, choice: Choice, *, needs_labels: bool) -> Samples:
     xs, ys = [], []
     for file, (x, y, names) in zip(files, parts, strict=True):
         _check_alike(files[0], first, file, Samples(x, y, names))
-        xs.append(ordered(x, names.columns, first.names.columns, files[0]))
-        ys.append(renumbered(y, names.classes, classes, pattern) if classes else y)
+        xs.append(reorder_columns(x, names.columns, first.names.columns, files[0]))
+        ys.append(remap_labels(y, names.classes, classes, pattern) if classes else y)
     return Samples(np.concatenate(xs), np.concatenate(ys), Names(classes, first.names.columns))
 
 
@@ -127,7 +127,9 @@ def _check_alike(one: str, first: Samples, other: str, found: Samples) -> None:
         raise UsageError(f"only one of {one} and {other} has labels that are text")
 
 
-def _from_url(url: str, rows: slice | None, choice: Choice, *, needs_labels: bool) -> Samples:
+def _from_url(
+    url: str, rows: slice | None, choice: ColumnSelection, *, needs_labels: bool
+) -> Samples:
     path = name_in(url)
     if rows is not None and PINNED not in url and path.suffix.lower() in BY_ROWS:
         remote = RemoteFile(url)

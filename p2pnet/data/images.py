@@ -13,7 +13,7 @@ import numpy as np
 from p2pnet.base.text import counted
 from p2pnet.data import arrays
 from p2pnet.data.arrays import Samples
-from p2pnet.data.labels import Names, renumbered, tidy
+from p2pnet.data.labels import Names, normalize_name, remap_labels
 from p2pnet.data.references import files_of
 from p2pnet.errors import UsageError
 
@@ -31,7 +31,7 @@ _SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation",
 log = logging.getLogger(__name__)
 
 
-def has_pictures(place: str) -> bool:
+def has_images(place: str) -> bool:
     """Whether it is a picture, a pattern for some, or a folder in which they are the data."""
     path = Path(place).expanduser()
     if not os.path.isdir(path):  # also of a name that is too long
@@ -45,10 +45,10 @@ class _BrokenError(UsageError):
     """A file that is no picture."""
 
 
-class Pictures:
+class ImageFolder:
     """The pictures in a folder, by the folders in it.
 
-    Without `needs_labels`, `place` may be whatever `has_pictures`.
+    Without `needs_labels`, `place` may be whatever `has_images`.
 
     Raises:
         UsageError: the folders are no classes.
@@ -65,7 +65,7 @@ class Pictures:
             self.labels = np.empty((len(self.files), 0), np.int64)
             return
         folders = _folders(self.folder) if self.folder.is_dir() else []
-        found = {tidy(it.name): _pictures(it) for it in folders}
+        found = {normalize_name(it.name): _pictures(it) for it in folders}
         self.classes = tuple(sorted(name for name, files in found.items() if files))
         if not self.classes:
             raise UsageError(
@@ -82,8 +82,8 @@ class Pictures:
         self.labels = np.array([it for row in numbers for it in row], np.int64)
 
     def number_by(self, known: Sequence[str], whose: str) -> None:
-        """Gives classes the numbers that they have elsewhere; raises as `renumbered`."""
-        self.labels = renumbered(self.labels, self.classes, known, whose)
+        """Gives classes the numbers that they have elsewhere; raises as `remap_labels`."""
+        self.labels = remap_labels(self.labels, self.classes, known, whose)
         self.classes = tuple(known)
 
     def samples(self, wanted: Sequence[int] = ()) -> Samples:

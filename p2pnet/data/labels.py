@@ -1,7 +1,7 @@
 """What numbers stand for: labels as people write them, and the columns of tables.
 
 Networks know classes by number. Names are numbered in the order of the alphabet, over all labels of
-a file; whoever reads a second file goes by the names of the first (`renumbered`).
+a file; whoever reads a second file goes by the names of the first (`remap_labels`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
     """
     text = np.char.decode(text, "utf-8", "replace") if text.dtype.kind == "S" else text
     cells, places = np.unique(text, return_inverse=True)
-    texts = [tidy(cell) for cell in cells.tolist()]
+    texts = [normalize_name(cell) for cell in cells.tolist()]
     numbers = [finite(it) for it in texts]
     names = sorted(dict.fromkeys(texts))
     words = [name for name in names if finite(name) is None]
@@ -74,7 +74,7 @@ def read_labels(text: Array) -> tuple[Array, tuple[str, ...]]:
     return table[places].reshape(text.shape), tuple(names)
 
 
-def tidy(text: str) -> str:
+def normalize_name(text: str) -> str:
     """The same name however it was typed: accents as one character or two, and any space."""
     return " ".join(printable(unicodedata.normalize("NFC", text)).split())
 
@@ -94,7 +94,7 @@ def _plain(numbers: Array) -> Array:
     return numbers.astype(np.int64) if whole else numbers
 
 
-def renumbered(y: Array, names: Sequence[str], known: Sequence[str], whose: str) -> Array:
+def remap_labels(y: Array, names: Sequence[str], known: Sequence[str], whose: str) -> Array:
     """Labels by the order of `known` instead of `names`; `whose` classes these are, for errors.
 
     Raises:
@@ -126,7 +126,7 @@ def places(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
     ]
 
 
-def ordered(x: Array, columns: Sequence[str], known: Sequence[str], whose: str) -> Array:
+def reorder_columns(x: Array, columns: Sequence[str], known: Sequence[str], whose: str) -> Array:
     """The columns of a table in the order of `known`, if it has any of these; else as they are.
 
     `whose` columns these are, for messages.

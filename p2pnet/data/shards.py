@@ -29,7 +29,7 @@ def part_samples(x: Array, y: Array, parts_max: int, part_bytes_max: int) -> int
     return min(samples, len(x))
 
 
-def divide(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> Iterator[bytes]:
+def encode_shards(x: Array, y: Array, samples: int, names: Names = NAMELESS) -> Iterator[bytes]:
     """The parts, in order: safetensors of x and y, with what their numbers stand for.
 
     Raises:
@@ -55,7 +55,7 @@ def _narrow(array: Array) -> Array:
     return array.astype(np.uint8) if is_small else array
 
 
-class Assembled:
+class AssembledDataset:
     """Samples and targets, on disk: as large as they may be, they need no memory.
 
     `names`: what their numbers stand for; known as soon as there is a part.

@@ -21,15 +21,15 @@ import numpy as np
 from p2pnet.base.text import decode_text
 from p2pnet.data.column_selection import (
     LABELS,
-    Choice,
+    ColumnSelection,
     ColumnsError,
     chosen_columns,
     columns_flag,
+    reject_text_columns,
     unique_names,
-    unlike_numbers,
 )
 from p2pnet.data.columns import Column
-from p2pnet.data.labels import finite, tidy
+from p2pnet.data.labels import finite, normalize_name
 from p2pnet.errors import MalformedError, UsageError
 
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -53,7 +53,7 @@ log = logging.getLogger(__name__)
 
 
 def table_in(
-    path: Path, file: BinaryIO, choice: Choice, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """The samples `x` of a table, which are numbers, and the labels `y`, which may be text.
 
@@ -106,7 +106,7 @@ def table_in(
 
     if not choice.columns:
         texts = {at: cell for at in taken if (cell := _text_alone(rows, at, marks[at])) is not None}
-        unlike_numbers(path, names, taken, texts)
+        reject_text_columns(path, names, taken, texts)
     samples = np.column_stack([numbers(at) for at in taken])
     columns = tuple(names[at] for at in taken)
     if not choice.columns:
@@ -154,7 +154,7 @@ def _shown(cell: Any) -> str:
 
 
 def _cells(
-    path: Path, text: str, choice: Choice, *, needs_labels: bool
+    path: Path, text: str, choice: ColumnSelection, *, needs_labels: bool
 ) -> tuple[list[str], Rows, list[str]]:
     """The columns' names, the rows below them, and for each column its `_decimal_marks`."""
     found = _heading(text, choice, needs_labels=needs_labels)
@@ -175,7 +175,9 @@ def _cells(
     return names, rows, _decimal_marks(path, rows, separator)
 
 
-def _heading(text: str, choice: Choice, *, needs_labels: bool) -> tuple[list[str], str, int] | None:
+def _heading(
+    text: str, choice: ColumnSelection, *, needs_labels: bool
+) -> tuple[list[str], str, int] | None:
     """The columns' names, what separates them, and the number of their last line.
 
     It has a column that is wanted or named as labels are, or else is the first line of words alone
@@ -191,7 +193,7 @@ def _heading(text: str, choice: Choice, *, needs_labels: bool) -> tuple[list[str
         # numpy.savetxt writes "# " in front.
         rest = (f"{it}\n" for it in (line.lstrip("# "), *lines[at + 1 :]))
         reader = csv.reader(rest, delimiter=separator)  # a name may have several lines
-        names = [tidy(it) for it in _filled(next(reader, []), 0)]
+        names = [normalize_name(it) for it in _filled(next(reader, []), 0)]
         lower = [name.lower() for name in names]
         end = at + reader.line_num
         if len(names) > 1 and any(it in lower for it in wanted or LABELS):
@@ -322,7 +324,7 @@ def _number(cell: str, decimal: str) -> float:
 
 
 def _parquet(
-    path: Path, file: BinaryIO, choice: Choice, *, needs_labels: bool
+    path: Path, file: BinaryIO, choice: ColumnSelection, *, needs_labels: bool
 ) -> dict[str, Column]:
     """Columns with numbers, or one with lists of them, of which some rows can be read."""
     try:
@@ -332,9 +334,9 @@ def _parquet(
     table = parquet.ParquetFile(file)
     # pandas writes an index that way.
     fields = [it for it in table.schema_arrow if not it.name.startswith("__index_level_")]
-    names = [tidy(it.name) for it in fields]
+    names = [normalize_name(it.name) for it in fields]
     taken, label_at = chosen_columns(path, names, choice, needs_labels=needs_labels)
-    unlike_numbers(
+    reject_text_columns(
         path,
         names,
         taken,

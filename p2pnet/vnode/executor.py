@@ -73,7 +73,7 @@ class ComputeThread:
     ) -> None:
         self.threads = threads
         self.device = device
-        self.fingerprint = ""  # of how it rounds, once `warm` or `know_rounding` was called
+        self.fingerprint = ""  # of how it rounds, once `warm` or `ensure_fingerprint` was called
         self.busy_s = 0.0
         self.steps = 0
         self._niceness = niceness
@@ -116,9 +116,9 @@ class ComputeThread:
 
     async def warm(self) -> None:
         """Imports torch ahead of its first use, which takes a second or more."""
-        await self.know_rounding()
+        await self.ensure_fingerprint()
 
-    async def know_rounding(self) -> None:
+    async def ensure_fingerprint(self) -> None:
         """Finds out the thread's fingerprint, unless it is known."""
         if not self.fingerprint and self.make_runner is None:
             self.fingerprint = await self.run(_fingerprint, self.device)

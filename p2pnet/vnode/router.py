@@ -50,7 +50,7 @@ Here = Callable[[], Awaitable[common_pb2.Refusal | None]]  # or raises RefusedEr
 Edge = tuple[str, str, str]  # network id, sender, receiver
 
 
-class EpochOver(Exception):
+class TermEnded(Exception):
     """The network has a newer epoch, so the message is obsolete."""
 
 
@@ -66,7 +66,7 @@ class HopFailed(Exception):
         self.repeatable = repeatable
 
 
-class Courier:
+class HopRouter:
     """Sends messages between VNodes. Lives on the gRPC thread."""
 
     def __init__(self, swarm: Peers, traffic: Traffic | None = None) -> None:
@@ -114,7 +114,7 @@ class Courier:
 
         Raises:
             HopFailed: it could not be delivered.
-            EpochOver: the network has a newer epoch.
+            TermEnded: the network has a newer epoch.
         """
         async with self._turn((net.network_id, request.source, request.vnode)):
             return await self._send(net, request, payload, here)
@@ -130,7 +130,7 @@ class Courier:
 
         Raises:
             HopFailed: it could not be delivered.
-            EpochOver: the network has a newer epoch.
+            TermEnded: the network has a newer epoch.
         """
         source = request.source if isinstance(request, vnode_pb2.TrainRequest) else ""
         async with self._turn((net.network_id, source, host)):
@@ -138,7 +138,7 @@ class Courier:
             backoff = Backoff(_BUSY_PAUSE_S)
             while (refusal := await self._deliver(net, host, request, payload, None)) is not None:
                 if refusal.epoch > net.term:
-                    raise EpochOver
+                    raise TermEnded
                 means = meaning(refusal.code)
                 # A host that does not know our epoch yet hears of it in a moment.
                 early = means is Meaning.ELSEWHERE and refusal.epoch < net.term
@@ -331,9 +331,9 @@ def _known_host(net: HostedNetwork, vnode: str, request: Hop) -> str:
 
 
 def _follow(request: Hop, net: HostedNetwork, term: int) -> int:
-    """Moves an inference request to a newer epoch; raises EpochOver for training messages."""
+    """Moves an inference request to a newer epoch; raises TermEnded for training messages."""
     if term > net.term:
         if not isinstance(request, vnode_pb2.ForwardRequest):
-            raise EpochOver
+            raise TermEnded
         request.epoch = term
     return term

@@ -29,7 +29,7 @@ class Operation:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class StagePlan:
     """A stage, or a part that is trained alone, with its nodes."""
 
     shape: Stage
@@ -37,25 +37,25 @@ class Run:
     sums: tuple[tuple[int, ...], ...] = ()  # see `sums_of`
 
 
-class Runs:
+class StagePlanner:
     """The runs of a network's stages and parts. `position`: of each node in the graph."""
 
     def __init__(self, graph: CompiledGraph) -> None:
         self._graph = graph
         self.position = {node.id: at for at, node in enumerate((*graph.nodes, graph.loss))}
 
-    def of_stage(self, stage: Stage) -> Run:
+    def of_stage(self, stage: Stage) -> StagePlan:
         """A stage in a step of the whole network."""
         graph = self._graph
         sums = [] if graph.checked != OFF else sums_of(graph, stage)  # else hosts state each one
         # After a lossy codec, a sum is not the sum of what receivers have.
         exact = (it for it in sums if not self._lossy(stage.gives_back[it[0]].source))
-        return Run(stage, self._operations(stage), tuple(exact))
+        return StagePlan(stage, self._operations(stage), tuple(exact))
 
-    def of_part(self, part: GraphPart) -> Run:
+    def of_part(self, part: GraphPart) -> StagePlan:
         """A part that is trained alone."""
         stage = part_stage(self._graph, part)
-        return Run(stage, self._operations(stage))
+        return StagePlan(stage, self._operations(stage))
 
     def _operations(self, stage: Stage) -> tuple[Operation, ...]:
         return tuple(self._operation(node, stage) for node in stage.nodes)

@@ -346,7 +346,7 @@ class InputGradients:
         self._kept: dict[int, dict[Place, Array]] = {}  # by step
         self._of_parts: dict[int, Mapping[str, Sequence[Array]]] = {}  # by step and part
 
-    def come_from(self, stages: Sequence[Stage]) -> None:
+    def set_stages(self, stages: Sequence[Stage]) -> None:
         """Sets the stages that this host computes."""
         self._wanted = {name: [] for name in self._inputs}
         for stage in stages:

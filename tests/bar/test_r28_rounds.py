@@ -41,12 +41,12 @@ def test_r28_mutant_that_believes_everybody(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch) -> None:
-    divided = rounds.divided
+    divide_batch = rounds.divide_batch
 
     def equal(size: int, speeds: Mapping[str, float], **more: int) -> dict[str, int]:
-        return divided(size, dict.fromkeys(speeds, 1.0), **more)
+        return divide_batch(size, dict.fromkeys(speeds, 1.0), **more)
 
-    monkeypatch.setattr(rounds, "divided", equal)
+    monkeypatch.setattr(rounds, "divide_batch", equal)
     assert SCENARIO.play(100, 0).failures
 
 
@@ -59,7 +59,7 @@ def test_r28_mutant_that_needs_every_update(monkeypatch: pytest.MonkeyPatch) -> 
     handle = rounds.Round.handle
 
     def never_without(self: rounds.Round, event: rounds.Event, now: float) -> list[rounds.Effect]:
-        if isinstance(event, rounds.Folded) and event.missing:
+        if isinstance(event, rounds.OuterStepDone) and event.missing:
             event = rounds.Failed(event.peer, "lacks an update")
         return handle(self, event, now)
 

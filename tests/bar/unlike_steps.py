@@ -30,8 +30,8 @@ from p2pnet.graph.draft import TARGET
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.tensors import Array, digest_of, encode
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.training.all_reduce import Exchange
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.all_reduce import AllReduce
+from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 Spoil = Callable[[Array], Array]
@@ -53,7 +53,7 @@ class Computed:
         return graph_of(self.model, "Adam", micro_batches=2, check="all")
 
 
-class _Notes(Statements):
+class _Notes(DigestRecorder):
     """Keeps tensors without digests."""
 
     def __init__(self) -> None:
@@ -99,9 +99,9 @@ def computed(model: str, steps: int) -> Iterator[Computed]:
         runner.do_apply(step, 0.0)
 
 
-def _exchange(graph: CompiledGraph) -> Exchange:
+def _exchange(graph: CompiledGraph) -> AllReduce:
     copies = dict.fromkeys(graph.vnodes(), ("host", "checker"))
-    return Exchange(graph, "host", ReplicaAssignment(graph.lanes, copies))
+    return AllReduce(graph, "host", ReplicaAssignment(graph.lanes, copies))
 
 
 class _Host:
@@ -122,7 +122,7 @@ async def differing(
 
     `spoil`: the host lies about all that it has made of each VNode, but not of its inputs.
     """
-    await compute.know_rounding()
+    await compute.ensure_fingerprint()
     compared, found = 0, list[str]()
     for step in steps:
         graph = step.graph

@@ -109,10 +109,10 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
         colluders = {swarm[name].peer_id for name in "cd"}
-        fold = Trainer._fold
+        apply_outer_step = Trainer._fold
 
         async def untrained(self: Trainer, trained: Any, part: Any, start: Any, asked: Any) -> None:
-            await fold(self, trained, part, start, asked)
+            await apply_outer_step(self, trained, part, start, asked)
             if self._swarm.keypair.peer_id in colluders:
                 part.folded = RoundReply(states=start.refs)
 

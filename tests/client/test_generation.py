@@ -20,7 +20,7 @@ from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import LONG_AT_ONCE, NotReached, Part, Passes
 from p2pnet.client.networks import NetworkInfo
-from p2pnet.data.corpora import decode, encode, pick
+from p2pnet.data.corpora import decode, encode, sample_token
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.features.language.generation import speculative_decoding
 from p2pnet.features.language.generation.generator import BEGINNING, Writer
@@ -310,13 +310,17 @@ def test_sampling() -> None:
     logits = np.log(np.array([0.5, 0.3, 0.15, 0.05], np.float32))
     rng = np.random.default_rng(4)
     count = 4000
-    found = np.bincount([pick(logits, rng, 1.0, 0) for _ in range(count)], minlength=4) / count
+    found = (
+        np.bincount([sample_token(logits, rng, 1.0, 0) for _ in range(count)], minlength=4) / count
+    )
     np.testing.assert_allclose(found, [0.5, 0.3, 0.15, 0.05], atol=0.03)
-    found = np.bincount([pick(logits, rng, 1.0, 2) for _ in range(count)], minlength=4) / count
+    found = (
+        np.bincount([sample_token(logits, rng, 1.0, 2) for _ in range(count)], minlength=4) / count
+    )
     np.testing.assert_allclose(found, [0.625, 0.375, 0, 0], atol=0.03)
-    assert {pick(logits, rng, 0.0, 0) for _ in range(20)} == {0}
-    assert {pick(logits, rng, 0.01, 0) for _ in range(20)} == {0}
-    assert {pick(logits * 1e4, rng, 1e-9, 0) for _ in range(20)} == {0}
+    assert {sample_token(logits, rng, 0.0, 0) for _ in range(20)} == {0}
+    assert {sample_token(logits, rng, 0.01, 0) for _ in range(20)} == {0}
+    assert {sample_token(logits * 1e4, rng, 1e-9, 0) for _ in range(20)} == {0}
 
 
 @pytest.mark.parametrize(("top_k", "top_p"), [(0, 1.0), (3, 1.0), (0, 0.7), (2, 0.9), (9000, 1.0)])
@@ -329,11 +333,13 @@ def test_large_vocabularies_are_sampled_as_small_ones(top_k: int, top_p: float) 
     shares = np.array([0.5, 0.3, 0.15, 0.05])[: top_k or None]
     shares = shares[: int(np.searchsorted(np.cumsum(shares / shares.sum()), top_p - 1e-6)) + 1]
     expected[: len(shares)] = shares / shares.sum()
-    drawn = [pick(many, rng, 1.0, top_k, top_p) for _ in range(2000)]
+    drawn = [sample_token(many, rng, 1.0, top_k, top_p) for _ in range(2000)]
     found = np.bincount(drawn, minlength=10_000)[places] / 2000
     np.testing.assert_allclose(found, expected, atol=0.04)
     flat = np.zeros(10_000, np.float32)
-    assert len({pick(flat, rng, 1.0, 0, 0.9) for _ in range(100)}) > 90, "a flat tail counts"
+    assert len({sample_token(flat, rng, 1.0, 0, 0.9) for _ in range(100)}) > 90, (
+        "a flat tail counts"
+    )
 
 
 def test_models_that_are_alike_choose_alike_with_one_seed() -> None:
@@ -342,4 +348,10 @@ def test_models_that_are_alike_choose_alike_with_one_seed() -> None:
     large = rng.standard_normal(2000).astype(np.float32)
     small = (large + 0.2 * rng.standard_normal(2000).astype(np.float32))[:1990]
     one, other = np.random.default_rng(1), np.random.default_rng(1)
-    assert sum(pick(large, one, 1.0, 0) == pick(small, other, 1.0, 0) for _ in range(200)) > 150
+    assert (
+        sum(
+            sample_token(large, one, 1.0, 0) == sample_token(small, other, 1.0, 0)
+            for _ in range(200)
+        )
+        > 150
+    )

@@ -20,7 +20,7 @@ from tiny_language import CONTEXT, language_graph, plain_greedy
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import Passes
 from p2pnet.data.corpora import decode, encode
-from p2pnet.features.diloco.inner_loop import TrainsAlone
+from p2pnet.features.diloco.inner_loop import InnerLoop
 from p2pnet.features.language.generation.generator import Writer
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.generation.sessions import CROWDED_S, SessionRoom
@@ -51,9 +51,9 @@ def trains(swarm: MemorySwarm, name: str) -> bool:
 def running(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """The compute thread of each inner loop that runs now; a loop takes seconds."""
     found: list[Any] = []
-    train = TrainsAlone.train
+    train = InnerLoop.train
 
-    async def slowly(self: TrainsAlone, *args: Any, **more: Any) -> Any:
+    async def slowly(self: InnerLoop, *args: Any, **more: Any) -> Any:
         found.append(self._compute)
         try:
             await asyncio.sleep(3)
@@ -61,7 +61,7 @@ def running(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         finally:
             found.remove(self._compute)
 
-    monkeypatch.setattr(TrainsAlone, "train", slowly)
+    monkeypatch.setattr(InnerLoop, "train", slowly)
     return found
 
 

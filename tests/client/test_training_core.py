@@ -11,26 +11,26 @@ import pytest
 
 from p2pnet.base.core import Tick
 from p2pnet.client.training import feeder as module
-from p2pnet.client.training.feeder import RESULT_S, STALL_S, TrainingCore
+from p2pnet.client.training.feeder import RESULT_S, STALL_S, FeederCore
 from p2pnet.client.training.feeder_events import (
     Batch,
+    BatchesEnded,
     BatchGiven,
     CloseStream,
     Deliver,
     Effect,
     Event,
     EventReceived,
+    FeederConfig,
     FeedFailed,
     FeedStep,
     FindOrchestrator,
     Finished,
     GiveUp,
-    NoMore,
     NotFound,
     Notice,
     OpenStream,
     OrchestratorFound,
-    Pace,
     Recovery,
     Send,
     SendDecision,
@@ -42,9 +42,9 @@ from p2pnet.client.training.orchestrator_link import (
     BEGIN_S,
     OPEN_S,
     ORCHESTRATOR_GONE_S,
+    REPORT_AFTER_S,
     RETRY_MAX_S,
     RETRY_S,
-    SAY_S,
     SILENT_S,
 )
 from p2pnet.errors import RefusedError, RolledBackError, UnreachableError, UsageError
@@ -54,8 +54,8 @@ from p2pnet.v1 import orchestrator_pb2 as pb
 E = TypeVar("E")
 A, B = "peer-a", "peer-b"
 NETWORK = "0" * 32
-ALONE = Pace(window=1, norms=0)  # a step at a time
-AHEAD = Pace(window=3, norms=2)
+ALONE = FeederConfig(window=1, norms=0)  # a step at a time
+AHEAD = FeederConfig(window=3, norms=2)
 
 
 def ready(
@@ -112,7 +112,7 @@ class Run:
     """A feed in a test's hands: what goes in is checked, what comes out is kept."""
 
     def __init__(self, *events: Event | pb.TrainEvent) -> None:
-        self.feed = TrainingCore(NETWORK, "small")
+        self.feed = FeederCore(NETWORK, "small")
         self.now = 100.0
         self.stream = 0
         self.seen: list[Effect] = []
@@ -168,7 +168,7 @@ def commands(effects: Sequence[object]) -> list[str | None]:
     return [effect.command.WhichOneof("what") for effect in of(Send, effects)]
 
 
-def training(steps: int = 3, batches: int = 5, pace: Pace = ALONE) -> Run:
+def training(steps: int = 3, batches: int = 5, pace: FeederConfig = ALONE) -> Run:
     """A run of which so many steps are decided and none is committed."""
     run = Run(OrchestratorFound(A, 1), StreamOpened(1), ready(), pace)
     run.give(batches)
@@ -346,7 +346,7 @@ def test_an_unheard_result_is_given_before_the_next_and_before_the_end() -> None
     assert (second.result.step, second.result.known) == (5, True)
     run = training(3, batches=4)
     run.take(recovering())
-    run.take(NoMore())
+    run.take(BatchesEnded())
     run.take(ready(2, step=4))
     effects = run.take(done(4))
     assert not only(Deliver, effects).result.known
@@ -355,8 +355,8 @@ def test_an_unheard_result_is_given_before_the_next_and_before_the_end() -> None
 
 def test_the_end_is_said_on_every_stream_until_it_is_done() -> None:
     run = training(3, batches=3)
-    assert commands(run.take(NoMore())) == ["end"]
-    assert not run.take(NoMore())
+    assert commands(run.take(BatchesEnded())) == ["end"]
+    assert not run.take(BatchesEnded())
     assert not run.take(done(2))  # of another run
     run.take(StreamEnded(1, "lost"))
     run.wait(RETRY_S)
@@ -589,7 +589,7 @@ def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> 
         assert "end" not in commands(run.take(decided(step)))
     only_end = run.take(decided(4))
     assert commands(only_end) == ["end"]  # else no cut may ever be due
-    assert "training pauses" in only(Notice, run.wait(SAY_S)).text
+    assert "training pauses" in only(Notice, run.wait(REPORT_AFTER_S)).text
     effects = run.take(done(4))
     assert not of(Finished, effects)
     assert only(OpenStream, effects).peer == A
@@ -597,7 +597,7 @@ def test_what_is_held_is_bounded(monkeypatch: pytest.MonkeyPatch, what: str) -> 
     run.take(ready(1, step=4))
     assert only(FeedStep, run.give()).step == 5
     run.take(decided(5))
-    run.take(NoMore())
+    run.take(BatchesEnded())
     assert only(Finished, run.take(done(5)))
 
 
@@ -619,7 +619,7 @@ def states() -> dict[str, Run]:
     looking.take(StreamEnded(1, "reset"))
     looking.wait(RETRY_S)
     ending = training(2, batches=2)
-    ending.take(NoMore())
+    ending.take(BatchesEnded())
     recovers = training(2)
     recovers.take(recovering())
     unheard = training(2)
@@ -630,7 +630,7 @@ def states() -> dict[str, Run]:
     behind.take(recovering())
     behind.take(ready(2, live=3))
     finished = training(2, batches=2)
-    finished.take(NoMore())
+    finished.take(BatchesEnded())
     finished.take(done(2))
     return {
         "opening": Run(),
@@ -659,7 +659,7 @@ EVENTS: dict[str, Event | pb.TrainEvent] = {
     "ready beyond": ready(4, step=99),
     "ready alive": ready(4, step=1, live=2),
     "ready alive beyond": ready(4, step=1, live=99),
-    "pace": Pace(2, 1),
+    "pace": FeederConfig(2, 1),
     "decided": decided(3),
     "decided old": decided(1),
     "decided beyond": decided(99),
@@ -742,7 +742,7 @@ class World:
                     self.finding = True
                 case Started():
                     self.started = True
-                    self.do(self.run.take(Pace(self.window, 0)))
+                    self.do(self.run.take(FeederConfig(self.window, 0)))
                 case Deliver():
                     if not effect.result.known:
                         self.unknown += 1
@@ -826,7 +826,7 @@ class World:
             self.given += 1
             self.do(self.run.give())
             if self.given == self.steps:
-                self.do(self.run.take(NoMore()))
+                self.do(self.run.take(BatchesEnded()))
         if self.finding and rng.random() < 0.5:
             self.finding = False
             if not calm and rng.random() < 0.4:

@@ -36,7 +36,7 @@ async def unlike(swarm: MemorySwarm, **machines: str) -> None:
     for name, machine in machines.items():
         swarm[name].host.compute.within = MACHINES[machine]  # type: ignore[attr-defined]
     for node in swarm.nodes.values():
-        await node.host.compute.know_rounding()
+        await node.host.compute.ensure_fingerprint()
     kinds = {node.host.fingerprint for node in swarm.nodes.values()}
     assert len(kinds) == 1 + len(machines)
 

@@ -7,7 +7,7 @@ import pytest
 from safetensors.numpy import save
 
 from p2pnet.data.labels import NAMELESS, Names
-from p2pnet.data.shards import Assembled, divide
+from p2pnet.data.shards import AssembledDataset, encode_shards
 from p2pnet.errors import ForgedError, UsageError
 
 X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
@@ -15,9 +15,9 @@ X, Y = np.arange(30, dtype=np.float32).reshape(10, 3), np.arange(10) % 2
 
 @pytest.mark.parametrize("names", [NAMELESS, Names(("ä", "b")), Names(("ä", "b"), ("x", "y", "z"))])
 def test_parts_are_the_same_each_time_and_come_back(names: Names) -> None:
-    parts = list(divide(X, Y, 4, names))
-    assert all(list(divide(X, Y, 4, names)) == parts for _ in range(20))
-    data = Assembled(10, [("float32", (3,)), ("int64", ())])
+    parts = list(encode_shards(X, Y, 4, names))
+    assert all(list(encode_shards(X, Y, 4, names)) == parts for _ in range(20))
+    data = AssembledDataset(10, [("float32", (3,)), ("int64", ())])
     for number, part in enumerate(parts):
         data.put(4 * number, min(4, 10 - 4 * number), part)
     assert np.array_equal(data.x, X)
@@ -29,9 +29,9 @@ def test_parts_are_the_same_each_time_and_come_back(names: Names) -> None:
 def test_names_that_are_none_are_a_peers_fault(about: str) -> None:
     part = save({"x": X, "y": Y}, {"names": about})
     with pytest.raises(ForgedError, match="not as its owner said"):
-        Assembled(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
+        AssembledDataset(10, [("float32", (3,)), ("int64", ())]).put(0, 10, part)
 
 
 def test_texts_in_the_wrong_column_are_no_classes() -> None:
     with pytest.raises(UsageError, match="10000 different texts: is that the right column"):
-        next(divide(X, Y, 10, Names(tuple(f"{it}" * 30 for it in range(10_000)))))
+        next(encode_shards(X, Y, 10, Names(tuple(f"{it}" * 30 for it in range(10_000)))))

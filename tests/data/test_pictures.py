@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pnet.data.images import Pictures, has_pictures
+from p2pnet.data.images import ImageFolder, has_images
 from p2pnet.errors import UsageError
 
 Image = pytest.importorskip("PIL.Image")
@@ -25,8 +25,8 @@ def test_each_folder_is_a_class(tmp_path: Path, caplog: pytest.LogCaptureFixture
     saved(tmp_path / "cats/.hidden.png", (0, 0, 0))
     (tmp_path / "cats/notes.txt").write_text("no picture")
     (tmp_path / "empty").mkdir()
-    assert has_pictures(str(tmp_path))
-    found = Pictures(str(tmp_path)).samples()
+    assert has_images(str(tmp_path))
+    found = ImageFolder(str(tmp_path)).samples()
     assert (found.x.shape, found.x.dtype) == ((2, 3, 4, 6), np.float32)
     assert found.names.classes == ("cats", "dogs")
     assert found.y.tolist() == [0, 1]
@@ -37,7 +37,7 @@ def test_each_folder_is_a_class(tmp_path: Path, caplog: pytest.LogCaptureFixture
 def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
     saved(tmp_path / "a/wide.png", 255, (20, 10), "L")
     saved(tmp_path / "b/clear.png", (0, 0, 0, 0), (8, 8), "RGBA")
-    pictures = Pictures(str(tmp_path))
+    pictures = ImageFolder(str(tmp_path))
     for colours in (1, 3):
         found = pictures.samples((colours, 5, 5)).x
         assert found.shape == (2, colours, 5, 5)
@@ -51,44 +51,44 @@ def test_a_network_says_how_large_they_get(tmp_path: Path) -> None:
 def test_classes_keep_the_numbers_that_they_have(tmp_path: Path) -> None:
     saved(tmp_path / "bee/a.png", 0, mode="L")
     saved(tmp_path / "cat/a.png", 0, mode="L")
-    pictures = Pictures(str(tmp_path))
+    pictures = ImageFolder(str(tmp_path))
     pictures.number_by(["ant", "bee", "cat"], "pets")
     assert pictures.samples().y.tolist() == [1, 2]
     with pytest.raises(UsageError, match="pets does not know the label 'bee'"):
-        Pictures(str(tmp_path)).number_by(["cat"], "pets")
+        ImageFolder(str(tmp_path)).number_by(["cat"], "pets")
 
 
 def test_what_is_no_picture_is_named(tmp_path: Path) -> None:
     saved(tmp_path / "a/1.png", 0, mode="L")
-    assert Pictures(str(tmp_path)).classes == ("a",)  # enough to validate with
+    assert ImageFolder(str(tmp_path)).classes == ("a",)  # enough to validate with
     with pytest.raises(UsageError, match="each class needs a folder of its own"):
-        Pictures(str(tmp_path / "a"))
+        ImageFolder(str(tmp_path / "a"))
     (tmp_path / "b").mkdir()
     (tmp_path / "b/2.png").write_bytes(b"no picture")
     Image.effect_noise((64, 64), 50).save(tmp_path / "b/3.png")
     whole = (tmp_path / "b/3.png").read_bytes()
     (tmp_path / "b/3.png").write_bytes(whole[: len(whole) // 2])
     with pytest.raises(UsageError, match=r"2\.png is no picture; .*3\.png is damaged"):
-        Pictures(str(tmp_path)).samples((1, 2, 2))
+        ImageFolder(str(tmp_path)).samples((1, 2, 2))
 
 
 def test_folders_that_divide_the_data_are_no_classes(tmp_path: Path) -> None:
     for name in ("train/a", "train/b", "Test/a", "Test/b"):
         saved(tmp_path / name / "1.png", 0, mode="L")
     with pytest.raises(UsageError, match=r"no classes: name one of these folders, such as .*train"):
-        Pictures(str(tmp_path))
-    assert Pictures(f"{tmp_path}/train").classes == ("a", "b")
+        ImageFolder(str(tmp_path))
+    assert ImageFolder(f"{tmp_path}/train").classes == ("a", "b")
 
 
 def test_new_pictures_lie_anywhere(tmp_path: Path) -> None:
     saved(tmp_path / "new/2.png", 255, mode="L")
     saved(tmp_path / "new/1.jpg", 0, mode="L")
     for place, shades in (("new", [0, 1]), ("new/2.png", [1]), ("new/*.jpg", [0]), ("", [0, 1])):
-        assert has_pictures(f"{tmp_path}/{place}")
-        found = Pictures(f"{tmp_path}/{place}", needs_labels=False).samples((1, 1, 1))
+        assert has_images(f"{tmp_path}/{place}")
+        found = ImageFolder(f"{tmp_path}/{place}", needs_labels=False).samples((1, 1, 1))
         assert found.x.ravel().tolist() == shades
     (tmp_path / "new/table.csv").write_text("the picture beside it is no data")
-    assert not has_pictures(f"{tmp_path}/new")
+    assert not has_images(f"{tmp_path}/new")
 
 
 @pytest.mark.parametrize("suffix", ["png", "tif"])
@@ -98,10 +98,10 @@ def test_more_bits_are_no_more_light(tmp_path: Path, suffix: str) -> None:
         Image.fromarray(np.full((4, 6), 65535 * shade, np.uint16)).save(
             tmp_path / name / f"1.{suffix}"
         )
-    assert Pictures(str(tmp_path)).samples((1, 1, 1)).x.ravel().tolist() == [np.float32(0.2), 1]
+    assert ImageFolder(str(tmp_path)).samples((1, 1, 1)).x.ravel().tolist() == [np.float32(0.2), 1]
     Image.fromarray(np.full((4, 6), 0.5, np.float32)).save(tmp_path / "a/2.tif")
     with pytest.raises(UsageError, match="save it with 8 or 16 bits a pixel"):
-        Pictures(str(tmp_path)).samples((1, 1, 1))
+        ImageFolder(str(tmp_path)).samples((1, 1, 1))
 
 
 def test_pictures_of_apple(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,4 +110,4 @@ def test_pictures_of_apple(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     (tmp_path / "b/1.HEIC").write_bytes(b"no picture")
     monkeypatch.setitem(sys.modules, "pi_heif", None)
     with pytest.raises(UsageError, match=r"pip install p2pnet\[pictures\]"):
-        Pictures(str(tmp_path)).samples((1, 1, 1))
+        ImageFolder(str(tmp_path)).samples((1, 1, 1))

@@ -175,7 +175,7 @@ def test_of_parts_only_the_newest_steps_are_kept() -> None:
 def test_gradients_are_summed_from_the_last_consumer_to_the_first() -> None:
     graph = network(experts="train")
     kept = InputGradients(["x"])
-    kept.come_from(stages_of(graph, ["a", "sum"]))
+    kept.set_stages(stages_of(graph, ["a", "sum"]))
     one, other = np.float32([[1e8, 1.0]]), np.float32([[-1e8, 2.0]])
     kept.put(1, ("sum", 1), other)
     assert kept.of(1, "x") is None, "the other consumer's is still to come"
@@ -187,7 +187,7 @@ def test_gradients_are_summed_from_the_last_consumer_to_the_first() -> None:
 
 def test_old_steps_are_let_go() -> None:
     kept = InputGradients(["x"])
-    kept.come_from(stages_of(network(experts="train"), ["a"]))
+    kept.set_stages(stages_of(network(experts="train"), ["a"]))
     for step in range(1, 100):
         kept.put(step, ("a", 0), np.full((1, 4), step, np.float32))
         there = [old for old in range(1, step + 1) if kept.of(old, "x") is not None]

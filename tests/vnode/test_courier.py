@@ -24,7 +24,7 @@ from p2pnet.hops.traffic import Traffic
 from p2pnet.net.rpc.server import Caller
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
-from p2pnet.vnode.router import UNDER_WAY_MAX, Courier, EpochOver, HopFailed
+from p2pnet.vnode.router import UNDER_WAY_MAX, HopFailed, HopRouter, TermEnded
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -67,7 +67,7 @@ async def test_the_cache_is_believed_first(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         await allocate(swarm, "b", GRAPH)
         net = net_at(1, swarm, fc1="b")
-        await Courier(swarm["a"]).send(net, message("fc1"), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message("fc1"), PAYLOAD, nowhere)
         assert hops(swarm) == ["b"]
         assert not swarm.emitted("located")
 
@@ -77,9 +77,9 @@ async def test_what_crosses_the_wire_is_counted_by_edge(tmp_path: Path) -> None:
         answering(swarm, lambda it: None)
         net = net_at(1, swarm, out="b", fc1="b")
         traffic = Traffic()
-        courier = Courier(swarm["a"], traffic)
-        await courier.send(net, message(), PAYLOAD, nowhere)
-        await courier.send(net, message("fc1"), PAYLOAD, nowhere)
+        router = HopRouter(swarm["a"], traffic)
+        await router.send(net, message(), PAYLOAD, nowhere)
+        await router.send(net, message("fc1"), PAYLOAD, nowhere)
         now = swarm.loop.time()
         edges = [(source, vnode) for source, vnode, _ in traffic.rates(net.network_id, now)]
         assert edges == [("skip", "out"), ("fc1", "fc1")]  # the latter comes from no VNode
@@ -95,7 +95,7 @@ async def test_what_lives_here_crosses_no_wire(tmp_path: Path) -> None:
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         net = net_at(1, swarm, out="a")
-        await Courier(swarm["a"]).send(net, message(), PAYLOAD, here)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, here)
         assert taken == ["here"]
         assert hops(swarm) == []
 
@@ -105,7 +105,7 @@ async def test_a_former_host_that_knows_is_believed(tmp_path: Path) -> None:
         hosts = dict.fromkeys(ORDER, "b") | {"skip": "a", "out": "c"}  # as claimed
         await place(swarm, GRAPH, hosts)
         net = net_at(1, swarm, out="b")
-        await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert hops(swarm)[:2] == ["b", "c"]
         assert net.locations == {"out": swarm["c"].peer_id}
 
@@ -157,12 +157,12 @@ async def test_a_busy_vnode_is_asked_again(tmp_path: Path) -> None:
         answering(swarm, lambda it: busy.pop() if busy else None)
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
-        await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+        await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert hops(swarm) == ["b"] * 4
         assert swarm.loop.time() > began + 0.1  # and not at once
         answering(swarm, lambda it: refusal("REFUSAL_CODE_BUSY", "later"))
         with pytest.raises(HopFailed):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
 
 
 @pytest.mark.parametrize("code", ["STALE_EPOCH", "UNKNOWN_EPOCH", "LEASE_EXPIRED"])
@@ -170,8 +170,8 @@ async def test_a_newer_epoch_ends_the_errand(tmp_path: Path, code: str) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", "no", term=2))
         net = net_at(1, swarm, out="b")
-        with pytest.raises(EpochOver):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+        with pytest.raises(TermEnded):
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert hops(swarm) == ["b"]
 
 
@@ -208,7 +208,7 @@ async def test_what_is_refused_for_good_is_not_tried_again(
         answering(swarm, lambda it: refusal(f"REFUSAL_CODE_{code}", detail))
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=detail) as failed:
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert failed.value.host == swarm["b"].peer_id
         assert hops(swarm) == ["b"]
 
@@ -218,7 +218,7 @@ async def test_a_host_that_is_gone_is_named(tmp_path: Path) -> None:
         swarm.kill(swarm["b"].peer_id)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed) as failed:
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert failed.value.host == swarm["b"].peer_id
 
 
@@ -231,7 +231,7 @@ async def test_hosts_that_point_at_each_other_are_not_followed_for_ever(tmp_path
         )
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="the host of out was not found"):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert len(hops(swarm)) < 10
 
 
@@ -239,27 +239,27 @@ async def test_what_the_dht_says_of_other_epochs(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id)
-        courier = Courier(swarm["b"])
+        router = HopRouter(swarm["b"])
         net = net_at(1, swarm)
         net.network_id, net.claimant = network.network_id, swarm["a"].peer_id
-        host, term = await courier.locate(net, "fc1", 1)
+        host, term = await router.locate(net, "fc1", 1)
         assert term == 1
         assert host == next(
             it.host for it in (await session.status(network)).locations if it.vnode == "fc1"
         )
         net.term = 0  # we are behind
-        assert await courier.locate(net, "fc1", 0) == (host, 1)
-        with pytest.raises(EpochOver):
-            await courier.send(net, message("out", 0), PAYLOAD, nowhere)
+        assert await router.locate(net, "fc1", 0) == (host, 1)
+        with pytest.raises(TermEnded):
+            await router.send(net, message("out", 0), PAYLOAD, nowhere)
         net.term = 2  # the DHT is behind
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
-            await courier.locate(net, "fc1", 2)
+            await router.locate(net, "fc1", 2)
         net.term, net.claimant = 1, swarm["c"].peer_id  # of a race that another has won
         with pytest.raises(HopFailed, match="no record of the host of fc1"):
-            await courier.locate(net, "fc1", 1)
+            await router.locate(net, "fc1", 1)
         swarm.dht_answers = False
         with pytest.raises(HopFailed, match="could not look up"):
-            await courier.locate(net, "fc1", 1)
+            await router.locate(net, "fc1", 1)
 
 
 async def test_a_silent_host_costs_a_bounded_time(tmp_path: Path) -> None:
@@ -268,7 +268,7 @@ async def test_a_silent_host_costs_a_bounded_time(tmp_path: Path) -> None:
         net = net_at(1, swarm, out="b")
         began = swarm.loop.time()
         with pytest.raises(HopFailed, match="in time"):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert swarm.loop.time() < began + 6
 
 
@@ -281,7 +281,7 @@ async def test_a_lost_message_is_a_failed_hop(tmp_path: Path) -> None:
         swarm.before.append(lose)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match="lost"):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
 
 
 @pytest.mark.parametrize(
@@ -306,11 +306,11 @@ async def test_whatever_goes_wrong_is_a_failed_hop(
         swarm.before.append(fail)
         net = net_at(1, swarm, out="b")
         with pytest.raises(HopFailed, match=str(error)) as failed:
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, nowhere)
         assert failed.value.host == (swarm[blamed].peer_id if blamed else "")
         net = net_at(1, swarm, out="a")
         with pytest.raises(HopFailed, match=str(error)):
-            await Courier(swarm["a"]).send(net, message(), PAYLOAD, here)
+            await HopRouter(swarm["a"]).send(net, message(), PAYLOAD, here)
 
 
 async def test_a_lookup_that_cannot_be_made_is_a_failed_hop(
@@ -323,7 +323,7 @@ async def test_a_lookup_that_cannot_be_made_is_a_failed_hop(
 
         monkeypatch.setattr(swarm["a"], "find_records", busy)
         with pytest.raises(HopFailed, match="busy") as failed:
-            await Courier(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, nowhere)
+            await HopRouter(swarm["a"]).send(net_at(1, swarm), message(), PAYLOAD, nowhere)
         assert failed.value.host == ""
 
 
@@ -349,15 +349,15 @@ async def test_a_forward_pass_stays_on_its_replica(tmp_path: Path) -> None:
         answering(swarm, note)
         net = net_at(1, swarm, out="b")
         net.assignment = ReplicaAssignment(1, {"out": (swarm["b"].peer_id, swarm["c"].peer_id)})
-        courier = Courier(swarm["a"])
-        await courier.send(net, forward(0), PAYLOAD, nowhere)
-        await courier.send(net, forward(1), PAYLOAD, nowhere)
+        router = HopRouter(swarm["a"])
+        await router.send(net, forward(0), PAYLOAD, nowhere)
+        await router.send(net, forward(1), PAYLOAD, nowhere)
         assert asked == ["b", "c"]
         with pytest.raises(HopFailed, match="no copy number 2"):
-            await courier.send(net, forward(2), PAYLOAD, nowhere)
+            await router.send(net, forward(2), PAYLOAD, nowhere)
         answering(swarm, lambda it: refusal("REFUSAL_CODE_NOT_HOSTED", "not here"))
         with pytest.raises(HopFailed, match="not here") as failed:
-            await courier.send(net, forward(1), PAYLOAD, nowhere)
+            await router.send(net, forward(1), PAYLOAD, nowhere)
         assert failed.value.host == swarm["c"].peer_id
         assert net.locations  # of which nothing is known to be wrong
 
@@ -384,12 +384,12 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
 
         swarm["b"].answer_hop = slow
         net = net_at(1, swarm, out="b")
-        courier = Courier(swarm["a"])
+        router = HopRouter(swarm["a"])
         began = swarm.loop.time()
-        await asyncio.gather(*(courier.send(net, message(), PAYLOAD, nowhere) for _ in range(40)))
+        await asyncio.gather(*(router.send(net, message(), PAYLOAD, nowhere) for _ in range(40)))
         assert swarm.loop.time() - began >= 30.0
         assert under_way[1] == UNDER_WAY_MAX
-        assert not courier._under_way
+        assert not router._under_way
 
 
 async def test_auto_follows_the_line(tmp_path: Path) -> None:
@@ -398,21 +398,21 @@ async def test_auto_follows_the_line(tmp_path: Path) -> None:
     async with MemorySwarm(tmp_path, "ab") as swarm:
         answering(swarm, lambda it: None)
         net = net_at(1, swarm, out="b")
-        courier = Courier(swarm["a"])
+        router = HopRouter(swarm["a"])
         array = np.zeros((64, 1024), np.float32)
         codecs = []
         for _ in range(4):
-            head, payload = await courier.encode(net, "out", array, AUTO)
+            head, payload = await router.encode(net, "out", array, AUTO)
             assert np.array_equal(decode(head, payload), array)
             codecs.append(head.codec)
-            await courier.send(net, message(), payload, nowhere)
+            await router.send(net, message(), payload, nowhere)
         assert codecs[0] == RAW
         seconds = 0.5
         swarm.latency_s = lambda letter: seconds / 2
         for _ in range(20):  # until the quick ones are forgotten
-            await courier.send(net, message(), bytes(array.nbytes), nowhere)
-        head, payload = await courier.encode(net, "out", array, AUTO)
+            await router.send(net, message(), bytes(array.nbytes), nowhere)
+        head, payload = await router.encode(net, "out", array, AUTO)
         assert head.codec == ZSTD
         assert np.array_equal(decode(head, payload), array)
-        head, _ = await courier.encode(net, "out", array, RAW)
+        head, _ = await router.encode(net, "out", array, RAW)
         assert head.codec == RAW

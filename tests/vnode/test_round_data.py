@@ -12,7 +12,7 @@ from tiny_language import CONTEXT, language_graph
 
 from p2pnet.base.keys import sha256
 from p2pnet.data.fitting import fit
-from p2pnet.data.shards import divide
+from p2pnet.data.shards import encode_shards
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import shard_data
 from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of, select_shard
@@ -28,7 +28,7 @@ SORTED = np.arange(900, dtype=np.float32).reshape(150, 6), np.arange(150) // IN_
 
 
 def loaded(graph: CompiledGraph, data: Data, peer: str) -> tuple[OpenDataset, Data]:
-    parts = list(divide(*data, IN_PART))
+    parts = list(encode_shards(*data, IN_PART))
     dataset = sign_dataset(
         keypair_of("owner"),
         name="",

@@ -18,12 +18,12 @@ from p2pnet.features.diloco.rounds import (
     Effect,
     Failed,
     Finished,
-    Fold,
-    Folded,
     GiveUp,
+    InnerProgress,
+    OuterStepDone,
+    RequestOuterStep,
     Round,
-    Working,
-    divided,
+    divide_batch,
 )
 
 # Who computes how much
@@ -36,7 +36,7 @@ from p2pnet.features.diloco.rounds import (
 )
 @examples(100, as_written=2000)
 def test_a_batch_is_divided_by_speed(size: int, speeds: dict[str, float], smallest: int) -> None:
-    found = divided(size, speeds, smallest)
+    found = divide_batch(size, speeds, smallest)
     assert found
     assert set(found) <= set(speeds)
     assert min(found.values()) >= smallest
@@ -46,9 +46,9 @@ def test_a_batch_is_divided_by_speed(size: int, speeds: dict[str, float], smalle
 
 
 def test_all_need_the_same_time() -> None:
-    assert divided(32, {"slow": 1.0, "fast": 3.0}) == {"fast": 24, "slow": 8}
-    assert divided(32, {"new": 0.0, "a": 2.0, "b": 2.0}) == {"a": 11, "b": 11, "new": 10}
-    assert divided(2, {"a": 1.0, "b": 2.0, "c": 3.0}) == {"b": 1, "c": 1}
+    assert divide_batch(32, {"slow": 1.0, "fast": 3.0}) == {"fast": 24, "slow": 8}
+    assert divide_batch(32, {"new": 0.0, "a": 2.0, "b": 2.0}) == {"a": 11, "b": 11, "new": 10}
+    assert divide_batch(2, {"a": 1.0, "b": 2.0, "c": 3.0}) == {"b": 1, "c": 1}
 
 
 # What counts
@@ -68,10 +68,10 @@ def three() -> Round:
 
 def test_a_round_ends_when_all_are_there() -> None:
     core = three()
-    assert feed(core, 10, Working("a", 1), Finished("a", 12), Finished("b", 12)) == []
-    assert feed(core, 11, Finished("c", 12)) == [Fold(("a", "b", "c"))]
-    assert feed(core, 12, Folded("a", b"1"), Folded("b", b"1")) == []
-    assert feed(core, 13, Folded("c", b"1")) == [Commit(("a", "b", "c"))]
+    assert feed(core, 10, InnerProgress("a", 1), Finished("a", 12), Finished("b", 12)) == []
+    assert feed(core, 11, Finished("c", 12)) == [RequestOuterStep(("a", "b", "c"))]
+    assert feed(core, 12, OuterStepDone("a", b"1"), OuterStepDone("b", b"1")) == []
+    assert feed(core, 13, OuterStepDone("c", b"1")) == [Commit(("a", "b", "c"))]
     assert core.deadline() is None
 
 
@@ -80,21 +80,25 @@ def test_who_is_late_is_left_out() -> None:
     assert feed(core, 20, Finished("a", 12), Finished("b", 12)) == []
     until = 20 + 20 / 3 + GRACE_S  # a third of the work is worth a third of the time
     assert core.deadline() == pytest.approx(until)
-    assert feed(core, until - 0.1, Working("c", 2), Tick()) == []
-    assert feed(core, until + 0.1, Tick()) == [Fold(("a", "b"))]
+    assert feed(core, until - 0.1, InnerProgress("c", 2), Tick()) == []
+    assert feed(core, until + 0.1, Tick()) == [RequestOuterStep(("a", "b"))]
     assert core.parts["c"].why == "is late: 2 steps were done"
     assert feed(core, 36, Finished("c", 12)) == []
     assert core.parts["c"].why == "came too late"
-    assert feed(core, 36, Folded("a", b"1"), Folded("b", b"1")) == [Commit(("a", "b"))]
+    assert feed(core, 36, OuterStepDone("a", b"1"), OuterStepDone("b", b"1")) == [
+        Commit(("a", "b"))
+    ]
 
 
 def test_a_death_costs_its_own_unit() -> None:
     core = three()
-    assert feed(core, 5, Finished("a", 12), Failed("b", "has failed"), Working("c", 1)) == []
-    assert feed(core, 6, Finished("c", 12)) == [Fold(("a", "c"))]
+    assert feed(core, 5, Finished("a", 12), Failed("b", "has failed"), InnerProgress("c", 1)) == []
+    assert feed(core, 6, Finished("c", 12)) == [RequestOuterStep(("a", "c"))]
     # One that dies now has given its update already, which others may have.
-    assert feed(core, 7, Failed("c", "has failed"), Folded("a", missing=("c",))) == [Fold(("a",))]
-    assert feed(core, 8, Folded("a", b"1")) == [Commit(("a",))]
+    assert feed(core, 7, Failed("c", "has failed"), OuterStepDone("a", missing=("c",))) == [
+        RequestOuterStep(("a",))
+    ]
+    assert feed(core, 8, OuterStepDone("a", b"1")) == [Commit(("a",))]
     assert [part.why for part in core.parts.values()] == [
         "", "has failed", "its update could not be fetched",
     ]  # fmt: skip
@@ -102,36 +106,40 @@ def test_a_death_costs_its_own_unit() -> None:
 
 def test_who_comes_back_in_time_counts() -> None:
     core = three()
-    feed(core, 5, Failed("b", "does not answer"), Working("b", 2), Finished("a", 12))
-    assert feed(core, 6, Finished("b", 12), Finished("c", 12)) == [Fold(("a", "b", "c"))]
+    feed(core, 5, Failed("b", "does not answer"), InnerProgress("b", 2), Finished("a", 12))
+    assert feed(core, 6, Finished("b", 12), Finished("c", 12)) == [
+        RequestOuterStep(("a", "b", "c"))
+    ]
 
 
 def test_one_that_stands_still_is_left_out() -> None:
     core = three()
     assert core.deadline() == STALL_S
-    assert feed(core, 5, Working("a", 1), Working("b", 1)) == []
+    assert feed(core, 5, InnerProgress("a", 1), InnerProgress("b", 1)) == []
     assert feed(core, STALL_S + 5, Tick()) == [GiveUp("stands still")]
 
 
 def test_a_result_needs_two_where_there_are_two() -> None:
     core = three()
     feed(core, 5, *(Finished(peer, 12) for peer in "abc"))
-    assert feed(core, 6, Folded("a", b"1"), Folded("b", b"2"), Folded("c", b"1")) == [
-        Commit(("a", "c"))
-    ]
+    assert feed(
+        core, 6, OuterStepDone("a", b"1"), OuterStepDone("b", b"2"), OuterStepDone("c", b"1")
+    ) == [Commit(("a", "c"))]
     assert core.parts["b"].why == "has another result than the others"
     for me, effect in (("", GiveUp(NO_MAJORITY)), ("b", Commit(("b",)))):
         core = Round({"a": 4, "b": 4}, 0.0, me=me)
         feed(core, 5, Finished("a", 12), Finished("b", 12))
-        assert feed(core, 6, Folded("a", b"1"), Folded("b", b"2")) == [effect]
+        assert feed(core, 6, OuterStepDone("a", b"1"), OuterStepDone("b", b"2")) == [effect]
 
 
 EVENTS = st.one_of(
-    st.builds(Working, st.sampled_from("abc"), st.integers(0, 3)),
+    st.builds(InnerProgress, st.sampled_from("abc"), st.integers(0, 3)),
     st.builds(Finished, st.sampled_from("abc"), st.just(12)),
     st.builds(Failed, st.sampled_from("abc"), st.just("gone")),
-    st.builds(Folded, st.sampled_from("abc"), st.sampled_from([b"1", b"2"])),
-    st.builds(Folded, st.sampled_from("abc"), st.just(b""), st.sampled_from([("a",), ("b", "c")])),
+    st.builds(OuterStepDone, st.sampled_from("abc"), st.sampled_from([b"1", b"2"])),
+    st.builds(
+        OuterStepDone, st.sampled_from("abc"), st.just(b""), st.sampled_from([("a",), ("b", "c")])
+    ),
 )
 
 
@@ -148,7 +156,7 @@ def test_every_round_ends(story: list[tuple[object, float]]) -> None:
         now = max(now, due)
         out += feed(core, now, Tick())
     assert core.deadline() is None
-    assert [type(it) for it in out if not isinstance(it, Fold)] in ([Commit], [GiveUp])
+    assert [type(it) for it in out if not isinstance(it, RequestOuterStep)] in ([Commit], [GiveUp])
 
 
 # Whose result is committed
@@ -159,53 +167,61 @@ def aggregating(peers: str, counted: str = "", **options: Any) -> Round:
     counted = counted or peers
     core = Round({peer: 100 if peer in counted else 1 for peer in peers}, 0.0, **options)
     effects = feed(core, 1, *(Finished(peer, 12) for peer in counted)) + feed(core, 10, Tick())
-    assert effects == [Fold(tuple(counted))]
+    assert effects == [RequestOuterStep(tuple(counted))]
     return core
 
 
 @pytest.mark.parametrize("counted", ["abcxy", "xy"], ids=["all in time", "the others late"])
 def test_two_fast_peers_do_not_decide_the_result(counted: str) -> None:
     core = aggregating("abcxy", counted)
-    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
-    assert feed(core, 300, Tick(), Folded("a", b"true"), Folded("b", b"true")) == []
-    assert feed(core, 301, Folded("c", b"true")) == [Commit(("a", "b", "c"))]
+    assert feed(core, 11, OuterStepDone("x", b"false"), OuterStepDone("y", b"false")) == []
+    assert feed(core, 300, Tick(), OuterStepDone("a", b"true"), OuterStepDone("b", b"true")) == []
+    assert feed(core, 301, OuterStepDone("c", b"true")) == [Commit(("a", "b", "c"))]
     assert core.parts["x"].why == "has another result than the others"
 
 
 def test_peers_without_a_share_of_the_batch_vote_too() -> None:
     core = aggregating("xy", idle="abc")
-    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
-    assert feed(core, 12, *(Folded(peer, b"true") for peer in "abc")) == [Commit(("a", "b", "c"))]
+    assert feed(core, 11, OuterStepDone("x", b"false"), OuterStepDone("y", b"false")) == []
+    assert feed(core, 12, *(OuterStepDone(peer, b"true") for peer in "abc")) == [
+        Commit(("a", "b", "c"))
+    ]
 
 
 def test_a_tie_or_silence_commits_nothing() -> None:
-    for others in ([Folded("a", b"true"), Folded("b", b"true")], []):
+    for others in ([OuterStepDone("a", b"true"), OuterStepDone("b", b"true")], []):
         core = aggregating("abxy")
-        effects = feed(core, 11, Folded("x", b"false"), Folded("y", b"false"), *others)
+        effects = feed(
+            core, 11, OuterStepDone("x", b"false"), OuterStepDone("y", b"false"), *others
+        )
         effects += feed(core, 10 + STALL_S, Tick())
         assert effects == [GiveUp(NO_MAJORITY)]
 
 
 def test_a_majority_does_not_wait_long_for_a_slow_peer() -> None:
     core = aggregating("abc", me="c")
-    assert feed(core, 11, Folded("a", b"1"), Folded("b", b"1")) == []
+    assert feed(core, 11, OuterStepDone("a", b"1"), OuterStepDone("b", b"1")) == []
     assert feed(core, 30, Tick()) == [Commit(("a", "b"))]
 
 
 def test_a_verified_network_waits_for_the_orchestrators_result() -> None:
     core = aggregating("axy", me="a", verified=True)
-    assert feed(core, 11, Folded("x", b"false"), Folded("y", b"false")) == []
-    assert feed(core, 300, Tick(), Folded("a", b"true")) == [Commit(("a",))]
+    assert feed(core, 11, OuterStepDone("x", b"false"), OuterStepDone("y", b"false")) == []
+    assert feed(core, 300, Tick(), OuterStepDone("a", b"true")) == [Commit(("a",))]
 
 
 def test_fast_peers_cannot_have_the_others_updates_dropped() -> None:
     core = aggregating("abxy", me="a")
-    assert feed(core, 11, *(Folded(peer, missing=("a", "b")) for peer in "xy")) == []
-    assert feed(core, 300, Folded("a", b"1"), Folded("b", b"1")) == [Commit(("a", "b"))]
+    assert feed(core, 11, *(OuterStepDone(peer, missing=("a", "b")) for peer in "xy")) == []
+    assert feed(core, 300, OuterStepDone("a", b"1"), OuterStepDone("b", b"1")) == [
+        Commit(("a", "b"))
+    ]
 
 
 def test_a_round_without_a_usable_update_is_given_up() -> None:
     core = aggregating("abx", "x")
-    unusable = [Folded(peer, missing=("x",), invalid=("x",)) for peer in "ab"]
-    assert feed(core, 11, Folded("x", b"false"), *unusable) == [GiveUp("no update can be used")]
+    unusable = [OuterStepDone(peer, missing=("x",), invalid=("x",)) for peer in "ab"]
+    assert feed(core, 11, OuterStepDone("x", b"false"), *unusable) == [
+        GiveUp("no update can be used")
+    ]
     assert core.parts["x"].why == "its update is invalid"

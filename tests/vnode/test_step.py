@@ -41,9 +41,9 @@ from p2pnet.vnode.training.step_events import (
     ForwardDone,
     GradientArrived,
     Metrics,
-    Pace,
     PartsArrived,
     PartsDone,
+    PipelineConfig,
     Refuse,
     Report,
     RunApply,
@@ -238,10 +238,12 @@ def test_steps_of_parts_by_themselves_take_their_turn(
 @pytest.mark.parametrize("seed", range(4))
 def test_local_learning_runs_ahead_of_decisions_and_changes_nothing(seed: int) -> None:
     graph = graph_of("chain", cut_every=4)
-    pace = Pace(ahead=4, snapshot_every=4)
+    pace = PipelineConfig(ahead=4, snapshot_every=4)
 
     class Local(StepCore):
-        def __init__(self, name: str, stages: Sequence[Stage], _: Pace, **kwargs: int) -> None:
+        def __init__(
+            self, name: str, stages: Sequence[Stage], _: PipelineConfig, **kwargs: int
+        ) -> None:
             snapshot = [  # no gradient leaves a host
                 Stage(
                     stage.nodes,
@@ -427,7 +429,9 @@ def gradient(step: int = 1, **changes: object) -> GradientArrived:
     return GradientArrived(**(fields | changes))  # type: ignore[arg-type]
 
 
-def new_core(pace: Pace = Pace(), stage: Stage = STAGE, base_step: int = 0) -> StepCore:  # noqa: B008
+def new_core(
+    pace: PipelineConfig = PipelineConfig(), stage: Stage = STAGE, base_step: int = 0
+) -> StepCore:  # noqa: B008
     return StepCore("net", [stage], pace, term=EPOCH, base_step=base_step)
 
 
@@ -479,7 +483,7 @@ def test_one_step() -> None:
 
 
 def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
-    pace = Pace(micro_batches=RUNNING_MAX + 3)
+    pace = PipelineConfig(micro_batches=RUNNING_MAX + 3)
     far = replace(STAGE, inputs=(InputEdge("v", 0, "a", True),), elsewhere="hivemind")
     near = Stage(("n",), (InputEdge("n", 0, "x", False),), (OutputEdge("n", "w", 0, True),), True,
                  False)  # fmt: skip
@@ -504,7 +508,7 @@ def test_what_is_computed_elsewhere_takes_nobodys_turn() -> None:
 
 
 def test_a_loss_waits_for_nobody() -> None:
-    handle = a_core(Pace(micro_batches=2), LOSS)
+    handle = a_core(PipelineConfig(micro_batches=2), LOSS)
     for part in (1, 0):
         handle(activation(1, 0, micro_batch=part, sender="p"))
         handle(activation(1, 1, micro_batch=part, sender="y"))
@@ -518,7 +522,7 @@ def test_a_loss_waits_for_nobody() -> None:
 
 
 def test_a_backward_goes_before_a_forward_and_few_run_at_a_time() -> None:
-    handle = a_core(Pace(micro_batches=6))
+    handle = a_core(PipelineConfig(micro_batches=6))
     runs = []
     for part in range(6):
         runs += handle(activation(1, 0, micro_batch=part))
@@ -532,7 +536,7 @@ def test_a_backward_goes_before_a_forward_and_few_run_at_a_time() -> None:
 @pytest.mark.parametrize(("sent", "most"), [(True, IN_FLIGHT_MAX), (False, UNSENT_MAX)])
 def test_who_is_not_listened_to_stops(sent: bool, most: int) -> None:
     """No gradient comes back and, in one case, nobody takes the activations either."""
-    core = new_core(Pace(micro_batches=32))
+    core = new_core(PipelineConfig(micro_batches=32))
     runs: deque[RunForward] = deque()
     begun = 0
 
@@ -578,7 +582,7 @@ def test_late_is_dropped_early_is_kept_and_too_early_is_busy() -> None:
 
 
 def test_so_many_micro_batches_wait_and_the_next_due_always_find_room() -> None:
-    handle = a_core(Pace(micro_batches=32))
+    handle = a_core(PipelineConfig(micro_batches=32))
     for part in range(1, QUEUE_MAX):
         assert handle(activation(1, 0, micro_batch=part)) == []
     late = handle(activation(1, 0, micro_batch=QUEUE_MAX))
@@ -671,7 +675,7 @@ def test_nobody_can_decide_what_we_have_not_reported() -> None:
 
 
 def test_who_clips_has_to_be_told_the_norm_and_passes_it_on() -> None:
-    handle = a_core(Pace(clips=True))
+    handle = a_core(PipelineConfig(clips=True))
     held(handle)
     for norms in ((), (math.nan,), (math.inf,), (-1.0,)):
         assert refusal(handle(Decided(EPOCH, 1, norms))) == pb.REFUSAL_CODE_BAD_REQUEST

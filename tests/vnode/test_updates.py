@@ -12,7 +12,13 @@ from small_network import batch, small_graph
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.diloco import inner_loop
-from p2pnet.features.diloco.outer_step import alone, encode_update, fold, trained, weights_of
+from p2pnet.features.diloco.outer_step import (
+    alone,
+    apply_outer_step,
+    encode_pseudo_gradient,
+    trained,
+    weights_of,
+)
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
@@ -43,7 +49,7 @@ def weights(states: Mapping[str, bytes]) -> dict[str, Array]:
 
 
 def update(peer: str, before: Mapping[str, bytes], after: Mapping[str, bytes]) -> bytes:
-    return encode_update(alone(GRAPH, peer, 0), before, after, 0)
+    return encode_pseudo_gradient(alone(GRAPH, peer, 0), before, after, 0)
 
 
 def test_updates_are_applied_as_by_torch_with_a_momentum_that_rises() -> None:
@@ -57,12 +63,12 @@ def test_updates_are_applied_as_by_torch_with_a_momentum_that_rises() -> None:
         changes = {}
         for peer, (_, data) in updates.items():  # what one alone makes, without momentum
             plain = small_graph(rounds={"steps": 3, "momentum": 0.0})
-            after = weights(fold(plain, here, {peer: (1, data)}, 3)[0])
+            after = weights(apply_outer_step(plain, here, {peer: (1, data)}, 3)[0])
             changes[peer] = {name: array - after[name] for name, array in weights(here).items()}
         for name, param in params.items():
             param.grad = torch.tensor(changes["a"][name] / 4 + changes["b"][name] * 3 / 4)
         sgd.step()
-        here, invalid = fold(GRAPH, here, updates, 3 * number + 3)
+        here, invalid = apply_outer_step(GRAPH, here, updates, 3 * number + 3)
         assert not invalid
         assert all(decode_state(data)[1] == 3 * number + 3 for data in here.values())
         for name, array in weights(here).items():
@@ -73,7 +79,7 @@ def test_the_order_of_updates_does_not_matter() -> None:
     here = states(0)
     updates = {peer: (2, update(peer, here, states(number))) for number, peer in enumerate("abc")}
     backwards = dict(reversed(updates.items()))
-    assert fold(GRAPH, here, updates, 3) == fold(GRAPH, here, backwards, 3)
+    assert apply_outer_step(GRAPH, here, updates, 3) == apply_outer_step(GRAPH, here, backwards, 3)
 
 
 def test_an_invalid_update_is_left_out_by_all() -> None:
@@ -83,11 +89,11 @@ def test_an_invalid_update_is_left_out_by_all() -> None:
     scale = tensors["fc1/param.weight"]
     scale[:4] = np.array([np.inf], "<f4").view(np.uint8)
     bad = {"b": (2, b"nothing"), "c": (2, encode_state(tensors, 0)), "d": (2, here["fc1"])}
-    found, invalid = fold(GRAPH, here, good | bad, 3)
-    assert found == fold(GRAPH, here, good, 3)[0]
+    found, invalid = apply_outer_step(GRAPH, here, good | bad, 3)
+    assert found == apply_outer_step(GRAPH, here, good, 3)[0]
     assert sorted(invalid) == ["b", "c", "d"]
     with pytest.raises(MalformedError, match="no valid update"):
-        fold(GRAPH, here, bad, 3)
+        apply_outer_step(GRAPH, here, bad, 3)
 
 
 def test_a_huge_update_counts_no_more_than_twice_the_others() -> None:
@@ -112,8 +118,8 @@ def test_statistics_are_averaged() -> None:
         tensors["buffer.running_mean"] += np.float32(count)
         tensors["buffer.num_batches_tracked"] += count
         after = here | {"norm": encode_state(tensors, 0)}
-        updates[peer] = count, encode_update(alone(graph, peer, 0), here, after, 0)
-    norm = decode_state(fold(graph, here, updates, 30)[0]["norm"])[0]
+        updates[peer] = count, encode_pseudo_gradient(alone(graph, peer, 0), here, after, 0)
+    norm = decode_state(apply_outer_step(graph, here, updates, 30)[0]["norm"])[0]
     assert norm["buffer.running_mean"].tolist() == [2.5] * 3
     assert norm["buffer.num_batches_tracked"] == 3
 
@@ -127,7 +133,7 @@ def test_a_unit_follows_from_weights_samples_and_the_peers_name() -> None:
         for step in range(GRAPH.rounds):
             x, y = batch(step + 1)
             replay.step([{"x": x, TARGET: y}])
-        return encode_update(graph, here, replay.states(), 6)
+        return encode_pseudo_gradient(graph, here, replay.states(), 6)
 
     assert unit("a") == unit("a")
     assert unit("a") != unit("b")  # rounded by other random numbers
@@ -143,11 +149,13 @@ def test_a_peer_warms_adam_up_in_each_round(
     )  # fmt: skip
     here, (x, y) = Replay(alone(graph, "", 0), {}, 0).states(), batch(1)
     made: list[Mapping[str, bytes]] = []
-    monkeypatch.setattr(inner_loop.updates, "encode_update", lambda *given: made.append(given[2]))
+    monkeypatch.setattr(
+        inner_loop.updates, "encode_pseudo_gradient", lambda *given: made.append(given[2])
+    )
     compute = ComputeThread()
     try:
-        trains = inner_loop.TrainsAlone(compute)
-        asyncio.run(trains.train(inner_loop.Start(graph, 0, here), "a", (x, y), 9, len(x)))
+        trains = inner_loop.InnerLoop(compute)
+        asyncio.run(trains.train(inner_loop.RoundStart(graph, 0, here), "a", (x, y), 9, len(x)))
     finally:
         compute.close()
 

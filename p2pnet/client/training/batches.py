@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.data.fitting import check_has_input, fitted
-from p2pnet.data.labels import listed, tidy
+from p2pnet.data.labels import listed, normalize_name
 from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import output_name
 from p2pnet.graph.compiled import CompiledGraph
@@ -63,7 +63,7 @@ def table_of(x: Any) -> tuple[Array, tuple[str, ...]]:
     array, names = as_array(x), [*getattr(x, "columns", ())]
     if not names or not all(isinstance(name, str) for name in names):
         return array, ()
-    columns = tuple(map(tidy, names))
+    columns = tuple(map(normalize_name, names))
     if array.dtype.kind != "O":
         return array, columns
     found, texts = [], []

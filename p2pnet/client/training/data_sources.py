@@ -28,10 +28,10 @@ from p2pnet.data.fitting import (
     sequences,
 )
 from p2pnet.data.fitting import reads_tokens as reads_tokens
-from p2pnet.data.images import Pictures, has_pictures
-from p2pnet.data.labels import NAMELESS, Names, ordered, read_labels, renumbered
+from p2pnet.data.images import ImageFolder, has_images
+from p2pnet.data.labels import NAMELESS, Names, read_labels, remap_labels, reorder_columns
 from p2pnet.data.references import files_of, is_pattern, parse_reference, rows_of, with_choice
-from p2pnet.data.shards import Assembled
+from p2pnet.data.shards import AssembledDataset
 from p2pnet.errors import UsageError
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.text.conversations import LINES, Talks, is_talks
@@ -67,11 +67,11 @@ class TrainingData:
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
         self._given, self._needs_labels = ref, needs_labels
-        self._kept: Assembled | None = None
+        self._kept: AssembledDataset | None = None
         self._raw = None
         if samples is None and not is_text(self.ref):
             self._raw = _raw(ref, needs_labels=needs_labels)
-        if isinstance(self._raw, Pictures):
+        if isinstance(self._raw, ImageFolder):
             self.names = Names(self._raw.classes)
             self.files = tuple(map(str, self._raw.files[self._rows or slice(None)]))
         if self._raw is not None:
@@ -109,7 +109,7 @@ class TrainingData:
     def about(self) -> dict[str, Any] | None:
         """What `p2pnet data show` says of it; None: peers keep it, and must be asked."""
         self.with_columns(())
-        if isinstance(self._raw, Pictures):
+        if isinstance(self._raw, ImageFolder):
             self._use(self._raw.samples())
         if self._raw is not None:
             raise _needs_network(self.ref)
@@ -180,7 +180,7 @@ class TrainingData:
         """Makes samples for a network of conversations or pictures."""
         self.with_columns(())
         raw = self._raw
-        if isinstance(raw, Pictures):
+        if isinstance(raw, ImageFolder):
             wanted = () if graph is None else next(iter(graph.inputs.values())).shape
             self._use(await asyncio.to_thread(raw.samples, wanted))
         elif raw is not None:
@@ -226,14 +226,14 @@ class TrainingData:
         names = await self.find_names(session)
         if all(given in ((), meant) for given, meant in zip(names, known, strict=True)):
             return self
-        if isinstance(self._raw, Pictures):
+        if isinstance(self._raw, ImageFolder):
             self._raw.number_by(known.classes, whose)
             self.names = Names(known.classes)
             return self
         x, y = await self.samples(session)
         if names.classes:
-            y = renumbered(y, names.classes, known.classes, whose)
-        x = ordered(x, names.columns, known.columns, whose)
+            y = remap_labels(y, names.classes, known.classes, whose)
+        x = reorder_columns(x, names.columns, known.columns, whose)
         again = TrainingData("", Samples(x, y, known))
         again.ref, again._kept = self.ref, self._kept
         return again
@@ -314,11 +314,11 @@ def _as_text(labels: Array) -> Array:
     return np.array(texts).reshape(labels.shape)
 
 
-def _raw(ref: str, *, needs_labels: bool) -> Talks | Pictures | None:
+def _raw(ref: str, *, needs_labels: bool) -> Talks | ImageFolder | None:
     """What only a network says how to make samples of; None: it is something else."""
     place = parse_reference(ref).place
-    if not place.startswith(URLS) and has_pictures(place):
-        return Pictures(place, needs_labels=needs_labels)
+    if not place.startswith(URLS) and has_images(place):
+        return ImageFolder(place, needs_labels=needs_labels)
     if place.startswith(URLS) and not is_pattern(place):
         if name_in(place).suffix.lower() not in LINES:
             return None

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pnet.client.training.batches import joined
 from p2pnet.client.training.data_sources import Data, TrainingData
-from p2pnet.client.training.jobs import steps_in_epoch, usual_batch
+from p2pnet.client.training.jobs import default_batch_size, steps_in_epoch
 from p2pnet.client.training.network_data import NetworkData
 from p2pnet.data.arrays import read_samples
 from p2pnet.data.datasets import batches, sample_order, steps_of
@@ -60,7 +60,7 @@ async def epochs_of(
     if is_data(given):
         x, y = await data.samples(given)
         check_learnable(y)
-        number, order = size or usual_batch(graph), seed or 0
+        number, order = size or default_batch_size(graph), seed or 0
         return EpochBatches(
             lambda epoch: batches(x, y, number, order, epoch, smallest=smallest),
             steps_in_epoch(graph, len(y), number),
@@ -73,7 +73,7 @@ async def epochs_of(
         )
     if callable(given) and not is_dataset(given):
         return EpochBatches(given)
-    size = size or usual_batch(graph)
+    size = size or default_batch_size(graph)
     of = by_epoch(given, epochs, size, smallest, seed or 0)
     count = _length(given)
     return EpochBatches(of, steps_of(count, size, smallest) if is_dataset(given) else count)

@@ -20,7 +20,7 @@ from p2pnet.hops.tensors import Array
 from p2pnet.v1 import log_pb2
 from p2pnet.vnode.executor import ComputeThread
 
-CLASSIFIES = ("CrossEntropyLoss", "NLLLoss")
+CLASSIFICATION_LOSSES = ("CrossEntropyLoss", "NLLLoss")
 CLASSES_MAX = 1000  # of which is counted how often each is taken for each other
 LIMIT_S = 120.0  # for an answer from the network's hosts
 
@@ -83,7 +83,7 @@ async def _output(passes: Passes, inputs: dict[str, Array], step: int) -> Array:
 
 def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
     """A score, as `p2pnet jobs --json` prints it."""
-    classifies = graph.loss.type in CLASSIFIES
+    classifies = graph.loss.type in CLASSIFICATION_LOSSES
     return {
         "step": int(score.step),
         "loss": score.loss,
@@ -91,7 +91,7 @@ def score_json(score: log_pb2.JobScore, graph: CompiledGraph) -> dict[str, Any]:
     }
 
 
-class Errors:
+class ErrorMetrics:
     """What outputs and targets say beside the loss.
 
     For classes: how often each is taken for each other. For numbers: how far they are off.
@@ -102,7 +102,7 @@ class Errors:
         self._off = 0.0
         self._axis: int | None = None
         self._tells_tokens = False
-        if graph.loss.type in CLASSIFIES:
+        if graph.loss.type in CLASSIFICATION_LOSSES:
             self._tells_tokens = graph.loss.config["class_dim"] == -1
             self._axis = -1 if self._tells_tokens else 1
             shape = graph.tensor(graph.output).shape

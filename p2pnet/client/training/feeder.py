@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from p2pnet.client.training import feeder_events as ev
 from p2pnet.client.training.orchestrator_link import (
     REASON_CHARS_MAX,
-    SAY_S,
+    REPORT_AFTER_S,
     OrchestratorLink,
-    is_another,
+    is_not_orchestrator,
 )
 from p2pnet.errors import (
     BatchError,
@@ -79,7 +79,7 @@ class Results:
             self.deliver(ev.StepResult(self._decided, math.nan, 0, 0, known=False))
 
 
-class TrainingCore:
+class FeederCore:
     """A training run of network `network_id`; `name` is used in messages.
 
     It starts with an `OrchestratorFound`, and ends with `Finished` or `GiveUp`; later events are
@@ -98,7 +98,7 @@ class TrainingCore:
         self._started = False
         self._held: dict[int, ev.Batch] = {}  # of the steps after `sure`
         self._held_bytes = 0
-        self._sure = 0  # the last commit, or the one before it: see `Pace.keeps_more`
+        self._sure = 0  # the last commit, or the one before it: see `FeederConfig.keeps_more`
         self._keeps_more = False
         self._committed = 0
         self._decided = 0  # in this epoch
@@ -152,7 +152,7 @@ class TrainingCore:
         if self._out > self._decided:
             times.append(self._since + self._stall_s)
         if self._pausing_since is not None and not self._pause_reported:
-            times.append(self._pausing_since + SAY_S)
+            times.append(self._pausing_since + REPORT_AFTER_S)
         return min(times, default=None)
 
     def check(self) -> None:
@@ -186,7 +186,7 @@ class TrainingCore:
                 self._orchestrator_event_received(event.event, now)
             case ev.StreamEnded() if link.up and event.stream == link.stream:
                 link.stream_ended(event.reason, now)
-            case ev.Pace():
+            case ev.FeederConfig():
                 self._window = max(self._window, event.window)
                 self._norms_kept = min(event.norms, NORMS_MAX)
                 self._keeps_more = event.keeps_more
@@ -199,7 +199,7 @@ class TrainingCore:
                 self._last += 1
                 self._held[self._last] = event.batch
                 self._held_bytes += event.batch.size_bytes
-            case ev.NoMore():
+            case ev.BatchesEnded():
                 assert self._started
                 if not self._ending:
                     self._ending = True
@@ -249,7 +249,7 @@ class TrainingCore:
         detail = refusal.detail[:REASON_CHARS_MAX]
         if refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
             self._link.superseded()
-        if is_another(refusal.code):
+        if is_not_orchestrator(refusal.code):
             self._link.refused(detail, refusal.host, now)
         elif refusal.code == common_pb2.REFUSAL_CODE_CLOSED:
             raise UsageError(detail)
@@ -419,7 +419,7 @@ class TrainingCore:
         if self._pausing_since is None:
             self._pausing_since, self._pause_reported = now, False
             self._send_end()
-        elif now >= self._pausing_since + SAY_S and not self._pause_reported:
+        elif now >= self._pausing_since + REPORT_AFTER_S and not self._pause_reported:
             self._pause_reported = True
             self._emit(
                 ev.Notice(f"training pauses until the last {len(self._held)} steps are committed")

@@ -1,4 +1,4 @@
-"""Events and effects of `TrainingCore` (`p2pnet.client.training.feeder`).
+"""Events and effects of `FeederCore` (`p2pnet.client.training.feeder`).
 
 `TrainingRun` or the simulator carries out the effects. Times are in seconds, peers are peer ids,
 steps count from 1. A stream is a call of `Orchestrator/Train`, with a number from the core; events
@@ -79,7 +79,7 @@ class StreamEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class FeederConfig:
     """The graph's settings for its feeder. Comes after `Started`, before the first batch.
 
     `window`: how many undecided steps are allowed at a time, at least 1. `norms`: for how many
@@ -104,7 +104,7 @@ class BatchGiven:
 
 
 @dataclass(frozen=True, slots=True)
-class NoMore:
+class BatchesEnded:
     """There are no more batches: commit, and end."""
 
 
@@ -123,8 +123,8 @@ class FeedFailed:
 
 
 Event = (
-    OrchestratorFound | NotFound | StreamOpened | EventReceived | StreamEnded | Pace | BatchGiven
-    | NoMore | FeedFailed | Tick
+    OrchestratorFound | NotFound | StreamOpened | EventReceived | StreamEnded | FeederConfig | BatchGiven
+    | BatchesEnded | FeedFailed | Tick
 )  # fmt: skip
 
 

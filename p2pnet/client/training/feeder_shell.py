@@ -1,6 +1,6 @@
 """`TrainingRun`, which feeds a network.
 
-This is the shell of `TrainingCore` (`p2pnet.client.training.feeder`): it has the stream to the
+This is the shell of `FeederCore` (`p2pnet.client.training.feeder`): it has the stream to the
 orchestrator, finds new orchestrators, and returns results to callers.
 `p2pnet.client.training.batch_sender` sends the batches.
 """
@@ -32,7 +32,7 @@ from p2pnet.client.training.batches import (
     checked_parts,
     digests,
 )
-from p2pnet.client.training.feeder import TrainingCore
+from p2pnet.client.training.feeder import FeederCore
 from p2pnet.errors import (
     LocalError,
     NotFoundError,
@@ -86,7 +86,7 @@ class TrainingRun:
         self._session = session
         self._network = network
         self._on_notice = on_notice or logger.warning
-        self._core = TrainingCore(network.network_id, network.name, for_job=for_job)
+        self._core = FeederCore(network.network_id, network.name, for_job=for_job)
         self._driver = Driver[ev.Event, ev.Effect, None](
             self._core, self._carry_out, handled=self._free_waiting
         )
@@ -165,7 +165,7 @@ class TrainingRun:
         """Commits what was trained and ends the run."""
         await self.start()
         self._raise_if_over()
-        self._driver.feed(ev.NoMore())
+        self._driver.feed(ev.BatchesEnded())
         slow = asyncio.get_running_loop().call_later(COPYING_S, self._on_notice, COPYING)
         try:
             done = await asyncio.shield(self._over)
@@ -295,7 +295,9 @@ class TrainingRun:
         )
         norms = graph.staleness + 1 if graph.clip_norm else 0
         more = graph.checked == SOME
-        self._driver.feed(ev.Pace(graph.window, norms, graph.lanes, graph.slow_step_s, more))
+        self._driver.feed(
+            ev.FeederConfig(graph.window, norms, graph.lanes, graph.slow_step_s, more)
+        )
         self._started.set_result(None)
 
     async def _send_digests(self, effect: ev.SendDigests) -> None:

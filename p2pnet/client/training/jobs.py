@@ -15,7 +15,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.networks import CANCEL_TIMEOUT_S, access_of
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.data_sources import Data
-from p2pnet.client.training.evaluation import CLASSIFIES, score_json
+from p2pnet.client.training.evaluation import CLASSIFICATION_LOSSES, score_json
 from p2pnet.client.training.strategy import strategy_of
 from p2pnet.data.datasets import steps_of
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
@@ -28,7 +28,7 @@ from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 RUNNING, WAITING, INTERRUPTED = "running", "waiting", "interrupted"
 
 
-def usual_batch(graph: CompiledGraph) -> int:
+def default_batch_size(graph: CompiledGraph) -> int:
     """The size of batches, if nobody has chosen one."""
     return min(USUAL_BATCH, graph.batch_max)
 
@@ -247,7 +247,7 @@ def epochs_json(status: orchestrator_pb2.StatusReply) -> list[dict[str, Any]]:
     graph = CompiledGraph.from_json(status.graph)
     in_epoch = begin.steps // max(1, begin.epochs)
     over = (status.step - begin.after_step) // max(1, in_epoch)
-    classifies = graph.loss.type in CLASSIFIES
+    classifies = graph.loss.type in CLASSIFICATION_LOSSES
     return [
         {
             "epoch": row.epoch,

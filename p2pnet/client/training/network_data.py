@@ -13,7 +13,7 @@ from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.training.batches import named, table_of
 from p2pnet.client.training.data_sources import Data, TrainingData, opened
 from p2pnet.data.fitting import fit_input
-from p2pnet.data.labels import NAMELESS, Names, listed, ordered
+from p2pnet.data.labels import NAMELESS, Names, listed, reorder_columns
 from p2pnet.errors import UsageError
 from p2pnet.hops.tensors import Array
 
@@ -54,14 +54,16 @@ class NetworkData:
         graph, source = await self.network.graph(), await self._open(data)
         x = await source.inputs(self.network.session, graph)
         if source.names.columns:
-            x = ordered(x, source.names.columns, (await self.names()).columns, self.network.name)
+            x = reorder_columns(
+                x, source.names.columns, (await self.names()).columns, self.network.name
+            )
         return fit_input(graph, name or next(iter(graph.inputs)), x)
 
     async def named_inputs(self, x: Any) -> dict[str, Array]:
         """Returns the inputs by name, with a DataFrame's columns in the network's order."""
         array, columns = table_of(x) if hasattr(x, "columns") else (x, ())
         if columns:
-            array = ordered(array, columns, (await self.names()).columns, self.network.name)
+            array = reorder_columns(array, columns, (await self.names()).columns, self.network.name)
         return named(await self.network.graph(), array)
 
     async def classes(self) -> tuple[str, ...]:

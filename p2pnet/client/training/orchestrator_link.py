@@ -21,11 +21,11 @@ RETRY_MAX_S = 4.0
 SILENT_S = 45.0  # without news on an open stream, before looking for another orchestrator
 ORCHESTRATOR_GONE_S = 600.0  # without news from any orchestrator, before giving up
 BEGIN_S = 120.0  # likewise, before the run has started
-SAY_S = 2.0  # the user is told about longer waits
+REPORT_AFTER_S = 2.0  # the user is told about longer waits
 REASON_CHARS_MAX = 500
 
 
-def is_another(code: int) -> bool:
+def is_not_orchestrator(code: int) -> bool:
     """Whether a peer that refuses so does not orchestrate the network, or soon will not."""
     # An orchestrator that lacks a grant speaks of itself: the owner lets others do it.
     return code == common_pb2.REFUSAL_CODE_NOT_GRANTED or meaning(code) is Meaning.ELSEWHERE
@@ -201,7 +201,7 @@ class OrchestratorLink:
     def _report_at(self) -> float | None:
         if self._waiting_since is None or self._wait_reported:
             return None
-        return self._waiting_since + SAY_S
+        return self._waiting_since + REPORT_AFTER_S
 
     def _open(self, peer: str, now: float) -> None:
         self.not_ready(self.why or f"{short(peer)} has not answered yet", now)

@@ -15,7 +15,7 @@ from p2pnet.client.training.drivers import BatchDriver, RunProgress, StepDriver
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.data.datasets import batches
 from p2pnet.data.fitting import fit
-from p2pnet.data.shards import Assembled
+from p2pnet.data.shards import AssembledDataset
 from p2pnet.errors import BatchError, NotFoundError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
@@ -58,7 +58,7 @@ def strategy_of(graph: CompiledGraph) -> TrainingStrategy:
 class _JobBatchDriver(StepDriver):
     """Feeds a job's dataset. Nobody waits for its epochs, so batches stay in flight across them."""
 
-    def __init__(self, network: NetworkHandle, data: Assembled) -> None:
+    def __init__(self, network: NetworkHandle, data: AssembledDataset) -> None:
         self._queue = StepQueue(network, logger.info, for_job=True)
         self._data = data
         self._commit = TrainDone()
@@ -90,7 +90,7 @@ class _JobBatchDriver(StepDriver):
             skip = 0
 
 
-async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> Assembled:
+async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> AssembledDataset:
     """Fetches a job's dataset. Raises UnreachableError, so that the job waits for a holder."""
     try:
         return await datasets.fetch_near(network.session, dataset_id, network.owner().peer_id)
@@ -100,7 +100,9 @@ async def fetch_job_data(network: NetworkHandle, dataset_id: str) -> Assembled:
         ) from None
 
 
-def fit_job_data(graph: CompiledGraph, data: Assembled, batch_size: int) -> tuple[Array, Array]:
+def fit_job_data(
+    graph: CompiledGraph, data: AssembledDataset, batch_size: int
+) -> tuple[Array, Array]:
     """Converts a job's dataset for the network. Raises BatchError if it can never fit."""
     try:
         x, y = fit(graph, data.x, data.y)

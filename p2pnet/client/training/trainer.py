@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar, Unpack
 
-from p2pnet.client.callbacks import Callback, Functions, all_callbacks, run_callbacks
+from p2pnet.client.callbacks import Callback, FunctionCallback, all_callbacks, run_callbacks
 from p2pnet.client.connection import STEP_TIMEOUT_S, Patience, limited
 from p2pnet.client.inference.routing import NotReached
 from p2pnet.client.inference.subgraphs import PartCalls
@@ -105,7 +105,7 @@ class NetworkTrainer:
         """
         self.steps.on_notice = on_notice
         terms = jobs.terms_of(epochs=epochs, lr=lr, **options)  # reports invalid options first
-        callbacks = [Functions(on_step, on_epoch), *callbacks]
+        callbacks = [FunctionCallback(on_step, on_epoch), *callbacks]
         graph = await self.network.graph()
         needs_job = strategy_of(graph).hosts_read_data
         if needs_job or access_of(await self.network.status(), graph).datasets:
@@ -158,7 +158,7 @@ class NetworkTrainer:
         """Stores a job's data on peers and completes its terms. Returns the number of samples."""
         await self.steps.finish()
         if batch_size is None:
-            terms.batch_size = jobs.usual_batch(await self.network.graph())
+            terms.batch_size = jobs.default_batch_size(await self.network.graph())
         terms.dataset, samples = await self.data.upload(data)
         if validation is not None:
             terms.validation, _ = await self.data.upload(validation, held_out=True)

@@ -16,7 +16,7 @@ from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import job_data
 from p2pnet.errors import NotFoundError
 from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.inner_loop import Start, TrainsAlone
+from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.diloco.shard_data import SHARD_BYTES_MAX, Data, select_shard
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.log.history import History
@@ -52,7 +52,7 @@ class RoundReplayer(Replayer):
     async def start(self, commits: Sequence[Commit], resources: AsyncExitStack) -> None:
         """See `Replayer`."""
         self._data = await self.run.data.samples(await job_data(self.run.data, self.run.batches))
-        self._inner_loop = TrainsAlone(self.compute)
+        self._inner_loop = InnerLoop(self.compute)
         self._states: dict[str, bytes] = {}  # of the previous commit; empty if not computed here
         self._skipped: dict[str, None] = {}  # peers that round differently
 
@@ -67,7 +67,7 @@ class RoundReplayer(Replayer):
                 self._skipped[peer] = None
                 continue
             terms, dataset_id = bases[unit.base]
-            start = Start(self.graph, before.step, states, terms)
+            start = RoundStart(self.graph, before.step, states, terms)
             shard = await self._shard(dataset_id, peer)
             update, _ = await self._inner_loop.train(start, peer, shard, unit.steps, unit.samples)
             updates[peer] = unit.samples * unit.steps, update
@@ -78,7 +78,7 @@ class RoundReplayer(Replayer):
             return Audit(before.step, commit.step, {}, steps, host=host, why=why)
         if len(updates) < len(units):  # so the outer step cannot be replayed
             return None
-        ours, _ = outer_step.fold(self.graph, states, updates, commit.step)
+        ours, _ = outer_step.apply_outer_step(self.graph, states, updates, commit.step)
         if unequal := [
             vnode for vnode in ours if sha256(ours[vnode]) != commit.states[vnode].digest
         ]:

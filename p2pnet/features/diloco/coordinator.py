@@ -274,7 +274,9 @@ class DilocoTraining:
             if it.ready and not self._repeats(peer)
         ]
         speeds = {peer: self._participants.speeds.get(peer, 0.0) for peer in ready}
-        return rounds.divided(network.job.begin.batch_size, speeds, network.graph.micro_batches)
+        return rounds.divide_batch(
+            network.job.begin.batch_size, speeds, network.graph.micro_batches
+        )
 
     @property
     def _goes_on(self) -> bool:
@@ -314,7 +316,7 @@ class DilocoTraining:
         if asked.over and list(asked.units) == list(self._units) and _has_folded(reply):
             it.states = dict(reply.states)
             digest = _digest(it.states) if it.states else b""
-            told = rounds.Folded(host, digest, tuple(reply.missing), tuple(reply.invalid))
+            told = rounds.OuterStepDone(host, digest, tuple(reply.missing), tuple(reply.invalid))
             self._tell(told)
         elif not asked.samples:
             return
@@ -340,7 +342,7 @@ class DilocoTraining:
             )
             self._tell(rounds.Finished(host, count, waits))
         elif host not in self._made:
-            self._tell(rounds.Working(host, min(reply.steps, self._steps)))
+            self._tell(rounds.InnerProgress(host, min(reply.steps, self._steps)))
 
     # Checks
 
@@ -385,11 +387,11 @@ class DilocoTraining:
         for peer, why in left_out.items():
             is_now = self._is_under_way and (found.after == self._after or peer in found.liars)
             if is_now and self._round is not None and peer in self._round.parts:
-                self._tell(rounds.Checked(peer, why))
+                self._tell(rounds.Verified(peer, why))
         if self._is_under_way and self._round is not None and self._checks is not None:
             for peer, part in self._round.parts.items():
                 if part.unsure and not self._checks.awaits(peer, self._after):
-                    self._tell(rounds.Checked(peer))
+                    self._tell(rounds.Verified(peer))
         for peer, units in found.liars.items():
             if peer not in network.hosts.condemned:
                 network.condemn(log_pb2.Verdict(host=peer, step=found.after, units=units))
@@ -399,7 +401,7 @@ class DilocoTraining:
         now = self._network.now
         for effect in self._round.handle(event, now):
             match effect:
-                case rounds.Fold(peers):
+                case rounds.RequestOuterStep(peers):
                     self._units = tuple(self._made[peer] for peer in peers)
                     for peer in self._round.peers:
                         if peer in self._participants.by_peer:

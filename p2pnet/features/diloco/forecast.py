@@ -37,7 +37,7 @@ def forecast(
     here_s = took_s.get(me, min(took_s.values()))
     off = step_s / here_s if step_s else 1.0  # the same everywhere, as far as anybody knows
     speeds = {peer: batch_size / (seconds * off) for peer, seconds in took_s.items()}
-    shares = rounds.divided(batch_size, speeds, graph.micro_batches)
+    shares = rounds.divide_batch(batch_size, speeds, graph.micro_batches)
     train_s = graph.rounds * max(share / speeds[peer] for peer, share in shares.items())
     update = VALUE_BYTES * sum(map(graph.gradient_values, graph.vnodes()))
     lines = [

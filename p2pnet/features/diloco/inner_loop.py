@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class RoundStart:
     """A commit, and the terms by which peers train from it.
 
     `states`: those of frozen VNodes may be missing once something was trained.
@@ -46,7 +46,7 @@ class Start:
     terms: TrainingTerms = NO_TERMS
 
 
-class TrainsAlone:
+class InnerLoop:
     """Trains one network on this machine, for itself or to repeat what others have trained.
 
     What never changes stays in memory from one time to the next.
@@ -69,7 +69,7 @@ class TrainsAlone:
 
     async def train(
         self,
-        start: Start,
+        start: RoundStart,
         peer: str,
         data: Data,
         steps: int,
@@ -100,14 +100,14 @@ class TrainsAlone:
         self._frozen = replay if any(map(graph.is_frozen, graph.vnodes())) else None
         done: list[Metrics] = []
         for row in chosen:
-            share = outer_step.share_of(start.graph.round_warmup, len(done))
+            share = outer_step.warmup_factor(start.graph.round_warmup, len(done))
             await run(_step, graph, replay, (x[row], y[row]), replace(start.terms, share=share))
             done.append(replay.metrics)
             told(len(done))
         after = await run(replay.states, outer_step.trained(graph))
         try:
             update = await asyncio.to_thread(
-                outer_step.encode_update, graph, start.states, after, start.step
+                outer_step.encode_pseudo_gradient, graph, start.states, after, start.step
             )
         except UsageError:
             why = "the weights are not finite any more: a lower learning rate may help"

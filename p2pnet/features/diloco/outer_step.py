@@ -53,7 +53,7 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     digest = hashlib.sha256(f"{graph.seed}\0{peer}\0{step}".encode()).digest()
     config = dict(graph.optimizer.config)
     if isinstance(betas := config.get("betas"), tuple):
-        config["betas"] = (beta_of(betas[0], graph.round_warmup), betas[1])
+        config["betas"] = (inner_beta1(betas[0], graph.round_warmup), betas[1])
     return replace(
         graph,
         optimizer=replace(graph.optimizer, config=config),
@@ -64,7 +64,7 @@ def alone(graph: CompiledGraph, peer: str, step: int) -> CompiledGraph:
     )
 
 
-def beta_of(given: float, warmup: int) -> float:
+def inner_beta1(given: float, warmup: int) -> float:
     """The first of Adam's betas in a round.
 
     With the usual 0.9, an optimizer that begins anew counts the first of 30 gradients nearly three
@@ -73,12 +73,12 @@ def beta_of(given: float, warmup: int) -> float:
     return min(given, max(0.5, 1 - 2 / warmup)) if warmup else given
 
 
-def share_of(warmup: int, done: int) -> float:
+def warmup_factor(warmup: int, done: int) -> float:
     """Of the learning rate, after so many steps of a round."""
     return min(1.0, (done + 1) / max(1, warmup))
 
 
-def encode_update(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:
+def encode_pseudo_gradient(graph: CompiledGraph, before: States, after: States, step: int) -> bytes:
     """What has changed between two states: parameters in int8, and buffers as they are now.
 
     Args:
@@ -102,7 +102,7 @@ def encode_update(graph: CompiledGraph, before: States, after: States, step: int
     return encode_state(found, step)
 
 
-def fold(
+def apply_outer_step(
     graph: CompiledGraph, states: States, updates: Mapping[str, tuple[int, bytes]], step: int
 ) -> tuple[dict[str, bytes], dict[str, str]]:
     """The states after a round, and whose updates were left out because they are invalid.
@@ -130,7 +130,7 @@ def fold(
     samples = {peer: updates[peer][0] for peer in opened}
     weights = weights_of(samples, norms)
     rate = np.float32(graph.round_rate)
-    momentum = np.float32(momentum_of(graph.round_momentum, graph.rounds, step))
+    momentum = np.float32(outer_momentum(graph.round_momentum, graph.rounds, step))
     after: dict[str, bytes] = {}
     for vnode, old in before.items():
         new: dict[str, Array] = {}
@@ -154,7 +154,7 @@ def fold(
     return after, invalid
 
 
-def momentum_of(most: float, steps: int, step: int) -> float:
+def outer_momentum(most: float, steps: int, step: int) -> float:
     """That of the round that ends with a step: it rises, as the first updates differ most.
 
     `steps`: of each round.

@@ -34,7 +34,7 @@ STEPS_MAX, SAMPLES_MAX = 10_000, 1 << 20  # of a unit
 # Who computes how much
 
 
-def divided(
+def divide_batch(
     batch_size: int, speeds: Mapping[str, float], smallest: int = 1, most: int = TRAINERS_MAX
 ) -> dict[str, int]:
     """How many samples of a step each peer takes, so that all need the same time.
@@ -76,7 +76,7 @@ def base_of(
     return whole.digest()
 
 
-def told_in(history: History) -> tuple[common_pb2.Signed, ...]:
+def job_statements(history: History) -> tuple[common_pb2.Signed, ...]:
     """The job of a network's log, and what else is said of how to train."""
     job = () if history.job is None else (history.job.signed,)
     return (*job, *history.terms.signed)
@@ -84,7 +84,7 @@ def told_in(history: History) -> tuple[common_pb2.Signed, ...]:
 
 def base_in(history: History, commit: log_pb2.Commit) -> bytes:
     """See `base_of`: of a commit of a network's log."""
-    return base_of(int(commit.step), commit.states, told_in(history))
+    return base_of(int(commit.step), commit.states, job_statements(history))
 
 
 def open_unit(
@@ -122,7 +122,7 @@ INVALID = "its update is invalid"
 
 
 @dataclass(frozen=True, slots=True)
-class Working:
+class InnerProgress:
     """A peer trains, and has done so many steps."""
 
     peer: str
@@ -131,7 +131,7 @@ class Working:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """A peer has an update of so many samples. `unsure`: it only counts once it is `Checked`."""
+    """A peer has an update of so many samples. `unsure`: it only counts once it is `Verified`."""
 
     peer: str
     samples: int
@@ -139,7 +139,7 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
+class Verified:
     """Others have trained the same as a peer. `why`: its update does not count."""
 
     peer: str
@@ -155,7 +155,7 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
-class Folded:
+class OuterStepDone:
     """A peer has the states after the round, of this digest.
 
     Or it has none yet, as it cannot fetch the updates of `missing`. `invalid`: those that it has
@@ -168,11 +168,11 @@ class Folded:
     invalid: tuple[str, ...] = ()
 
 
-Event = Working | Finished | Checked | Failed | Folded | Tick
+Event = InnerProgress | Finished | Verified | Failed | OuterStepDone | Tick
 
 
 @dataclass(frozen=True, slots=True)
-class Fold:
+class RequestOuterStep:
     """The updates of these peers count, and no others: all `Round.peers` are to fold them."""
 
     peers: tuple[str, ...]
@@ -192,14 +192,14 @@ class GiveUp:
     why: str
 
 
-Effect = Fold | Commit | GiveUp
+Effect = RequestOuterStep | Commit | GiveUp
 
 
 class Phase(Enum):
     """How far a round is."""
 
     TRAINING = auto()
-    FOLDING = auto()
+    OUTER_STEP = auto()
     OVER = auto()
 
 
@@ -220,7 +220,7 @@ class Round:
     """One round of the peers that take part.
 
     Args:
-        shares: how many samples of a step each takes; see `divided`.
+        shares: how many samples of a step each takes; see `divide_batch`.
         me: the orchestrator's node.
         idle: peers that are ready but have no share.
         verified: no majority stands in for `me` while that is present.
@@ -236,7 +236,7 @@ class Round:
     counted: tuple[str, ...] = ()  # whose updates are folded
     _until: float | None = None
     _absent: set[str] = field(default_factory=set)
-    _votes: dict[str, Folded] = field(default_factory=dict)
+    _votes: dict[str, OuterStepDone] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.parts = {
@@ -254,14 +254,14 @@ class Round:
             return []
         if isinstance(event, Failed):
             self._absent.add(event.peer)
-        elif isinstance(event, Working | Finished | Folded):
+        elif isinstance(event, InnerProgress | Finished | OuterStepDone):
             self._absent.discard(event.peer)
         match event:
-            case Working(peer, steps) if self.phase is Phase.TRAINING:
+            case InnerProgress(peer, steps) if self.phase is Phase.TRAINING:
                 part = self.parts[peer]
                 if steps != part.steps or part.why:
                     part.steps, part.why, part.heard_at = steps, "", now
-            case Checked(peer, why):
+            case Verified(peer, why):
                 part = self.parts[peer]
                 part.unsure = False
                 if why:
@@ -273,13 +273,13 @@ class Round:
             case Finished(peer, samples, unsure) if not self.parts[peer].update:
                 part = self.parts[peer]
                 part.update, part.unsure, part.why, part.heard_at = samples, unsure, "", now
-                if self.phase is Phase.FOLDING:
+                if self.phase is Phase.OUTER_STEP:
                     self.parts[peer].why = "came too late"
                 else:
                     self._wait_for_rest(now)
             case Failed(peer, why) if peer in (self.counted or self.parts):
                 self.parts[peer].why = why
-            case Folded(peer) if self.phase is Phase.FOLDING:
+            case OuterStepDone(peer) if self.phase is Phase.OUTER_STEP:
                 self._votes[peer] = event
                 if peer in self.counted:
                     self.parts[peer].why = ""
@@ -335,10 +335,10 @@ class Round:
         return self._fold(tuple(done), now)
 
     def _fold(self, peers: tuple[str, ...], now: float) -> list[Effect]:
-        self.phase, self.counted, self._until = Phase.FOLDING, peers, now + STALL_S
+        self.phase, self.counted, self._until = Phase.OUTER_STEP, peers, now + STALL_S
         self.began = now
         self._votes.clear()
-        return [Fold(peers)]
+        return [RequestOuterStep(peers)]
 
     def _fold_others(self, without: Collection[str], now: float) -> list[Effect]:
         left = tuple(peer for peer in self.counted if peer not in without)
@@ -368,7 +368,9 @@ class Round:
             return []
         return self._give_up(NO_MAJORITY if cast else "nobody is left")
 
-    def _drop(self, unusable: Sequence[str], votes: Sequence[Folded], now: float) -> list[Effect]:
+    def _drop(
+        self, unusable: Sequence[str], votes: Sequence[OuterStepDone], now: float
+    ) -> list[Effect]:
         """Folds again without updates that most voters cannot use."""
         for peer in unusable:
             is_invalid = any(peer in vote.invalid for vote in votes)
@@ -378,7 +380,7 @@ class Round:
         largest = max(unusable, key=lambda peer: self.parts[peer].update)
         return self._fold_others(unusable, now) or self._fold((largest,), now)
 
-    def _commit(self, digest: bytes, votes: Mapping[str, Folded]) -> list[Effect]:
+    def _commit(self, digest: bytes, votes: Mapping[str, OuterStepDone]) -> list[Effect]:
         holders = tuple(peer for peer, vote in votes.items() if vote.digest == digest)
         for peer in self.counted:
             if peer in votes and votes[peer].digest not in (b"", digest):

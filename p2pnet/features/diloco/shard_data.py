@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import numpy as np
 
 from p2pnet.data.fitting import fit, holds_text, sequence_length
-from p2pnet.data.shards import Assembled
+from p2pnet.data.shards import AssembledDataset
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
@@ -48,7 +48,7 @@ async def load_shard(
         for rows in _row_ranges(graph, dataset, peer):
             parts = range(rows.start // in_part, -(-rows.stop // in_part))
             first, end = parts.start * in_part, min(parts.stop * in_part, dataset.about.samples)
-            stored = await asyncio.to_thread(Assembled, end - first, columns)
+            stored = await asyncio.to_thread(AssembledDataset, end - first, columns)
             for part in parts:
                 start = part * in_part
                 content = await fetch(part)

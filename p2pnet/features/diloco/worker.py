@@ -27,9 +27,9 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.features.diloco import outer_step, rounds
-from p2pnet.features.diloco.inner_loop import Start, TrainsAlone
+from p2pnet.features.diloco.inner_loop import InnerLoop, RoundStart
 from p2pnet.features.diloco.shard_data import Data, load_shard, parts_of
-from p2pnet.features.diloco.worker_state import FETCHED_AT_ONCE, Begun, Part, Trained
+from p2pnet.features.diloco.worker_state import FETCHED_AT_ONCE, Part, RoundBase, WorkerNetwork
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import (
@@ -87,7 +87,7 @@ class Trainer:
         self._compute = compute
         self._memory = memory
         self._faults = faults
-        self._trained: dict[str, Trained] = {}
+        self._trained: dict[str, WorkerNetwork] = {}
         self._logs = LogCache(swarm)
         self._alarm = Alarm(self._expire)
         self._tasks = TaskSet("networks trained in rounds")
@@ -121,8 +121,8 @@ class Trainer:
                 why = f"this peer trains {NETWORKS_MAX} networks in rounds already"
                 raise RefusedError(why, code=NO_MEMORY)
             log = self._logs.open(network_id, request.manifest, request.keepers)
-            alone = TrainsAlone(self._compute, self._faults.make_runner)
-            it = self._trained[network_id] = Trained(log, alone)
+            alone = InnerLoop(self._compute, self._faults.make_runner)
+            it = self._trained[network_id] = WorkerNetwork(log, alone)
         elif it.log.is_stuck:
             it.log = self._logs.open(network_id, request.manifest, request.keepers)
         if caller != it.caller:
@@ -157,7 +157,7 @@ class Trainer:
             reply.repeated.CopyFrom(it.repeated)
         return reply
 
-    async def _check_caller(self, it: Trained, caller: str) -> None:
+    async def _check_caller(self, it: WorkerNetwork, caller: str) -> None:
         """Refuses whoever does not orchestrate the network: he could end others' work."""
         try:
             history = await it.log.history()
@@ -168,7 +168,7 @@ class Trainer:
             raise RefusedError(why, code=NOT_GRANTED)
         it.caller = caller
 
-    def _go_on(self, network_id: str, it: Trained, request: pnode_pb2.RoundRequest) -> None:
+    def _go_on(self, network_id: str, it: WorkerNetwork, request: pnode_pb2.RoundRequest) -> None:
         """Begins what is asked for, unless it is done or under way."""
         if self._trained.get(network_id) is not it:  # paused or evicted while the caller waited
             raise RefusedError("this peer has stopped training it: ask again", code=BUSY)
@@ -252,7 +252,7 @@ class Trainer:
 
     # The beginning of a round
 
-    async def _begin(self, network_id: str, it: Trained, part: Part) -> None:
+    async def _begin(self, network_id: str, it: WorkerNetwork, part: Part) -> None:
         history = await it.log.history()
         commit, job = history.commit, history.job
         if history.closing is not None:
@@ -280,8 +280,8 @@ class Trainer:
         del it.stored[:-1]
 
     async def _start(
-        self, it: Trained, net: HostedNetwork, history: History, commit: log_pb2.Commit
-    ) -> Begun:
+        self, it: WorkerNetwork, net: HostedNetwork, history: History, commit: log_pb2.Commit
+    ) -> RoundBase:
         """Fetches the states of a commit, but for those that are here already."""
         turns = asyncio.Semaphore(FETCHED_AT_ONCE)
 
@@ -295,11 +295,11 @@ class Trainer:
         states = await asyncio.gather(*map(fetch, wanted))
         await self._compute.warm()
         found = dict(zip(wanted, states, strict=True))
-        start = Start(net.graph, int(commit.step), found, history.terms)
+        start = RoundStart(net.graph, int(commit.step), found, history.terms)
         dataset = "" if history.job is None else history.job.begin.dataset
-        return Begun(net, start, dataset, dict(commit.states), rounds.told_in(history))
+        return RoundBase(net, start, dataset, dict(commit.states), rounds.job_statements(history))
 
-    def _examined(self, network_id: str, it: Trained, history: History) -> HostedNetwork:
+    def _examined(self, network_id: str, it: WorkerNetwork, history: History) -> HostedNetwork:
         offer = validate_history(history, self._limits, wall_ms())
         if not offer.graph.rounds:
             raise RefusedError("that network does not train in rounds")
@@ -310,7 +310,9 @@ class Trainer:
             net.access_changed(history.access)
         return net
 
-    async def _data(self, it: Trained, graph: CompiledGraph, dataset_id: str, peer: str) -> Data:
+    async def _data(
+        self, it: WorkerNetwork, graph: CompiledGraph, dataset_id: str, peer: str
+    ) -> Data:
         """A peer's share of a dataset, as the network takes it."""
         me = self._swarm.keypair.peer_id
         known = it.dataset if it.dataset and it.dataset.dataset_id == dataset_id else None
@@ -339,8 +341,8 @@ class Trainer:
 
     async def _train(
         self,
-        it: Trained,
-        begun: Begun,
+        it: WorkerNetwork,
+        begun: RoundBase,
         peer: str,
         steps: int,
         samples: int,
@@ -376,12 +378,12 @@ class Trainer:
         return self._swarm.keypair.sign(keys.UNIT, unit.SerializeToString(deterministic=True))
 
     async def _train_own(
-        self, it: Trained, part: Part, begun: Begun, steps: int, samples: int
+        self, it: WorkerNetwork, part: Part, begun: RoundBase, steps: int, samples: int
     ) -> None:
         me, part.samples = self._swarm.keypair.peer_id, samples
         part.unit = await self._train(it, begun, me, steps, samples, part=part)
 
-    async def _repeat(self, network_id: str, it: Trained, signed: common_pb2.Signed) -> None:
+    async def _repeat(self, network_id: str, it: WorkerNetwork, signed: common_pb2.Signed) -> None:
         """Trains what another peer has trained, in this round or one before."""
         history = await it.log.history()
         commits = {rounds.base_in(history, it): it for it in history.commits.commits}
@@ -393,7 +395,7 @@ class Trainer:
         it.repeated = await self._train(it, begun, peer, unit.steps, unit.samples, unit)
 
     async def _fetch(
-        self, part: Part, begun: Begun, units: Sequence[common_pb2.Signed]
+        self, part: Part, begun: RoundBase, units: Sequence[common_pb2.Signed]
     ) -> list[str]:
         """Fetches the updates that are not here yet; returns whose can't be had."""
         wanted: dict[str, asyncio.Task[None]] = {}
@@ -408,7 +410,9 @@ class Trainer:
             await asyncio.wait(wanted.values())
         return [peer for peer in wanted if peer not in part.updates]
 
-    async def _fetch_one(self, part: Part, begun: Begun, peer: str, unit: pnode_pb2.Unit) -> None:
+    async def _fetch_one(
+        self, part: Part, begun: RoundBase, peer: str, unit: pnode_pb2.Unit
+    ) -> None:
         async with part.turns:
             try:
                 data = await self._update_of(part, begun, peer, unit)
@@ -417,7 +421,9 @@ class Trainer:
             else:
                 part.updates[peer] = unit.samples * unit.steps, data
 
-    async def _update_of(self, part: Part, begun: Begun, peer: str, unit: pnode_pb2.Unit) -> bytes:
+    async def _update_of(
+        self, part: Part, begun: RoundBase, peer: str, unit: pnode_pb2.Unit
+    ) -> bytes:
         """What a peer has made, from itself if it is not here yet."""
         ref = common_pb2.BlobRef(digest=unit.update.digest, holders=[peer])
         data = await self._blobs.fetch(ref, begun.net.network_id, "", begun.net.guard)
@@ -425,7 +431,7 @@ class Trainer:
         return data
 
     async def _fold(
-        self, it: Trained, part: Part, begun: Begun, request: pnode_pb2.RoundRequest
+        self, it: WorkerNetwork, part: Part, begun: RoundBase, request: pnode_pb2.RoundRequest
     ) -> None:
         """Makes the states after the round from all updates that count."""
         if missing := await self._fetch(part, begun, request.units):
@@ -436,7 +442,7 @@ class Trainer:
         step, net = part.after_step + request.steps, begun.net
         try:
             states, invalid = await asyncio.to_thread(
-                outer_step.fold, net.graph, begun.start.states, counted_updates, step
+                outer_step.apply_outer_step, net.graph, begun.start.states, counted_updates, step
             )
         except (MalformedError, UsageError) as error:
             # A refusal would take this host out of the vote, and leave it to the updates' authors.

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from p2pnet.base import keys
 from p2pnet.errors import RefusedError
 from p2pnet.features.diloco import rounds
-from p2pnet.features.diloco.inner_loop import Data, Start, TrainsAlone
+from p2pnet.features.diloco.inner_loop import Data, InnerLoop, RoundStart
 from p2pnet.log.network_log import Log
 from p2pnet.records.datasets import OpenDataset
 from p2pnet.v1 import common_pb2, pnode_pb2
@@ -19,11 +19,11 @@ FETCHED_AT_ONCE = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class RoundBase:
     """What a round begins with here. `refs`, `told`, `base`: see `rounds.base_of`."""
 
     net: HostedNetwork
-    start: Start
+    start: RoundStart
     dataset: str
     refs: Mapping[str, common_pb2.BlobRef]
     told: tuple[common_pb2.Signed, ...]
@@ -33,7 +33,7 @@ class Begun:
         """What names it."""
         return rounds.base_of(self.start.step, self.refs, self.told)
 
-    def then(self, step: int, states: Mapping[str, bytes]) -> Begun:
+    def then(self, step: int, states: Mapping[str, bytes]) -> RoundBase:
         """What the next round begins with, if nobody says anything else. Slow."""
         made = {it: common_pb2.BlobRef(digest=keys.sha256(data)) for it, data in states.items()}
         start = replace(self.start, step=step, states={**self.start.states, **states})
@@ -56,8 +56,8 @@ class Part:
     """
 
     after_step: int = -1
-    begun: Begun | None = None
-    foreseen: Begun | None = None
+    begun: RoundBase | None = None
+    foreseen: RoundBase | None = None
     work: asyncio.Task[None] | None = None
     trains: asyncio.Task[None] | None = None
     samples: int = 0
@@ -79,7 +79,7 @@ class Part:
 
 
 @dataclass(slots=True)
-class Trained:
+class WorkerNetwork:
     """A network that is trained here.
 
     Attributes:
@@ -92,7 +92,7 @@ class Trained:
     """
 
     log: Log
-    alone: TrainsAlone
+    alone: InnerLoop
     caller: str = ""
     until: float = 0.0
     part: Part = field(default_factory=Part)

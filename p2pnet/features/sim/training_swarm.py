@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any
 
-from p2pnet.client.training.feeder import TrainingCore
+from p2pnet.client.training.feeder import FeederCore
 from p2pnet.client.training.feeder_events import Deliver
 from p2pnet.errors import P2PNetError
 from p2pnet.features.sim import checker
@@ -52,7 +52,7 @@ from p2pnet.vnode.training.step import StepCore
 SUBMIT_TIMEOUT_S = 8.0
 GFLOPS = 10.0, 40.0
 _CODE = 100  # the trace's event code for the first of `_CORES`; the others follow
-_CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, TrainingCore)
+_CORES: tuple[Any, ...] = (LogReplica, Tenancy, LeaderTakeover, Controller, StepCore, FeederCore)
 
 # Called with (machine, network, event, fields) for each event that an orchestrator emits.
 NoteWatcher = Callable[[Machine, ControllerState, str, Mapping[str, object]], None]
@@ -303,7 +303,7 @@ class Orchestra:
                         self.saw(effect.network_id, checker.Decided(who, entry))
                         for watcher in self.decided_watchers:
                             watcher(effect.network_id, who, entry)
-        elif isinstance(core, TrainingCore):
+        elif isinstance(core, FeederCore):
             for effect in effects:
                 if isinstance(effect, Deliver):
                     job = self._job_of_feeder[who]

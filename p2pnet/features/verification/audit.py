@@ -110,7 +110,7 @@ class ReplayAuditor(Auditor):
                 run, graph, compute
             )
             chosen = commits_between(run.data.network.name, await replayer.read_commits(), commits)
-            await compute.know_rounding()
+            await compute.ensure_fingerprint()
             await replayer.start(chosen, resources)
             for before, commit in pairwise(chosen):
                 if wrong := await replayer.replay(before, commit):

@@ -23,7 +23,7 @@ Values = Mapping[str, bytes]  # see `p2pnet.graph.attestations`
 
 
 @dataclass(frozen=True, slots=True)
-class Wrong:
+class Fault:
     """What was the first to go wrong.
 
     Attributes:
@@ -40,7 +40,7 @@ class Wrong:
     is_sure: bool = False
 
 
-def wrong_by_losses(
+def bisect_by_losses(
     after: int, step: int, theirs: Sequence[float], ours: Mapping[int, float]
 ) -> tuple[int, int]:
     """The steps of which one was the first to go wrong, by the losses in a commit.
@@ -55,27 +55,27 @@ def wrong_by_losses(
     return max(right, after + 1), step
 
 
-def wrong_by_statements(
+def bisect_by_statements(
     graph: CompiledGraph,
     steps: range,
     journal: Mapping[int, Sequence[Statement]],
     ours: Mapping[int, Values],
     fingerprint: str,
-) -> Wrong:
+) -> Fault:
     """Finds the first step that went wrong, by what hosts have signed since the commit before."""
     order = TensorOrder(graph)
     for step in steps:
         left, said = (max(step - 1, steps[0]), steps[-1]), journal.get(step, ())
         if not said:
-            return Wrong(left, why=f"nobody has what hosts have signed about step {step}")
+            return Fault(left, why=f"nobody has what hosts have signed about step {step}")
         if not fingerprint or any(it.fingerprint != fingerprint for it in said):
-            return Wrong(left, why=OTHER_KIND)
+            return Fault(left, why=OTHER_KIND)
         right = ours[step]
         if not any(_differ(it.made, right) or _differ(it.got, right) for it in said):
             continue
         given = {*graph.inputs, TARGET}
         if any(parse_name(name).node in given for it in said for name in _differ(it.got, right)):
-            return Wrong((step, step), why=OTHER_BATCHES, is_sure=True)
+            return Fault((step, step), why=OTHER_BATCHES, is_sure=True)
         lies = {
             name: it.host
             for it in said
@@ -83,16 +83,16 @@ def wrong_by_statements(
             for name in _differ(it.made, right)
         }
         if not lies:
-            return Wrong((step, step), why=_contradiction(said, right), is_sure=True)
+            return Fault((step, step), why=_contradiction(said, right), is_sure=True)
         name = order.first(lies)
         tensor = parse_name(name)
         # An output may also be wrong because of what became of the weights in the step before.
         is_output = tensor.micro_batch is not None and tensor.slot is None
         first = max(step - 1, steps[0]) if is_output else step
         vnode = graph.home(tensor.node or graph.loss.id)
-        return Wrong((first, step), vnode, lies[name], is_sure=True)
+        return Fault((first, step), vnode, lies[name], is_sure=True)
     # All was right but for what somebody has made of the last gradients.
-    return Wrong((steps[-1], steps[-1]))
+    return Fault((steps[-1], steps[-1]))
 
 
 def _differ(said: Values, right: Values) -> list[str]:

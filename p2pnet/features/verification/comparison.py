@@ -36,7 +36,7 @@ from p2pnet.graph.data_parallel import Span
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.stages import Stage, stages_of
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics, combined
 
@@ -72,7 +72,7 @@ class Recomputed:
     results: Mapping[int, Metrics]
 
 
-class _Notes(Statements):
+class _Notes(DigestRecorder):
     """Keeps what is made, without digests."""
 
     def __init__(self) -> None:

@@ -17,8 +17,8 @@ from p2pnet.graph.data_parallel import ReplicaAssignment, Span, halves
 from p2pnet.graph.draft import OFF, TRAIN
 from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms
-from p2pnet.vnode.training.all_reduce import Exchange
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.all_reduce import AllReduce
+from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics, combined
 
@@ -70,14 +70,14 @@ class Replay:
         self.metrics = Metrics(math.nan, 0, 0)  # of the last step
         self._unchanged = {it: state for it, state in states.items() if graph.is_frozen(it)}
         self._runner.step = after_step
-        self._exchange: Exchange | None = None
-        self._notes: Statements | None = None
+        self._exchange: AllReduce | None = None
+        self._notes: DigestRecorder | None = None
         if graph.checked != OFF:
-            self._notes = self._runner.statements = Statements()
+            self._notes = self._runner.statements = DigestRecorder()
             self._runner.shards_separately = True
         if graph.is_rounded or graph.checked != OFF:  # as a host without other copies does
             assignment = ReplicaAssignment(graph.lanes, dict.fromkeys(graph.vnodes(), (_HERE,)))
-            self._exchange = exchange = Exchange(graph, _HERE, assignment)
+            self._exchange = exchange = AllReduce(graph, _HERE, assignment)
             self._runner.shared = dict.fromkeys(exchange.vnodes, range(graph.lanes))
             self._runner.on_sums = self._summed
 
@@ -95,7 +95,7 @@ class Replay:
         """
         runner, number = self._runner, self._runner.step + 1
         runner.terms = terms
-        runner.do_note_all(number)
+        runner.do_attest_all(number)
         sources = [edge.source for edge in runner.stages[0].inputs]
         samples = sum(len(batch[sources[0]]) for batch in micro_batches)
         found: list[Metrics] = []

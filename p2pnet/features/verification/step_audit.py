@@ -27,9 +27,9 @@ from p2pnet.errors import (
 from p2pnet.features.verification.audit import Commit, Replayer, difference
 from p2pnet.features.verification.bisection import (
     OTHER_KIND,
-    Wrong,
-    wrong_by_losses,
-    wrong_by_statements,
+    Fault,
+    bisect_by_losses,
+    bisect_by_statements,
 )
 from p2pnet.graph.draft import OFF, TARGET
 from p2pnet.log.entries import placement_of
@@ -159,36 +159,36 @@ class StepReplayer(Replayer):
                 self._losses[step], self._attested[step] = loss, self._local.noted(step)
         return await self.compute.run(self._local.states)
 
-    async def _fault_by_attestations(self, before: Commit, commit: Commit) -> Wrong:
+    async def _fault_by_attestations(self, before: Commit, commit: Commit) -> Fault:
         """Finds the first fault between two commits in what the hosts have signed."""
         steps, network = range(before.step + 1, commit.step + 1), self.network
         suspects = steps[0], steps[-1]
         if self.graph.checked == OFF:
-            return Wrong(suspects, why="hosts only sign their results if the spec has `check`")
+            return Fault(suspects, why="hosts only sign their results if the spec has `check`")
         if not commit.log.HasField("journal"):
-            return Wrong(suspects, why="its log has no signed results for these steps")
+            return Fault(suspects, why="its log has no signed results for these steps")
         try:
             data = await self.session.fetch(commit.log.journal, network.state_url)
             journal = open_journal(data, network.network_id, commit.term, commit.hosts)
         except (RemoteError, LocalError):
-            return Wrong(suspects, why="no peer still has the signed results of these steps")
+            return Fault(suspects, why="no peer still has the signed results of these steps")
         fingerprint = self.compute.fingerprint
-        return wrong_by_statements(self.graph, steps, journal, self._attested, fingerprint)
+        return bisect_by_statements(self.graph, steps, journal, self._attested, fingerprint)
 
     def _fault_by_losses(
-        self, before: Commit, commit: Commit, known: Wrong, *, rounds_alike: bool
-    ) -> Wrong:
+        self, before: Commit, commit: Commit, known: Fault, *, rounds_alike: bool
+    ) -> Fault:
         """Narrows a fault down without signatures, by the losses and the states."""
         steps, logged = known.steps, commit.log.losses
         if rounds_alike and logged.losses and logged.after_step == before.step:
-            first, last = wrong_by_losses(before.step, commit.step, logged.losses, self._losses)
+            first, last = bisect_by_losses(before.step, commit.step, logged.losses, self._losses)
             steps = max(steps[0], first), min(steps[1], last)
         elif commit.loss is not None and commit.loss == self._losses[commit.step]:
             steps = commit.step, commit.step  # the weights were correct until then
         if steps != (commit.step, commit.step):
             return replace(known, steps=steps)
         # Gradients flow backwards from the loss, so the last differing VNode went wrong first.
-        return Wrong(
+        return Fault(
             steps, [vnode for vnode in self.graph.vnodes() if vnode in self._differences][-1]
         )
 

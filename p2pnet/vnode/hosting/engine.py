@@ -24,7 +24,7 @@ from p2pnet.vnode.hosting.hosted_network import FetchState, HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes
 from p2pnet.vnode.hosting.reservations import Reservations
 from p2pnet.vnode.inference.inference_shell import Inference
-from p2pnet.vnode.router import Courier
+from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.step_events import PartsArrived, bytes_max, misfit, tensor_ref
 from p2pnet.vnode.training.step_shell import TrainingVNodes
 
@@ -170,9 +170,9 @@ class Engine:
         neighbours: Gateways | None,
         traffic: Traffic,
     ) -> None:
-        courier = Courier(swarm, traffic)
-        self.inference = Inference(swarm.keypair.peer_id, compute, courier, memory, forward)
-        self._around = HostContext(swarm, compute, courier, faults, fetch, memory, neighbours)
+        router = HopRouter(swarm, traffic)
+        self.inference = Inference(swarm.keypair.peer_id, compute, router, memory, forward)
+        self._around = HostContext(swarm, compute, router, faults, fetch, memory, neighbours)
 
     def begin(
         self,

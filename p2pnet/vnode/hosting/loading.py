@@ -27,8 +27,8 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.router import Courier
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.router import HopRouter
+from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Report, keeps_states
 
@@ -43,7 +43,7 @@ class HostContext:
 
     swarm: Peers
     compute: ComputeThread
-    courier: Courier
+    router: HopRouter
     faults: Breakpoints
     fetch: FetchState
     memory: Reservations
@@ -100,7 +100,7 @@ class LoadedVNodes:
         async with self._loading:
             if not self._made:
                 if self.net.graph.checked != OFF:
-                    await self._around.compute.know_rounding()
+                    await self._around.compute.ensure_fingerprint()
                 for vnode in self.vnodes:
                     try:
                         await self._make(vnode)
@@ -174,7 +174,7 @@ class Reporter:
         vnodes: Sequence[str],
         hosted: StageRunner,
         around: HostContext,
-        statements: Statements | None,
+        statements: DigestRecorder | None,
     ) -> None:
         self._statements = statements
         self._net = net
@@ -215,7 +215,9 @@ class Reporter:
             orchestrator_pb2.ReportRequest(id=id, vnode=self._vnodes[0], held=held, vnodes=vnodes)
         )
 
-    async def _signed_statement(self, statements: Statements, effect: Report) -> common_pb2.Signed:
+    async def _signed_statement(
+        self, statements: DigestRecorder, effect: Report
+    ) -> common_pb2.Signed:
         """The signed statement of a step, which others may check."""
         net, step, repeats = self._net, effect.step, self._net.assignment.repeats
         got, made = await asyncio.to_thread(statements.of, repeats, step)

@@ -61,7 +61,7 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
-from p2pnet.vnode.router import Courier, EpochOver, HopFailed
+from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
 
 if TYPE_CHECKING:
     from p2pnet.vnode.hosting.loading import LoadedVNodes
@@ -107,13 +107,13 @@ class Inference:
         self,
         me: str,
         compute: ComputeThread,
-        courier: Courier,
+        router: HopRouter,
         memory: Reservations,
         deliver: Deliver,
     ) -> None:
         self._me = me
         self._compute = compute
-        self._courier = courier
+        self._router = router
         self._deliver = deliver
         self._gathering = BatchScheduler()
         self._driver = Driver[Event, Effect, None](self._gathering, self._carry_out)
@@ -401,14 +401,14 @@ class Inference:
             payload = None
             if output is not None:
                 codec = codec_of(net.graph.codec_of(hop.source))
-                head, payload = await self._courier.encode(net, hop.vnode, output, codec)
+                head, payload = await self._router.encode(net, hop.vnode, output, codec)
                 hop.tensor.CopyFrom(head)
-            host = await self._courier.send(net, hop, payload, lambda: self._deliver(hop, payload))
+            host = await self._router.send(net, hop, payload, lambda: self._deliver(hop, payload))
             if place is not None and host != self._me:
                 way = place.below(hop.vnode, hop.source, hop.slot)
                 size = {"bytes": 0 if payload is None else len(payload)}
                 way.ended(f"hop to {hop.vnode}", began_ns, size, peer=self._me)
-        except EpochOver:
+        except TermEnded:
             pass
         except (HopFailed, P2PNetError) as error:
             logger.info("an inference request of network %s failed: %s", net.graph.name, error)

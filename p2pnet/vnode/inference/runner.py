@@ -24,7 +24,7 @@ from p2pnet.features.language.inference.graph_capture import (
 from p2pnet.graph.compiled import BY_TOKEN, CompiledGraph
 from p2pnet.graph.stages import stages_of
 from p2pnet.hops.tensors import Array, through
-from p2pnet.vnode.stage_plan import Operation, Runs
+from p2pnet.vnode.stage_plan import Operation, StagePlanner
 from p2pnet.vnode.state import to_array, to_tensor
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class InferenceRunner:
         self.stages = stages_of(graph, self.vnodes)
         self._device = device
         self._components: dict[str, Component] = {}
-        self._made = Runs(graph)
+        self._made = StagePlanner(graph)
         self._runs = tuple(map(self._made.of_stage, self.stages))
         self._op_of = {op.node: op for run in self._runs for op in run.ops}
         self._done: dict[tuple[tuple[str, ...], tuple[str, ...]], _Sources] = {}

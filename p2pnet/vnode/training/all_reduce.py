@@ -96,7 +96,7 @@ def rounded(
     return through(values, graph.exchange, noise, grain)
 
 
-class Exchange:
+class AllReduce:
     """The gradients of a network's VNodes that have a copy here and elsewhere, in one epoch."""
 
     def __init__(self, graph: CompiledGraph, me: str, assignment: ReplicaAssignment) -> None:

@@ -1,4 +1,4 @@
-"""Carries sums of gradients between copies of VNodes; the shell of `Exchange`."""
+"""Carries sums of gradients between copies of VNodes; the shell of `AllReduce`."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from p2pnet.hops.tensors import Array, Buffer, pack, unpack
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext
-from p2pnet.vnode.router import EpochOver, HopFailed
-from p2pnet.vnode.training.all_reduce import Exchange, Send
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.router import HopFailed, TermEnded
+from p2pnet.vnode.training.all_reduce import AllReduce, Send
+from p2pnet.vnode.training.attestations import DigestRecorder
 
 Decision = Callable[[], tuple[int, tuple[float, ...]]]
 Gathered = Callable[[int, int, Mapping[str, Array]], None]
@@ -23,7 +23,7 @@ Trouble = Callable[[int, str, str, str], Coroutine[Any, Any, None]]
 NUMBERS = np.dtype("<f4")  # on the wire
 
 
-class ExchangeShell:
+class AllReduceShell:
     """The exchange for one network's VNodes here. Lives on the gRPC thread.
 
     Args:
@@ -40,13 +40,13 @@ class ExchangeShell:
         decision: Decision,
         gathered: Gathered,
         trouble: Trouble,
-        statements: Statements | None,
+        statements: DigestRecorder | None,
     ) -> None:
         self._me = around.swarm.keypair.peer_id
-        self._core = Exchange(net.graph, self._me, net.assignment)
+        self._core = AllReduce(net.graph, self._me, net.assignment)
         self._net = net
         self._now = around.swarm.now
-        self._courier = around.courier
+        self._router = around.router
         self._decision = decision
         self._gathered = gathered
         self._trouble = trouble
@@ -61,7 +61,7 @@ class ExchangeShell:
         return self._core.vnodes
 
     def parts(self, vnode: str) -> list[tuple[int, int]]:
-        """See `Exchange`."""
+        """See `AllReduce`."""
         return self._core.parts(vnode)
 
     async def close(self) -> None:
@@ -71,7 +71,7 @@ class ExchangeShell:
     def computed(
         self, repeats: int, step: int, vnode: str, sums: Mapping[tuple[int, int], Array]
     ) -> None:
-        """See `Exchange`; `repeats` is that of the lineup in which the sums were computed."""
+        """See `AllReduce`; `repeats` is that of the lineup in which the sums were computed."""
         if repeats != self._repeats:
             return
         self._came_at.setdefault(step, {})[self._me] = self._now()
@@ -115,7 +115,7 @@ class ExchangeShell:
         self._core.repeat(assignment)
 
     def applied(self, step: int) -> None:
-        """See `Exchange`."""
+        """See `AllReduce`."""
         self._core.applied(step)
         self._came_at = {at: came for at, came in self._came_at.items() if at > step}
 
@@ -146,8 +146,8 @@ class ExchangeShell:
         )
         try:
             payload = pack(send.values.astype(NUMBERS, copy=False), send.codec)
-            await self._courier.send_to(send.to, self._net, request, payload)
-        except EpochOver:
+            await self._router.send_to(send.to, self._net, request, payload)
+        except TermEnded:
             return
         except HopFailed as error:
             if send.to not in self._net.assignment.gone:

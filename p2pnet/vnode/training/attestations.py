@@ -18,7 +18,7 @@ class _Step:
     kept: dict[str, Array] = field(default_factory=dict)
 
 
-class Statements:
+class DigestRecorder:
     """Digests of a host's steps that are not applied yet. May be used from several threads.
 
     `repeats` is that of the lineup in which it was so.

@@ -51,7 +51,7 @@ class Line:
         return *self.into, *self.back
 
 
-class Lines:
+class PipelineProgress:
     """All lines on this host, in the order of lanes and stages.
 
     Attributes:

@@ -10,7 +10,7 @@ from p2pnet.errors import P2PNetError
 States = dict[str, bytes]  # by VNode, as safetensors
 
 
-class SavedStates:
+class StateSnapshots:
     """The states of some VNodes. Lives on the gRPC thread.
 
     `kept`: of so many steps they stay here, as steps go on before somebody asks for them.

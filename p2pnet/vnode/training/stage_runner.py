@@ -24,10 +24,10 @@ from p2pnet.hops.tensors import Array
 from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received, finite
 from p2pnet.vnode.quantization import plain
-from p2pnet.vnode.stage_plan import Operation, Run
+from p2pnet.vnode.stage_plan import Operation, StagePlan
 from p2pnet.vnode.state import Held, decode_state, encode_state, flat, to_array, to_tensor
 from p2pnet.vnode.training.all_reduce import rounded
-from p2pnet.vnode.training.attestations import Statements
+from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.step_events import Metrics
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from p2pnet.graph.compiled import GraphPart
     from p2pnet.vnode.layers.components import Component
 
-RESTS: Array = np.empty(0, np.float32)  # in the place of gradients: the VNode stays as it is
+NO_GRADIENTS: Array = np.empty(0, np.float32)  # in the place of gradients: the VNode stays as it is
 _CLEARLY_FINITE = 1e37  # float32's maximum is 3.4e38
 
 
@@ -56,7 +56,7 @@ class StageRunner(InferenceRunner):
         self.shared: Mapping[str, Collection[int]] = {}
         # Takes note of what crosses hosts, if the network is checked; and of everything in a step
         # that is computed again.
-        self.statements: Statements | None = None
+        self.statements: DigestRecorder | None = None
         self.repeats = 0  # see `ReplicaAssignment`
         self.shards_separately = False  # give `on_sums` the sum of each lane by itself
         self.terms = NO_TERMS  # by which steps are applied
@@ -64,7 +64,7 @@ class StageRunner(InferenceRunner):
         self._spoilt = False  # a step failed after it was applied to some VNodes
         self._held: dict[int, dict[str, Held]] = {}
         self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
-        self._apart: dict[str, Run] = {}  # parts that were trained alone
+        self._apart: dict[str, StagePlan] = {}  # parts that were trained alone
 
     def beside(self, vnode: str, step: int) -> Self:
         """Another runner for a VNode's component, which repeats a step and changes nothing here."""
@@ -164,7 +164,7 @@ class StageRunner(InferenceRunner):
         return tuple(to_array(values[edge.node]) for edge in run.shape.outputs), metrics
 
     def _forward(
-        self, run: Run, step: int, micro_batch: int, inputs: Sequence[Array], *, last: bool
+        self, run: StagePlan, step: int, micro_batch: int, inputs: Sequence[Array], *, last: bool
     ) -> tuple[dict[str, Tensor], Metrics | None]:
         """Returns all nodes' outputs and the loss's metrics; `last`: the last micro-batch."""
         outside = self._outside(run.shape, inputs, step)
@@ -230,7 +230,7 @@ class StageRunner(InferenceRunner):
 
     def _backward(
         self,
-        run: Run,
+        run: StagePlan,
         step: int,
         micro_batch: int,
         gradients: Sequence[Array | None],
@@ -347,7 +347,7 @@ class StageRunner(InferenceRunner):
                 if vnode in shared:
                     self._share(step, vnode, held)
 
-    def do_note_all(self, step: int) -> None:
+    def do_attest_all(self, step: int) -> None:
         """Takes note of everything in a step, as if it were computed again."""
         self._again = step
 
@@ -417,7 +417,7 @@ class StageRunner(InferenceRunner):
         for vnode, shards in self.shared.items():
             if shards and self.on_sums is not None:
                 total = self._held[step][vnode].total
-                self.on_sums(step, vnode, {(0, 1): flat(total) if total else RESTS})
+                self.on_sums(step, vnode, {(0, 1): flat(total) if total else NO_GRADIENTS})
         return found
 
     def _train_part(

@@ -10,7 +10,7 @@ micro-batches strictly in sequence, numbered through all steps. A backward pass 
 pass, and few forward passes wait for their backward pass, so no more activations are kept than
 the pipeline needs (1F1B: Narayanan et al., "PipeDream", SOSP 2019).
 
-`Pace` determines when a step is applied:
+`PipelineConfig` determines when a step is applied:
 - usually once it is decided: every VNode has reported that it holds its gradients. The state
   after step s stays intact until step s+1 is decided, which messages of the next step say. With
   a staleness of k, forward passes of the next k steps run meanwhile, and their backward passes use
@@ -34,7 +34,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.vnode.training import step_events as m
-from p2pnet.vnode.training.shard_progress import Inbox, Line, Lines
+from p2pnet.vnode.training.shard_progress import Inbox, Line, PipelineProgress
 
 AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present step
 QUEUE_MAX = 8  # waiting micro-batches per edge
@@ -60,7 +60,7 @@ class StepCore:
         self,
         name: str,
         stages: Sequence[Stage],
-        pace: m.Pace,
+        pace: m.PipelineConfig,
         *,
         term: int,
         base_step: int,
@@ -86,7 +86,7 @@ class StepCore:
         self._gathered: dict[int, None] = {}  # steps, see `Gathered`
         self._number_of_moves = 0
         self._began_after = base_step  # the last step before those of the present lineup
-        self._lines = Lines(pace.micro_batches, pace.shards)
+        self._lines = PipelineProgress(pace.micro_batches, pace.shards)
         for shard in range(pace.shards):
             here = range(len(self.stages)) if shards is None else shards[shard]
             self._lines.start(shard, self.stages, here, base_step)

@@ -21,7 +21,7 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class PipelineConfig:
     """How far the steps of a network may overlap (DESIGN D11).
 
     Attributes:
@@ -313,9 +313,9 @@ def keeps_states(graph: CompiledGraph) -> bool:
     return graph.checked == OFF and not any(map(graph.is_frozen, graph.vnodes()))
 
 
-def pace_of(graph: CompiledGraph, *, shared: bool = False) -> Pace:
-    """The `Pace` of a network; see there for `shared`."""
-    return Pace(
+def pace_of(graph: CompiledGraph, *, shared: bool = False) -> PipelineConfig:
+    """The `PipelineConfig` of a network; see there for `shared`."""
+    return PipelineConfig(
         micro_batches=graph.micro_batches,
         shards=graph.lanes,
         staleness=graph.staleness,
@@ -326,7 +326,7 @@ def pace_of(graph: CompiledGraph, *, shared: bool = False) -> Pace:
     )
 
 
-def heads_of(request: vnode_pb2.TrainRequest) -> list[Arrival]:
+def headers_of(request: vnode_pb2.TrainRequest) -> list[Arrival]:
     """The events of a training message, without its tensor; raises MalformedError."""
     step, norms = request.id, tuple(request.norms)
     kind: type[Arrival]

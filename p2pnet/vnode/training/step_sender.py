@@ -13,7 +13,7 @@ from p2pnet.hops.spans import Fields, Place, Tracing, named
 from p2pnet.hops.tensors import codec_of
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext
-from p2pnet.vnode.router import EpochOver, HopFailed
+from p2pnet.vnode.router import HopFailed, TermEnded
 from p2pnet.vnode.training import step_events as m
 
 
@@ -41,7 +41,7 @@ class StepSender:
         self._net = net
         self._me = around.swarm.keypair.peer_id
         self._here = here
-        self._courier = around.courier
+        self._router = around.router
         self._in_shards = in_shards
         self._deliver = deliver
         self._on_failed = on_failed
@@ -94,7 +94,7 @@ class StepSender:
 
         `ref` is the node whose output, or output's gradient, it is.
         """
-        event, net, courier = events[0], self._net, self._courier
+        event, net, router = events[0], self._net, self._router
         to, host = event.node, self._host_of(event.node, event.micro_batch)
         sender = net.graph.home(event.sender)
         if host == self._me:
@@ -107,13 +107,13 @@ class StepSender:
         began_ns, request = time.time_ns(), m.request_of(net.network_id, events)
         codec = codec_of(net.graph.codec_of(ref))
         try:
-            head, payload = await courier.encode(net, to, m.array_of(event.payload), codec, host)
+            head, payload = await router.encode(net, to, m.array_of(event.payload), codec, host)
             request.tensor.CopyFrom(head)
             if self._in_shards and host:
-                await courier.send_to(host, net, request, payload)
+                await router.send_to(host, net, request, payload)
             else:
-                await courier.send(net, request, payload, lambda: self._deliver(events))
-        except EpochOver:
+                await router.send(net, request, payload, lambda: self._deliver(events))
+        except TermEnded:
             return False
         except HopFailed as error:
             # else its lane began elsewhere

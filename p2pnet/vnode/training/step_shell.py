@@ -27,9 +27,9 @@ from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext, LoadedVNodes, Reporter
 from p2pnet.vnode.state import InputGradients
 from p2pnet.vnode.training import step_events as m
-from p2pnet.vnode.training.all_reduce_shell import ExchangeShell
-from p2pnet.vnode.training.attestations import Statements
-from p2pnet.vnode.training.snapshots import SavedStates
+from p2pnet.vnode.training.all_reduce_shell import AllReduceShell
+from p2pnet.vnode.training.attestations import DigestRecorder
+from p2pnet.vnode.training.snapshots import StateSnapshots
 from p2pnet.vnode.training.step import StepCore
 from p2pnet.vnode.training.step_sender import StepSender
 
@@ -58,11 +58,11 @@ class TrainingVNodes(LoadedVNodes):
     def __init__(self, net: HostedNetwork, vnodes: Sequence[str], around: HostContext) -> None:
         super().__init__(net, vnodes, around)
         self._me = around.swarm.keypair.peer_id
-        self._exchange: ExchangeShell | None = None
-        self._statements = Statements() if net.graph.checked != OFF else None
+        self._exchange: AllReduceShell | None = None
+        self._statements = DigestRecorder() if net.graph.checked != OFF else None
         self._hosted.statements = self._statements
         if net.assignment.copied or net.graph.is_rounded or net.graph.checked != OFF:
-            self._exchange = ExchangeShell(
+            self._exchange = AllReduceShell(
                 net,
                 around,
                 lambda: self._core.decision(),
@@ -100,9 +100,9 @@ class TrainingVNodes(LoadedVNodes):
         }
         self._progress = asyncio.Event()  # set and replaced when something has been computed
         pace = self._core.pace  # who runs ahead may be two cuts further when the first is stored
-        self._saved = SavedStates(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
+        self._saved = StateSnapshots(self.vnodes, kept=bool(pace.snapshot_every) + bool(pace.ahead))
         self._given_back = InputGradients(tuple(net.graph.inputs))
-        self._given_back.come_from([self._hosted.stages[index] for index in shards[0]])
+        self._given_back.set_stages([self._hosted.stages[index] for index in shards[0]])
         self._lost_state = False  # the state that a VNode starts with is lost
         self._closed = False
         self._loop = asyncio.get_running_loop()
@@ -144,7 +144,7 @@ class TrainingVNodes(LoadedVNodes):
             MalformedError: invalid message or tensor.
             RefusedError: it does not fit here, or not now.
         """
-        events = m.heads_of(request)
+        events = m.headers_of(request)
         if any(map(self._core.wants, events)):
             events = m.arrivals_of(self.net.graph, events, request, payload)
         self._feed_all(events)  # refuses what is unwanted
@@ -289,7 +289,7 @@ class TrainingVNodes(LoadedVNodes):
             if attempt != before.attempts[shard]
         }
         self.feed(m.LanesMoved(moved.number, moved.from_step, self._hosted.stages, shards))
-        self._given_back.come_from([self._hosted.stages[index] for index in self._stages_in(0)])
+        self._given_back.set_stages([self._hosted.stages[index] for index in self._stages_in(0)])
         self._exchange.assignment_changed()
         self._progressed()
 

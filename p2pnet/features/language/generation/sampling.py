@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pnet.data.corpora import pick
+from p2pnet.data.corpora import sample_token
 from p2pnet.errors import UsageError
 from p2pnet.v1 import vnode_pb2
 
@@ -146,7 +146,9 @@ class Sampler:
                 logits[token] -= chosen.presence + times * chosen.frequency
         if self._guide:
             logits = self._guide.allowed(logits)
-        return self._noted(pick(logits, self._rng, chosen.temperature, chosen.top_k, chosen.top_p))
+        return self._noted(
+            sample_token(logits, self._rng, chosen.temperature, chosen.top_k, chosen.top_p)
+        )
 
     def _noted(self, token: int) -> int:
         chosen = self._sampling

@@ -1,7 +1,7 @@
 """DiLoCo rounds under churn: measures how much of the computed work is committed. Sans-I/O.
 
 Each worker has its own speed, is sometimes slowed down by its owner, and leaves without notice. The
-production `Round` and `divided` assign the work and decide which updates count.
+production `Round` and `divide_batch` assign the work and decide which updates count.
 
 Faulty workers behave correctly until they have been verified, and then send wrong updates. The
 production `RoundVerification` has other workers recompute updates. One worker, the orchestrator,
@@ -17,15 +17,15 @@ from dataclasses import dataclass
 from p2pnet.base.core import Tick
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.rounds import (
-    Checked,
     Commit,
     Failed,
     Finished,
-    Fold,
-    Folded,
     GiveUp,
+    InnerProgress,
+    OuterStepDone,
+    RequestOuterStep,
     Round,
-    Working,
+    Verified,
 )
 from p2pnet.features.diloco.verified_rounds import Case, Finding, RoundVerification, SignedUpdate
 from p2pnet.features.sim.environment.world import World
@@ -117,7 +117,7 @@ class _Swarm:
         if not speeds:
             self.world.after(_RETRY_S, self._begin)
             return
-        shares = rounds.divided(int(self.options["batch"]), speeds, most=len(speeds))
+        shares = rounds.divide_batch(int(self.options["batch"]), speeds, most=len(speeds))
         self.number += 1
         self.began = self.world.now
         self.made = {}
@@ -135,7 +135,7 @@ class _Swarm:
         self.running[worker.name] = self.world.now, speed
         point = worker.life, self.number
         for at in range(1, int(takes_s / _PROGRESS_S) + 1):
-            done = Working(worker.name, int(steps * at * _PROGRESS_S / takes_s))
+            done = InnerProgress(worker.name, int(steps * at * _PROGRESS_S / takes_s))
             self.world.after(at * _PROGRESS_S, self._handle_from, worker, point, done)
         self.world.after(takes_s, self._finish, worker, point, steps * samples, speed)
 
@@ -203,7 +203,7 @@ class _Swarm:
     def _found(self, found: Finding) -> None:
         self.quarantined |= dict.fromkeys(found.liars)
         if found.after == self.number:
-            self._handle(self.number, Checked(found.peer, found.why))
+            self._handle(self.number, Verified(found.peer, found.why))
 
     def _send(self, worker: _Worker, point: tuple[int, int]) -> None:
         """Marks a worker's update as fetched by the peers that were waiting for the others."""
@@ -223,7 +223,7 @@ class _Swarm:
             core.check()
         for effect in core.handle(event, now):
             match effect:
-                case Fold(peers):
+                case RequestOuterStep(peers):
                     self._outer_step(peers)
                 case Commit():
                     self._commit(core)
@@ -243,7 +243,7 @@ class _Swarm:
         for name in self.round.peers:
             worker = self.workers[name]
             if worker.here:
-                folded = Folded(name, b"" if gone else b"all", gone)
+                folded = OuterStepDone(name, b"" if gone else b"all", gone)
                 takes_s = self.options["send_s"] * self.world.rng.uniform(0.5, 1.5)
                 self.world.after(
                     takes_s, self._handle_from, worker, (worker.life, self.number), folded

@@ -18,7 +18,7 @@ from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.training.all_reduce import Exchange, Send
+from p2pnet.vnode.training.all_reduce import AllReduce, Send
 
 _VNODE = "fc"
 _WIDTH = 1024  # large enough to be partitioned among 100 replicas, like a real network
@@ -99,7 +99,7 @@ class _Step:
         self._size = graph.gradient_values(_VNODE)
         self._scale = options["mbytes"] * 1e6 / self._size  # simulated bytes per gradient value
         assignment = ReplicaAssignment(nodes, {_VNODE: hosts, "loss": hosts})
-        self.cores = {host: Exchange(graph, host, assignment) for host in hosts}
+        self.cores = {host: AllReduce(graph, host, assignment) for host in hosts}
         bytes_s = options["mbit_s"] * 1e6 / 8
         self._links = {
             machine.peer_id: _Link(self.world, machine, bytes_s, self._receiver(machine))
