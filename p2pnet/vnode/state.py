@@ -186,7 +186,7 @@ class ShardSum:
     def add(
         self, micro_batch: int, entry: int, gradients: list[Tensor], others: Sequence[Tensor]
     ) -> None:
-        """See `Held.add`."""
+        """See `HeldGradients.add`."""
         if not self.own:
             taken = {_memory(tensor) for tensor in others}
             for gradient in gradients:
@@ -226,7 +226,7 @@ class ShardSum:
 
 
 @dataclass(slots=True)
-class Held:
+class HeldGradients:
     """What a host holds of a VNode for one step: its parameters' gradients, summed.
 
     By default the VNode rests in that step, or is trained as a part of its own: then all that

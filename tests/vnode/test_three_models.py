@@ -112,7 +112,9 @@ def trained(
         lambda step, part, ref: split[step - 1][part]["xy".index(ref)],
         lambda step: len(data[step - 1][0]),
         rng,
-        squares=(lambda host, step: hosts[host].do_squares(step)) if graph.clip_norm else None,
+        squares=(lambda host, step: hosts[host].do_squared_norms(step))
+        if graph.clip_norm
+        else None,
         seen=wired,
     )
     net.train(steps)

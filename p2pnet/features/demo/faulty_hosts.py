@@ -12,7 +12,7 @@ from p2pnet.errors import UsageError
 from p2pnet.graph.attestations import gradient_name, output_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.state import Held, to_array
+from p2pnet.vnode.state import HeldGradients, to_array
 from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
@@ -125,7 +125,7 @@ class Liar(StageRunner):
         if self.statements is not None:
             self.statements.made(self.repeats, step, name, array)
 
-    def _share(self, step: int, vnode: str, held: Held) -> None:
+    def _share(self, step: int, vnode: str, held: HeldGradients) -> None:
         if (how := self._spoils(HELD, step)) is not None:
             for place, shard_sum in held.sums.items():
                 for number, tensor in enumerate(shard_sum.total):

@@ -10,7 +10,7 @@ from p2pnet.client.training.drivers import RunProgress, StepDriver
 from p2pnet.client.training.feeder_shell import STREAM_TIMEOUT_S
 from p2pnet.client.training.strategy import ROUNDS, TrainingStrategy
 from p2pnet.errors import BatchError, RefusedError, UnreachableError
-from p2pnet.features.diloco.inner_loop import measured_s
+from p2pnet.features.diloco.inner_loop import time_inner_step
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import BAD_REQUEST
 from p2pnet.v1 import log_pb2
@@ -31,7 +31,7 @@ class RoundsStrategy(TrainingStrategy):
     def measure_step_s(self, graph: CompiledGraph, batch_size: int) -> float:
         """Times an inner step with one thread, which is the default of nodes."""
         with closing(ComputeThread()) as compute:
-            return asyncio.run(compute.run(measured_s, graph, batch_size))
+            return asyncio.run(compute.run(time_inner_step, graph, batch_size))
 
 
 class _RoundsDriver(StepDriver):

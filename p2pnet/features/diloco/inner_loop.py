@@ -135,7 +135,7 @@ def _step(graph: CompiledGraph, replay: Replay, batch: Data, terms: TrainingTerm
         raise RefusedError(clip(str(error)), code=BAD_REQUEST) from None
 
 
-def measured_s(graph: CompiledGraph, batch_size: int) -> float:
+def time_inner_step(graph: CompiledGraph, batch_size: int) -> float:
     """How long this machine takes for a step of a network that is trained in rounds."""
     from p2pnet.features.verification.replay import Replay  # torch
 

@@ -111,7 +111,7 @@ class Replay:
             self._exchange.applied(number)
         self._note_numbers(number, shards)
         self.metrics = shards[0] if len(shards) == 1 else combined(shards)
-        runner.do_apply(number, math.sqrt(math.fsum(runner.do_squares(number))))
+        runner.do_apply(number, math.sqrt(math.fsum(runner.do_squared_norms(number))))
         return self.metrics.loss
 
     def noted(self, step: int) -> dict[str, bytes]:
@@ -133,7 +133,7 @@ class Replay:
             for shard, it in enumerate(shards)
         }
         for vnode in self._graph.vnodes() if self._graph.clip_norm else ():
-            squares = self._runner.do_squares(step, (vnode,))
+            squares = self._runner.do_squared_norms(step, (vnode,))
             self._numbers[norms_name(vnode)] = pack_norms(squares)
 
     def _summed(self, step: int, vnode: str, sums: Mapping[Span, Array]) -> None:

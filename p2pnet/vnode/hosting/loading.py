@@ -208,7 +208,9 @@ class Reporter:
         if self._statements is not None:
             held.statement.CopyFrom(await self._signed_statement(self._statements, effect))
         elif graph.clip_norm:
-            held.squares.extend(await self._compute.run(self._hosted.do_squares, step, vnodes))
+            held.squares.extend(
+                await self._compute.run(self._hosted.do_squared_norms, step, vnodes)
+            )
         id = self._id(step)
         id.attempt = effect.attempt
         await self._send(
@@ -223,7 +225,7 @@ class Reporter:
         got, made = await asyncio.to_thread(statements.of, repeats, step)
         if net.graph.clip_norm:
             for vnode in self._vnodes:
-                squares = await self._compute.run(self._hosted.do_squares, step, (vnode,))
+                squares = await self._compute.run(self._hosted.do_squared_norms, step, (vnode,))
                 made[norms_name(vnode)] = pack_norms(squares)
         results = effect.shards or ([] if effect.metrics is None else [(0, effect.metrics)])
         for shard, found in results:

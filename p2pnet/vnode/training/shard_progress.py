@@ -29,7 +29,7 @@ class Inbox:
 
 
 @dataclass(slots=True)
-class Line:
+class ShardProgress:
     """The progress of a lane through a stage: how many of its micro-batches are so far.
 
     Each goes through these in order: forward begun, done, sent; backward begun, done.
@@ -62,11 +62,13 @@ class PipelineProgress:
     def __init__(self, micro_batches: int, shards: int) -> None:
         self.in_shard = micro_batches // shards
         self.attempts = [0] * shards
-        self._lines: dict[tuple[int, int], Line] = {}  # by lane and stage
+        self._lines: dict[tuple[int, int], ShardProgress] = {}  # by lane and stage
         # By lane, and kind, receiver, sender and slot of what arrives.
-        self._inboxes: dict[tuple[int, type[m.Arrival], str, str, int], tuple[Line, Inbox]] = {}
+        self._inboxes: dict[
+            tuple[int, type[m.Arrival], str, str, int], tuple[ShardProgress, Inbox]
+        ] = {}
 
-    def __iter__(self) -> Iterator[Line]:
+    def __iter__(self) -> Iterator[ShardProgress]:
         return iter(self._lines.values())
 
     def __len__(self) -> int:
@@ -81,7 +83,7 @@ class PipelineProgress:
         for index in here:
             stage, first = stages[index], after_step * self.in_shard
             into, back = [Inbox() for _ in stage.inputs], [Inbox() for _ in stage.gets_back]
-            line = Line(shard, index, stage, into, back, *([first] * 5))
+            line = ShardProgress(shard, index, stage, into, back, *([first] * 5))
             self._lines[shard, index] = line
             for edge, inbox in zip(stage.inputs, into, strict=True):
                 place = shard, m.ActivationArrived, edge.node, edge.source, edge.slot
@@ -115,11 +117,11 @@ class PipelineProgress:
         """Whether the lane has started again since an event."""
         return of.attempt < self.attempts[self.shard(of.micro_batch)]
 
-    def line(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> Line:
+    def line(self, event: m.ForwardDone | m.BackwardDone | m.Sent) -> ShardProgress:
         """The line of a result."""
         return self._lines[self.shard(event.micro_batch), event.stage]
 
-    def inbox(self, event: m.Arrival) -> tuple[Line, Inbox] | None:
+    def inbox(self, event: m.Arrival) -> tuple[ShardProgress, Inbox] | None:
         """Where an arrival belongs; None if no stage here waits for such."""
         shard = self.shard(event.micro_batch)
         return self._inboxes.get((shard, type(event), event.node, event.sender, event.slot))
@@ -128,7 +130,7 @@ class PipelineProgress:
         """The number of an event's micro-batch in its lane."""
         return (event.step - 1) * self.in_shard + event.micro_batch % self.in_shard
 
-    def where(self, line: Line, number: int) -> tuple[int, int]:
+    def where(self, line: ShardProgress, number: int) -> tuple[int, int]:
         """The step and micro-batch of a number."""
         step, place = divmod(number, self.in_shard)
         return step + 1, line.shard * self.in_shard + place

@@ -25,7 +25,7 @@ from p2pnet.log.jobs import NO_TERMS
 from p2pnet.vnode.inference.runner import InferenceRunner, as_received, finite
 from p2pnet.vnode.quantization import plain
 from p2pnet.vnode.stage_plan import Operation, StagePlan
-from p2pnet.vnode.state import Held, decode_state, encode_state, flat, to_array, to_tensor
+from p2pnet.vnode.state import HeldGradients, decode_state, encode_state, flat, to_array, to_tensor
 from p2pnet.vnode.training.all_reduce import rounded
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.step_events import Metrics
@@ -62,7 +62,7 @@ class StageRunner(InferenceRunner):
         self.terms = NO_TERMS  # by which steps are applied
         self._again = 0  # the last step that was computed again
         self._spoilt = False  # a step failed after it was applied to some VNodes
-        self._held: dict[int, dict[str, Held]] = {}
+        self._held: dict[int, dict[str, HeldGradients]] = {}
         self._weights: dict[tuple[int, int, int], float] = {}  # of micro-batches in progress
         self._apart: dict[str, StagePlan] = {}  # parts that were trained alone
 
@@ -288,7 +288,7 @@ class StageRunner(InferenceRunner):
                 self.statements.made(self.repeats, step, name, to_array(gradient))
         return tuple(to_array(leaving[edge.node, edge.slot]) for edge in wanted)
 
-    def _share(self, step: int, vnode: str, held: Held) -> None:
+    def _share(self, step: int, vnode: str, held: HeldGradients) -> None:
         sums = held.share(self.shared[vnode])
         if self.graph.is_rounded:
             size = self.graph.gradient_values(vnode)
@@ -311,7 +311,7 @@ class StageRunner(InferenceRunner):
             return  # it was applied before this copy heard who computes what now
         for vnode, row in totals.items():
             if not len(row):
-                self._held.setdefault(step, {})[vnode] = Held()
+                self._held.setdefault(step, {})[vnode] = HeldGradients()
                 continue
             component, held = self._components[vnode], self._holding(step, vnode)
             held.hold(row, component.held_like)
@@ -351,7 +351,7 @@ class StageRunner(InferenceRunner):
         """Takes note of everything in a step, as if it were computed again."""
         self._again = step
 
-    def do_squares(self, step: int, vnodes: Collection[str] | None = None) -> list[float]:
+    def do_squared_norms(self, step: int, vnodes: Collection[str] | None = None) -> list[float]:
         """The squared norms of a step's held gradients, from which the global norm is computed.
 
         Of those of `vnodes`, or of all here.
@@ -388,7 +388,7 @@ class StageRunner(InferenceRunner):
         self.step = step
 
     def _apply_one(self, vnode: str, step: int, norm: float) -> None:
-        held = self._held.get(step, {}).get(vnode) or Held()
+        held = self._held.get(step, {}).get(vnode) or HeldGradients()
         self._components[vnode].apply(
             held.total,
             norm=norm,
@@ -409,7 +409,7 @@ class StageRunner(InferenceRunner):
         held, and summed if a VNode is in several parts. Returns the gradients of float inputs by
         part. Raises the same errors as `do_forward` and `do_backward`.
         """
-        self._held[step] = {vnode: Held() for vnode in self.vnodes}
+        self._held[step] = {vnode: HeldGradients() for vnode in self.vnodes}
         found = {
             part.name: self._train_part(part, tensors, step, index)
             for index, (part, tensors) in enumerate(parts)
@@ -439,15 +439,17 @@ class StageRunner(InferenceRunner):
 
     # Helpers
 
-    def _holding(self, step: int, vnode: str) -> Held:
+    def _holding(self, step: int, vnode: str) -> HeldGradients:
         held = self._held.setdefault(step, {})
         if vnode not in held:
             graph = self.graph
             apart = graph.is_rounded or self.shards_separately
-            held[vnode] = Held(len(graph.entries(vnode)), graph.micro_batches, graph.lanes, apart)
+            held[vnode] = HeldGradients(
+                len(graph.entries(vnode)), graph.micro_batches, graph.lanes, apart
+            )
         return held[vnode]
 
-    def _complete(self, component: Component, held: Held | None) -> bool:
+    def _complete(self, component: Component, held: HeldGradients | None) -> bool:
         return not component.holds or (held is not None and held.complete)
 
     def _draw(self, component: Component, op: Operation, step: int, micro_batch: int) -> int:
@@ -472,7 +474,7 @@ class StageRunner(InferenceRunner):
                 raise MalformedError(_no_number(f"the input {edge.source} of {edge.node}", step))
         return found
 
-    def _check_held(self, component: Component, held: Held, step: int) -> None:
+    def _check_held(self, component: Component, held: HeldGradients, step: int) -> None:
         """Checks parameters' gradients, which may overflow even if all sent tensors are finite.
 
         For large weights this takes a tenth of a step, so it is skipped if `bound` rules it out.

@@ -34,7 +34,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.stages import Stage
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, STALE_TERM, UNKNOWN_TERM
 from p2pnet.vnode.training import step_events as m
-from p2pnet.vnode.training.shard_progress import Inbox, Line, PipelineProgress
+from p2pnet.vnode.training.shard_progress import Inbox, PipelineProgress, ShardProgress
 
 AHEAD_STEPS_MAX = 2  # messages are accepted up to this far beyond the present step
 QUEUE_MAX = 8  # waiting micro-batches per edge
@@ -83,7 +83,7 @@ class StepCore:
         self._samples: dict[int, int] = {}  # of the whole batch, by step; 0: a step of parts
         self._parts: dict[int, object] = {}  # payloads of steps of parts; None: it has begun
         self._metrics: dict[int, dict[int, list[m.Metrics]]] = {}  # by step and lane
-        self._gathered: dict[int, None] = {}  # steps, see `Gathered`
+        self._gathered: dict[int, None] = {}  # steps, see `AllReduceDone`
         self._number_of_moves = 0
         self._began_after = base_step  # the last step before those of the present lineup
         self._lines = PipelineProgress(pace.micro_batches, pace.shards)
@@ -117,7 +117,7 @@ class StepCore:
                 return self._sent(event)
             case m.BackwardDone():
                 return self._backward_done(event)
-            case m.Gathered():
+            case m.AllReduceDone():
                 if event.number == self._number_of_moves:
                     self._gathered[event.step] = None
                 return [*self._reports(), *self._advance()]
@@ -282,7 +282,7 @@ class StepCore:
             self._samples[event.step] = 0
             self._parts.setdefault(event.step, event.payload)  # ignores duplicates
 
-    def _place(self, event: m.Arrival) -> tuple[Line, Inbox]:
+    def _place(self, event: m.Arrival) -> tuple[ShardProgress, Inbox]:
         found = self._lines.inbox(event)
         assert found is not None, "else `_check_place` has refused it"
         return found
@@ -488,7 +488,7 @@ class StepCore:
         oldest = min(self.applied_step + 1, self.decided_step - self.pace.staleness)
         self._norms = {step: norm for step, norm in self._norms.items() if step >= oldest}
 
-    def _line(self, event: m.ForwardDone | m.BackwardDone) -> Line | None:
+    def _line(self, event: m.ForwardDone | m.BackwardDone) -> ShardProgress | None:
         """The line of a result; None if the lane has started again since."""
         self._computed(event)
         return None if self._lines.started_again(event) else self._lines.line(event)

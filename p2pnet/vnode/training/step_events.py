@@ -32,7 +32,7 @@ class PipelineConfig:
             stored; 0: never.
         clips: whether gradients are clipped.
         shared: whether VNodes here have copies elsewhere. Then a step is held here once the
-            gradients of all lanes are (`Gathered`).
+            gradients of all lanes are (`AllReduceDone`).
     """
 
     micro_batches: int = 1
@@ -172,7 +172,7 @@ class BackwardDone(OfStage):
 
 
 @dataclass(frozen=True, slots=True)
-class Gathered:
+class AllReduceDone:
     """The gradients of all lanes are held for the VNodes here, and other copies have ours.
 
     That was so under the `LanesMoved` of that number.
@@ -203,7 +203,7 @@ class ComputeFailed:
 
 Event = (
     Arrival | PartsArrived | Decided | LanesMoved
-    | ForwardDone | Sent | BackwardDone | Gathered | PartsDone | ApplyDone | ComputeFailed
+    | ForwardDone | Sent | BackwardDone | AllReduceDone | PartsDone | ApplyDone | ComputeFailed
 )  # fmt: skip
 
 

@@ -408,7 +408,7 @@ class TrainingVNodes(LoadedVNodes):
                 await run(hosted.do_restart, shards, from_step, self._shards_here(), repeats)
             case HoldSums(step, number, totals):
                 await run(hosted.do_hold, step, totals)
-                self.feed(m.Gathered(step, number))
+                self.feed(m.AllReduceDone(step, number))
             case m.RunParts(step, payload):
                 parts = m.batches_of(payload)
                 self._given_back.put_parts(step, await run(hosted.do_parts, step, parts))

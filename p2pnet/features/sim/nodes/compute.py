@@ -312,7 +312,7 @@ class HashingRunner(Hosted):
         for step in range(from_step, from_step + self.graph.window):
             self._share(step)
 
-    def do_squares(self, step: int, vnodes: Collection[str]) -> list[float]:
+    def do_squared_norms(self, step: int, vnodes: Collection[str]) -> list[float]:
         """See `StageRunner`."""
         return self.squares(step)
 
