@@ -18,7 +18,7 @@ from p2pnet.errors import SpecError, UsageError
 from p2pnet.graph.catalogue.components import neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.modules import MODULES, Embedding
+from p2pnet.vnode.layers.modules import Embedding, module_factory
 
 _BYTES_MAX = 2_000_000_000  # of one file, as protobuf has it
 
@@ -32,7 +32,7 @@ class _Whole(nn.Module):
         self._nodes = [node for node in graph.nodes if not graph.takes_target(node.id)]
         homes = [node for node in self._nodes if not node.tied]
         self._place = {node.id: place for place, node in enumerate(homes)}
-        self._parts = nn.ModuleList(MODULES[node.type](**node.config) for node in homes)
+        self._parts = nn.ModuleList(module_factory(node.type)(**node.config) for node in homes)
         for node, part in zip(homes, self._parts, strict=True):
             names = (*node.param_shapes, *node.buffers)
             own = {name: torch.from_numpy(weights[f"{node.id}.{name}"]) for name in names}

@@ -25,10 +25,11 @@ from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.features.language.generation import speculative_decoding
 from p2pnet.features.language.generation.generator import BEGINNING, Writer
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
+from p2pnet.features.language.inference.decoder import LanguageDecoder
 from p2pnet.features.language.text.tokenizer import Bytes
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.inference import batch_runner, batching, inference_shell
+from p2pnet.vnode.inference import batching, inference_shell
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -40,7 +41,7 @@ PROMPT = "Ab ovo"
 def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a host writes for a journey does not depend on how fast this machine is."""
     monkeypatch.setattr(speculative_decoding.Host, "size", lambda self, alone_s: (1, math.inf))
-    monkeypatch.setattr(inference_shell, "WRITING_S", math.inf)
+    monkeypatch.setattr(inference_shell, "GENERATION_S", math.inf)
 
 
 def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
@@ -131,7 +132,7 @@ async def test_a_host_stops_writing_for_another_request(
 async def test_a_host_that_writes_something_else_is_not_believed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tokens: list[int]
 ) -> None:
-    monkeypatch.setattr(batch_runner, "_write", lambda *given: [np.array([tokens], np.int64)])
+    monkeypatch.setattr(LanguageDecoder, "_generate", lambda *given: [np.array([tokens], np.int64)])
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
         part = Part(b"session", 0, writing=Sampler(Sampling()).told(1))
@@ -187,7 +188,7 @@ async def test_long_texts_are_read_a_few_at_a_time(
 async def test_a_session_that_is_let_go_begins_anew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batching, "SESSIONS_MAX", 1)
+    monkeypatch.setattr("p2pnet.vnode.inference.sessions.SESSIONS_MAX", 1)
 
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)

@@ -148,7 +148,9 @@ async def test_a_full_host_answers_without_kernels_and_says_so(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It accepts all that fits by the sums of orchestrators, whatever their version."""
-    monkeypatch.setattr("p2pnet.vnode.layers.components.has_kernels", pytest.fail)
+    monkeypatch.setattr(
+        "p2pnet.features.language.layers.quantized_kernels.has_kernels", pytest.fail
+    )
     async with MemorySwarm(tmp_path, "") as swarm:
         writer = await hosting_the_model(swarm, 0)
         await asyncio.gather(

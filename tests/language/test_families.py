@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from decoding import decoder_of
 from scale import first
 
 from p2pnet.errors import SpecError, UsageError
@@ -160,7 +161,7 @@ def runner(path: Path, weights: str = "", context: int = 0) -> StageRunner:
 def outputs(lm: StageRunner, tokens: torch.Tensor, caches: Any = None, last: bool = False) -> Any:
     nodes = [node.id for node in lm.graph.nodes]
     given = {end: tokens.numpy() for end in lm.graph.consumers("tokens")}
-    return lm.do_infer(nodes, given, [lm.graph.output], caches, last=last)[0]
+    return decoder_of(lm).do_infer(nodes, given, [lm.graph.output], caches, last=last)[0]
 
 
 @pytest.mark.parametrize("name", MODELS)
@@ -172,7 +173,8 @@ def test_logits_are_those_of_transformers(name: str, tmp_path: Path) -> None:
     np.testing.assert_allclose(outputs(lm, TOKENS), wanted, atol=1e-4)
 
     caches = {
-        node: KVCacheBatch([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()
+        node: KVCacheBatch([cache])
+        for node, cache in decoder_of(lm).do_new_caches(lm.graph.vnodes()[:-1]).items()
     }
     parts = [outputs(lm, part, caches, last=True) for part in TOKENS.split([6, 1, 3, 1, 2], dim=1)]
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted[:, [5, 6, 9, 10, 12]], atol=1e-4)
@@ -274,7 +276,7 @@ def test_embeddings_are_the_last_hidden_states(name: str, tmp_path: Path) -> Non
     lm = runner(tmp_path)
     nodes = [node.id for node in lm.graph.nodes]
     given = {(nodes[0], 0): TOKENS.numpy()}
-    (found,) = lm.do_infer(nodes, given, [lm.graph.output], hidden=True)
+    (found,) = decoder_of(lm).do_infer(nodes, given, [lm.graph.output], hidden=True)
     assert lm.graph.tensor(lm.graph.hidden).shape[1] == found.shape[2]
     np.testing.assert_allclose(found, wanted, atol=1e-4)
 
@@ -282,7 +284,7 @@ def test_embeddings_are_the_last_hidden_states(name: str, tmp_path: Path) -> Non
 def test_sequences_of_different_lengths_in_one_batch(tmp_path: Path) -> None:
     model = saved(tmp_path, *MODELS["mistral"])
     lm = runner(tmp_path)
-    begun = [lm.do_cache(lm.graph.vnodes()[:-1]) for _ in range(3)]
+    begun = [decoder_of(lm).do_new_caches(lm.graph.vnodes()[:-1]) for _ in range(3)]
     for length, each in zip((3, 8, 11), begun, strict=True):
         outputs(lm, TOKENS[:, :length], {node: KVCacheBatch([it]) for node, it in each.items()})
     together = {node: KVCacheBatch([each[node] for each in begun]) for node in begun[0]}
@@ -394,7 +396,8 @@ def test_longrope_within_and_past_the_original_context(
     assert ("LongRoPE" in caplog.text) == (context > 16)
     np.testing.assert_allclose(outputs(lm, text), wanted, atol=1e-4)
     caches = {
-        node: KVCacheBatch([cache]) for node, cache in lm.do_cache(lm.graph.vnodes()[:-1]).items()
+        node: KVCacheBatch([cache])
+        for node, cache in decoder_of(lm).do_new_caches(lm.graph.vnodes()[:-1]).items()
     }
     parts = [outputs(lm, part, caches) for part in text.split([tokens - 3, 1, 1, 1], dim=1)]
     np.testing.assert_allclose(np.concatenate(parts, 1), wanted, atol=1e-4)

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from decoding import decoder_of
 from other_device import DEVICE, OnDevice, other_device
 from test_families import MODELS, TOKENS, outputs, saved
 
@@ -35,7 +36,7 @@ def loaded(path: Path, device: str, weights: str, *, dequantized: bool = False) 
 
 def logits(lm: StageRunner) -> list[Any]:
     """Of a whole text, and of two texts in parts."""
-    kept = [lm.do_cache([node.id for node in lm.graph.nodes]) for _ in range(2)]
+    kept = [decoder_of(lm).do_new_caches([node.id for node in lm.graph.nodes]) for _ in range(2)]
     caches = {node: KVCacheBatch([each[node] for each in kept]) for node in kept[0]}
     parts = TOKENS.repeat(2, 1).split([6, 1, 1, 1, 4], dim=1)
     return [outputs(lm, TOKENS), *(outputs(lm, part, caches, last=True) for part in parts)]

@@ -9,13 +9,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from decoding import decoder_of
 from test_families import MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.language.inference.graph_capture import CapturedGraph, run_eagerly
 from p2pnet.features.language.kernels import launch
+from p2pnet.features.language.layers import quantized_kernels
 from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
-from p2pnet.vnode.layers import components
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 NODE = "layers.0.self_attn"
@@ -23,7 +24,7 @@ NAMES = [pytest.param(name, marks=[pytest.mark.more] * ("26B" in name)) for name
 
 
 def session(lm: StageRunner) -> dict[str, KVCache]:
-    return lm.do_cache(lm.graph.vnodes()[:-1])
+    return decoder_of(lm).do_new_caches(lm.graph.vnodes()[:-1])
 
 
 def together(*sessions: dict[str, KVCache]) -> dict[str, KVCacheBatch]:
@@ -68,7 +69,7 @@ def test_texts_join_grow_go_back_and_part(
     name: str, kernels: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Their caches move meanwhile."""
-    monkeypatch.setattr(components, "has_kernels", lambda: kernels)
+    monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: kernels)
     kind, settings = MODELS[name]
     model = saved(tmp_path, kind, {**settings, "max_position_embeddings": 160})
     texts = torch.randint(96, (3, 160), generator=torch.Generator().manual_seed(1))
@@ -135,7 +136,7 @@ def test_a_tape_repeats_a_token_to_the_bit(
 
     taped = read()
     assert len(played) > 18
-    monkeypatch.setattr(lm, "_next_token", partial(lm._compute, run_eagerly))
+    monkeypatch.setattr(lm.decoder, "_decode", partial(decoder_of(lm)._forward, run_eagerly))
     for found, wanted in zip(taped, read(), strict=True):
         np.testing.assert_array_equal(found, wanted)
 

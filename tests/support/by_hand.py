@@ -11,8 +11,9 @@ from torch import Tensor
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import Component, draw_seed
+from p2pnet.vnode.layers.components import draw_seed
 from p2pnet.vnode.state import decode_state, weights_of
+from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.optimizers import gradient_squares
 
 

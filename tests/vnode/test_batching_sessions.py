@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pnet.vnode.hosting.reservations import Reservations, Use
-from p2pnet.vnode.inference import batching
-from p2pnet.vnode.inference.batching import Session, Sessions
+from p2pnet.vnode.inference import sessions as sessions_module
+from p2pnet.vnode.inference.sessions import Session, Sessions
 
 
 def fed(table: Sessions, key: str, position: int, tokens: int, now: float = 0.0) -> bool:
@@ -64,7 +64,7 @@ def test_a_part_that_fails_ends_the_session() -> None:
 
 
 def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batching, "SESSION_BYTES_MAX", 60)
+    monkeypatch.setattr(sessions_module, "SESSION_BYTES_MAX", 60)
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4)
     fed(table, "b", 0, 4)
@@ -72,7 +72,7 @@ def test_the_least_recently_used_goes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert fed(table, "c", 0, 4)
     assert not fed(table, "b", 4, 1)
     assert fed(table, "a", 5, 1)
-    monkeypatch.setattr(batching, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(sessions_module, "SESSIONS_MAX", 2)
     fed(table, "d", 0, 1)
     assert len(table) == 2
 
@@ -81,8 +81,8 @@ def test_what_nobody_uses_is_let_go() -> None:
     table = Sessions(Reservations(1000))
     fed(table, "a", 0, 4, now=10)
     fed(table, "b", 0, 4, now=20)
-    assert table.deadline() == 10 + batching.IDLE_S
-    table.expire(10 + batching.IDLE_S)
+    assert table.deadline() == 10 + sessions_module.IDLE_S
+    table.expire(10 + sessions_module.IDLE_S)
     assert len(table) == 1
     assert not fed(table, "a", 4, 1, now=131)
     assert fed(table, "b", 4, 1, now=131)

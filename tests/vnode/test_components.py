@@ -10,96 +10,24 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from component_cases import (
+    CONFIGS,
+    LANGUAGE_TYPES,
+    NUMBERS,
+    Read,
+    a_component,
+    check_matches_torch,
+    check_param_shapes,
+)
 from torch import Tensor, nn
 
 from p2pnet.errors import MalformedError, ResourceError, SpecError
-from p2pnet.features.language.layers.kv_cache import KVCacheBatch
-from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES, Shape
-from p2pnet.graph.catalogue.config import fill
-from p2pnet.graph.catalogue.functions import pack_constant
-from p2pnet.vnode.layers.components import Component, draw_seed, init_seed
+from p2pnet.graph.catalogue.components import COMPONENTS, LOSSES
+from p2pnet.vnode.layers.components import draw_seed, init_seed
 from p2pnet.vnode.layers.modules import MODULES
+from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.optimizers import Optimizer, clip_scale, gradient_squares
 from p2pnet.vnode.training.step_events import Metrics
-
-NUMBERS = np.arange(12, dtype=np.float32).reshape(2, 6)
-CONFIGS: dict[str, dict[str, object]] = {
-    "GroupNorm": {"num_groups": 1, "num_channels": 2},
-    "PReLU": {"num_parameters": 2},
-    "LeakyReLU": {"negative_slope": 0.2},
-    "Softplus": {"beta": 2.0},
-    "StochasticDepth": {"p": 0.0},
-    "Function": {"function": "divide_by", "values": [3.0]},
-    "Compare": {"function": "gt", "value": 0.3},
-    "Parameter": {"shape": [2, 6]},
-    "Weighted": {"function": "mul", "shape": [6]},
-    "Constant": {"shape": [2, 6], "data": pack_constant(NUMBERS.tobytes())},
-    "Lookup": {"num_embeddings": 7, "embedding_dim": 6, "padding_idx": 1},
-    "Conv1d": {"in_channels": 2, "out_channels": 4, "kernel_size": 3, "padding": 1},
-    "ConvTranspose2d": {
-        "in_channels": 2, "out_channels": 4, "kernel_size": 3, "stride": 2, "output_padding": 1,
-    },
-    "MaxPool1d": {"kernel_size": 2},
-    "AvgPool1d": {"kernel_size": 2},
-    "AdaptiveAvgPool1d": {"output_size": 2},
-    "AdaptiveMaxPool2d": {"output_size": 2},
-    "Upsample": {"scale_factor": [2], "mode": "bilinear"},
-    "LSTM": {"input_size": 6, "hidden_size": 4, "num_layers": 2},
-    "GRU": {"input_size": 6, "hidden_size": 4, "bidirectional": True},
-    "MaskedAttention": {"embed_dim": 6, "num_heads": 2, "causal": True},
-    "Adapter": {"rank": 2, "layers": [6, 4, 3, 5]},
-    "Linear": {"in_features": 6, "out_features": 4},
-    "LayerNorm": {"normalized_shape": 6},
-    "RMSNorm": {"normalized_shape": 6},
-    "BatchNorm1d": {"num_features": 2},
-    "BatchNorm2d": {"num_features": 2},
-    "Conv2d": {"in_channels": 2, "out_channels": 4, "kernel_size": 3, "stride": 2, "padding": 1},
-    "MaxPool2d": {"kernel_size": 2},
-    "AvgPool2d": {"kernel_size": 2, "padding": 1},
-    "AdaptiveAvgPool2d": {"output_size": 2},
-    "Embedding": {"num_embeddings": 7, "embedding_dim": 6},
-    "PositionalEmbedding": {"num_embeddings": 9, "embedding_dim": 6},
-    "MultiheadAttention": {"embed_dim": 6, "num_heads": 2, "causal": True},
-    "ScaledDotProductAttention": {"causal": True},
-    "RotaryAttention": {"embed_dim": 6, "num_heads": 2, "num_kv_heads": 1, "head_dim": 4},
-    "GatedDeltaNet": {
-        "embed_dim": 6, "num_heads": 2, "num_key_heads": 1, "key_dim": 3, "value_dim": 4,
-        "kernel_size": 2,
-    },
-    "KVProjection": {"embed_dim": 6, "num_kv_heads": 1, "head_dim": 4},
-    "SharedKVAttention": {"embed_dim": 6, "num_heads": 2, "num_kv_heads": 1, "head_dim": 4},
-    "TokenEmbedding": {"num_embeddings": 7, "embedding_dim": 6},
-    "GatedMLP": {"in_features": 6, "hidden": 5},
-    "Router": {"in_features": 6, "experts": 3, "top": 2},
-    "Experts": {"in_features": 6, "hidden": 5, "first": 1, "count": 2, "top": 2},
-    "Scale": {"factor": -0.3},
-    "Mean": {"dim": -1},
-    "Transpose": {"dim0": 1, "dim1": 2},
-    "Permute": {"dims": [0, 2, 1]},
-    "Reshape": {"shape": [0, 3, -1]},
-    "Narrow": {"dim": 2, "start": 1, "length": 3},
-    "Dropout": {"p": 0.0},
-    "HivemindExpert": {"uid": "ffn.0"},
-    "LocalHead": {"over": "all", "in_features": 12, "out_features": 3},
-}  # fmt: skip
-SAMPLE: Shape = (2, 6)
-PICTURE: Shape = (2, 6, 4)
-SAMPLES: dict[str, list[Shape]] = {
-    "Add": [SAMPLE] * 3,
-    "Mul": [SAMPLE] * 3,
-    "Concat": [SAMPLE] * 2,
-    "ScaledDotProductAttention": [SAMPLE] * 3,
-    "BatchNorm2d": [PICTURE],
-    "Conv2d": [PICTURE],
-    "MaxPool2d": [PICTURE],
-    "AvgPool2d": [PICTURE],
-    "AdaptiveAvgPool2d": [PICTURE],
-    "AdaptiveMaxPool2d": [PICTURE],
-    "ConvTranspose2d": [PICTURE],
-    "Upsample": [PICTURE],
-    "MaskedAttention": [SAMPLE, SAMPLE[:1]],
-    "Experts": [SAMPLE, (2, 3)],
-}
 
 
 class Places(nn.Embedding):
@@ -111,95 +39,6 @@ class Attention(nn.MultiheadAttention):
     def forward(self, x: Tensor) -> Tensor:  # type: ignore[override]
         mask = nn.Transformer.generate_square_subsequent_mask(x.shape[1])
         return super().forward(x, x, x, attn_mask=mask, is_causal=True, need_weights=False)[0]
-
-
-class Rotary(nn.Module):
-    """As transformers has it for Llama."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.q_proj, self.k_proj, self.v_proj, self.o_proj = (
-            nn.Linear(*sizes, bias=False) for sizes in ((6, 8), (6, 4), (6, 4), (8, 6))
-        )
-
-    def forward(self, x: Tensor) -> Tensor:
-        angles = torch.arange(x.shape[1])[:, None] * 10_000.0 ** -(torch.arange(0, 4, 2) / 4)
-        cos, sin = (turn(torch.cat([angles, angles], -1)) for turn in (torch.cos, torch.sin))
-
-        def heads(rows: Tensor) -> Tensor:
-            return rows.view(*x.shape[:2], -1, 4).transpose(1, 2)
-
-        def turned(rows: Tensor) -> Tensor:
-            return rows * cos + torch.cat([-rows[..., 2:], rows[..., :2]], -1) * sin
-
-        query, key = turned(heads(self.q_proj(x))), turned(heads(self.k_proj(x)))
-        value = heads(self.v_proj(x))
-        found = F.scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True)
-        return self.o_proj(found.transpose(1, 2).flatten(2))
-
-
-class Recurrent(nn.Module):
-    """The gated delta rule as it is written, token by token."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.dt_bias, self.A_log = nn.Parameter(torch.ones(2)), nn.Parameter(torch.zeros(2))
-        self.conv1d, self.norm = nn.Conv1d(14, 14, 2, groups=14, bias=False), nn.RMSNorm(4, 1e-6)
-        self.qkv, self.z, self.b, self.a, self.out = (
-            nn.Linear(*sizes, bias=False) for sizes in ((6, 14), (6, 8), (6, 2), (6, 2), (8, 6))
-        )
-
-    def forward(self, x: Tensor) -> Tensor:
-        mixed = F.silu(self.conv1d(F.pad(self.qkv(x).transpose(1, 2), (1, 0)))).transpose(1, 2)
-        share, speed = self.b(x).sigmoid(), F.softplus(self.a(x) + self.dt_bias)
-        matrix, found = torch.zeros(len(x), 2, 3, 4), []
-        for at in range(x.shape[1]):
-            query, key = (
-                it / ((it * it).sum(-1, keepdim=True) + 1e-6).sqrt()
-                for it in mixed[:, at, :6].split(3, dim=-1)
-            )
-            value = mixed[:, at, 6:].view(-1, 2, 4)
-            matrix = matrix * (-self.A_log.exp() * speed[:, at]).exp()[..., None, None]
-            known = torch.einsum("nk,nhkv->nhv", key, matrix)
-            added = share[:, at, :, None] * (value - known)
-            matrix = matrix + torch.einsum("nk,nhv->nhkv", key, added)
-            found.append(torch.einsum("nk,nhkv->nhv", query / 3**0.5, matrix))
-        gate = F.silu(self.z(x).view(len(x), -1, 2, 4))
-        return self.out((self.norm(torch.stack(found, 1)) * gate).flatten(2))
-
-
-class Gated(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.gate_proj, self.up_proj, self.down_proj = (
-            nn.Linear(*sizes, bias=False) for sizes in ((6, 5), (6, 5), (5, 6))
-        )
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.down_proj(F.silu(self.gate_proj(x)) * self.up_proj(x))
-
-
-class Chosen(nn.Linear):
-    def forward(self, x: Tensor) -> Tensor:
-        shares = super().forward(x).softmax(-1)
-        best, numbers = shares.topk(2, -1)
-        return torch.zeros_like(shares).scatter(-1, numbers, best / best.sum(-1, keepdim=True))
-
-
-class Mixed(nn.ModuleDict):
-    """As transformers has it: each expert computes the tokens that are its own."""
-
-    def __init__(self) -> None:
-        super().__init__({"1": Gated(), "2": Gated()})
-
-    def forward(self, x: Tensor, shares: Tensor) -> Tensor:
-        tokens = x.reshape(-1, 6)
-        found = torch.zeros_like(tokens)
-        for number in (1, 2):
-            share = shares.reshape(-1, 3)[:, number, None]
-            mine = torch.where(share != 0)[0]
-            found = found.index_add(0, mine, self[str(number)](tokens[mine]) * share[mine])
-        return found.reshape(x.shape)
 
 
 class Alone(nn.Module):
@@ -229,18 +68,6 @@ class Padded(nn.MultiheadAttention):
         )[0]
 
 
-class Read(nn.Module):
-    """A recurrent layer's output without its state."""
-
-    def __init__(self, layer: nn.Module) -> None:
-        super().__init__()
-        self.layer = layer
-
-    def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.layer(x)[0]
-        return found
-
-
 def attended(*inputs: Tensor) -> Tensor:
     return F.scaled_dot_product_attention(*inputs, is_causal=True)
 
@@ -260,10 +87,6 @@ MAKES: dict[str, Callable[[], Callable[..., Tensor]]] = {
     "PositionalEmbedding": lambda: Places(9, 6),
     "MultiheadAttention": lambda: Attention(6, 2, batch_first=True),
     "ScaledDotProductAttention": lambda: attended,
-    "RotaryAttention": Rotary,
-    "GatedMLP": Gated,
-    "Router": lambda: Chosen(6, 3, bias=False),
-    "Experts": Mixed,
     "Softmax": lambda: nn.Softmax(-1),
     "SoftCap": lambda: lambda x: (x / 30).tanh() * 30,
     "Scale": lambda: lambda x: x * -0.3,
@@ -307,12 +130,6 @@ MAKES: dict[str, Callable[[], Callable[..., Tensor]]] = {
 }  # fmt: skip
 
 
-def a_component(type: str, **changes: Any) -> Component:
-    own = ("optimizer", "optimizer_config", "stash", "device")
-    options = {key: changes.pop(key) for key in own if key in changes}
-    return Component("v", type, CONFIGS.get(type, {}) | changes, seed=0, **options)
-
-
 @pytest.fixture(autouse=True)
 def one_thread() -> Iterator[None]:
     before = torch.get_num_threads()
@@ -322,16 +139,13 @@ def one_thread() -> Iterator[None]:
 
 
 def test_the_catalogue_and_torch_agree() -> None:
-    assert set(MODULES) == {*COMPONENTS, *LOSSES} - {"TiedLinear"}
-    assert set(MAKES) == set(COMPONENTS) - {
-        "TiedLinear", "LocalHead", "HivemindExpert", "Adapter", "GatedDeltaNet",
-        "KVProjection", "SharedKVAttention", "TokenEmbedding",  # compared with transformers
+    assert set(MODULES) == {*COMPONENTS, *LOSSES} - LANGUAGE_TYPES - {"TiedLinear"}
+    assert set(MAKES) == set(COMPONENTS) - LANGUAGE_TYPES - {
+        "TiedLinear", "LocalHead", "HivemindExpert", "Adapter",
+        "TokenEmbedding",  # compared with transformers
     }  # fmt: skip
-    for type, kind in COMPONENTS.items():
-        if not kind.tied:
-            config = fill("v", kind.keys, CONFIGS.get(type, {}))
-            shapes = {name: tuple(p.shape) for name, p in a_component(type).params.items()}
-            assert list(shapes.items()) == list(kind.params(config).items())
+    for type in set(COMPONENTS) - LANGUAGE_TYPES - {"TiedLinear"}:
+        check_param_shapes(type)
 
 
 def test_the_seed_is_pinned() -> None:
@@ -353,72 +167,8 @@ def test_the_beginning_is_torchs_own() -> None:
 
 
 @pytest.mark.parametrize("type", sorted(MAKES))
-def test_forward_and_backward_are_torchs(type: str) -> None:
-    torch.manual_seed(3)
-    inputs = [torch.randn(5, *shape) for shape in SAMPLES.get(type, [SAMPLE])]
-    if type in ("Embedding", "Lookup"):
-        inputs = [torch.randint(7, (5, 4))]
-    if type == "MaskedAttention":
-        inputs[1] = torch.tensor([[1.0, 0.0]] * 5)
-    component = a_component(type)
-    torch.manual_seed(init_seed(0, "v"))
-    plain = MAKES[type]()
-    learning = isinstance(plain, nn.Module)
-    whole = not inputs[0].is_floating_point() or COMPONENTS[type].blind
-    copies = [tensor.clone().requires_grad_(not whole) for tensor in inputs[:1]] + [
-        tensor.clone().requires_grad_(type != "MaskedAttention") for tensor in inputs[1:]
-    ]
-    expected = plain(*copies)
-    gradient = torch.randn(expected.shape)
-    if expected.requires_grad:
-        expected.backward(gradient)
-
-    output, metrics = component.forward("k", inputs, [it.requires_grad for it in copies])
-    assert metrics is None
-    assert torch.equal(output, expected)
-    assert not output.requires_grad
-    got, params = component.backward("k", [gradient])
-    for mine, theirs in zip(got, copies, strict=True):
-        assert (mine is None) != theirs.requires_grad
-        assert mine is None or torch.equal(mine, theirs.grad)
-    plain_params = list(plain.parameters()) if learning else []
-    assert all(torch.equal(a, b.grad) for a, b in zip(params, plain_params, strict=True))
-    assert not any(tensor.requires_grad for tensor in inputs)
-    before = component.state()
-    for name, tensor in plain.named_buffers() if learning else ():
-        assert torch.equal(component.held_buffers()[name], tensor)
-        assert not np.array_equal(before[f"buffer.{name}"], tensor.numpy())
-    component.apply(params)
-    for name, tensor in plain.named_buffers() if learning else ():
-        assert np.array_equal(component.state()[f"buffer.{name}"], tensor.numpy())
-    if learning:
-        inner = plain.layer if isinstance(plain, Read) else plain
-        inner.load_state_dict(
-            {
-                name.partition(".")[2]: torch.from_numpy(array)
-                for name, array in component.state().items()
-            }
-        )
-        plain.eval()
-    with torch.no_grad() if isinstance(plain, Read) else torch.enable_grad():
-        assert torch.equal(component.infer(inputs), plain(*inputs))
-
-
-def test_the_delta_rule_for_many_tokens_at_once() -> None:
-    component = a_component("GatedDeltaNet")
-    torch.manual_seed(init_seed(0, "v"))
-    plain, x = Recurrent(), torch.randn(2, 70, 6, requires_grad=True)
-    expected = plain(x)
-    gradient = torch.randn(expected.shape)
-    expected.backward(gradient)
-    output, _ = component.forward(0, [x.detach()], [True])
-    assert torch.allclose(output, expected, atol=1e-6)
-    (mine,), params = component.backward(0, [gradient])
-    wanted = [x.grad, *(it.grad for it in plain.parameters())]
-    for found, other in zip([mine, *params], wanted, strict=True):
-        assert found is not None
-        assert other is not None
-        assert torch.allclose(found, other, rtol=1e-3, atol=1e-5)
+def test_forward_and_backward_match_torch(type: str) -> None:
+    check_matches_torch(type, MAKES[type])
 
 
 def test_what_leaves_is_in_row_major_order() -> None:
@@ -535,50 +285,9 @@ def test_gradients_are_clipped_as_torch_does_it() -> None:
     assert gradient_squares([]) == []
 
 
-SEQUENCES = (
-    "MultiheadAttention", "ScaledDotProductAttention", "RotaryAttention", "GatedDeltaNet", "LSTM",
-    "GRU",
-)  # fmt: skip
-
-
-@pytest.mark.parametrize("type", SEQUENCES)
-def test_a_sequence_in_parts_is_the_whole_sequence(type: str) -> None:
-    component = a_component(type, **({"bidirectional": False} if type == "GRU" else {}))
-    x = torch.randn(3, 9, 6)
-    inputs = [x] * (3 if type.startswith("Scaled") else 1)
-    whole = component.infer(inputs)
-    cache = component.new_cache()
-    assert cache is not None
-    parts = [
-        component.infer([tensor[:, low:high] for tensor in inputs], caches=KVCacheBatch([cache]))
-        for low, high in ((0, 4), (4, 5), (5, 8), (8, 9))
-    ]
-    assert torch.allclose(torch.cat(parts, dim=1), whole, atol=1e-6)
-    assert cache.tokens == 9
-    if type == "GatedDeltaNet":  # which keeps a state, and no tokens
-        assert (cache.earliest, cache.size_bytes) == (9, 4 * 3 * (2 * 3 * 4 + 14))
-        return
-    width = cache.size_bytes / (2 * 4 * 3 * 64)  # there is room for 64 tokens
-    assert width == {"RotaryAttention": 4, "LSTM": 8, "GRU": 4}.get(type, 6)
-
-
 def test_added_embeddings_check_their_tokens() -> None:
     with pytest.raises(MalformedError, match="got tokens 0 to 7, but it has 7"):
         a_component("TokenEmbedding").infer([torch.zeros(1, 2, 6), torch.tensor([[0, 7]])])
-
-
-def test_places_go_on_in_the_next_part_until_there_are_none() -> None:
-    component = a_component("PositionalEmbedding")
-    x = torch.randn(1, 9, 6)
-    cache = component.new_cache()
-    assert cache is not None
-    caches = KVCacheBatch([cache])
-    parts = [component.infer([x[:, low : low + 3]], caches=caches) for low in (0, 3, 6)]
-    assert torch.equal(torch.cat(parts, dim=1), component.infer([x]))
-    with pytest.raises(MalformedError, match="v supports 9 tokens, but the sequence now has 10"):
-        component.infer([x[:, :1]], caches=caches)
-    assert a_component("Linear").new_cache() is None
-    assert a_component("MultiheadAttention", causal=False).new_cache() is None
 
 
 @pytest.mark.parametrize("hidden", [0, 5])

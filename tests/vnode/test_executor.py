@@ -104,7 +104,7 @@ import p2pnet.storage.blob_store, p2pnet.vnode.executor
 import p2pnet.vnode.training.stage_runner, p2pnet.vnode.training.step
 assert "torch" not in sys.modules
 import torch
-from p2pnet.vnode.layers.components import Component
+from p2pnet.vnode.training.component import Component
 config = {"in_features": 2, "out_features": 2}
 component = Component("v", "Linear", config, seed=0, optimizer="Adam")
 component.forward(0, [torch.ones(1, 2)])

@@ -11,7 +11,7 @@ from small_network import batch, small_graph
 from p2pnet.errors import LocalError, MalformedError, ResourceError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.components import Component
+from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 GRAPH = small_graph()

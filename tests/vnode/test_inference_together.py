@@ -6,38 +6,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from one_stage import hosted_all, part
 from small_network import plain_output, small_graph
-from tiny_language import CONTEXT, language_graph, plain_greedy, plain_logits
 
-from p2pnet.features.language.generation.sampling import Sampler, Sampling
-from p2pnet.features.language.layers.kv_cache import KVCache
-from p2pnet.graph.catalogue.sequences import BLOCK
-from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.batch_runner import (
-    Failure,
-    HostGeneration,
-    SessionChunk,
-    do_continue,
-    run_batch,
-)
-from p2pnet.vnode.inference.batching import BatchItem, Session, TopLogits, top_k_indices
-from p2pnet.vnode.training.stage_runner import StageRunner
-
-
-def hosted_all(graph: CompiledGraph) -> tuple[StageRunner, Stage]:
-    """A whole network on one host, which then is one stage."""
-    hosted = StageRunner(graph, graph.vnodes())
-    for vnode in hosted.vnodes:
-        hosted.do_make(vnode, None)
-    (stage,) = inference_stages_of(graph, graph.vnodes())
-    return hosted, stage
-
-
-def part(stage: Stage, *arrays: Array) -> BatchItem:
-    given = arrays if len(arrays) == len(stage.inputs) else arrays * len(stage.inputs)
-    return BatchItem(b"id", len(arrays[0]), given, None, b"")
+from p2pnet.vnode.inference.batch_runner import Failure, run_batch
+from p2pnet.vnode.inference.top_logits import top_k_indices
 
 
 def rows(count: int, seed: int = 1) -> Array:
@@ -47,7 +21,7 @@ def rows(count: int, seed: int = 1) -> Array:
 def test_each_request_gets_its_own_rows() -> None:
     hosted, stage = hosted_all(small_graph())
     given = [rows(count, seed=count) for count in (1, 4, 2)]
-    results = run_batch(hosted, stage, ("out",), [part(stage, x) for x in given])
+    results = run_batch(hosted.do_infer, stage, ("out",), [part(stage, x) for x in given])
     for x, result in zip(given, results, strict=True):
         assert not isinstance(result, Failure)
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
@@ -63,7 +37,7 @@ def test_requests_are_computed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         return real(nodes, inputs, *rest, **more)
 
     monkeypatch.setattr(hosted, "do_infer", counted)
-    run_batch(hosted, stage, ("out",), [part(stage, rows(2)) for _ in range(8)])
+    run_batch(hosted.do_infer, stage, ("out",), [part(stage, rows(2)) for _ in range(8)])
     assert calls == [16]
 
 
@@ -72,7 +46,7 @@ def test_a_bad_input_costs_nobody_else() -> None:
     bad = rows(2)
     bad[1, 3] = np.nan
     good, refused, other = run_batch(
-        hosted, stage, ("out",), [part(stage, x) for x in (rows(1), bad, rows(3))]
+        hosted.do_infer, stage, ("out",), [part(stage, x) for x in (rows(1), bad, rows(3))]
     )
     assert isinstance(refused, Failure)
     assert refused.bad_input
@@ -80,120 +54,6 @@ def test_a_bad_input_costs_nobody_else() -> None:
     for x, result in ((rows(1), good), (rows(3), other)):
         assert not isinstance(result, Failure)
         np.testing.assert_allclose(result["out"], plain_output(0, x), rtol=1e-5, atol=1e-6)
-
-
-@pytest.mark.parametrize("cuts", [(5,), (1, 1, 1, 1, 1, 1), (3, 1, 7, 1, 1), (CONTEXT,)])
-def test_a_sequence_in_parts_is_the_whole_sequence(cuts: tuple[int, ...]) -> None:
-    hosted, stage = hosted_all(language_graph())
-    tokens = np.random.default_rng(7).integers(0, 256, sum(cuts))
-    session, found, at = Session(), [], 0
-    for cut in cuts:
-        piece = part(stage, tokens[None, at : at + cut])
-        (result,) = do_continue(hosted, stage, ("out",), [SessionChunk(piece, session, at)])
-        assert not isinstance(result, Failure), result
-        found.append(result["out"][0])
-        at += cut
-        assert session.size_bytes == 2 * 2 * 64 * 8 * 4, "keys and values of two attentions"
-    np.testing.assert_allclose(np.concatenate(found), plain_logits(tokens), rtol=1e-4, atol=1e-5)
-
-
-def test_only_the_largest_values_are_sent_if_asked_for() -> None:
-    hosted, stage = hosted_all(language_graph())
-    tokens = np.random.default_rng(7).integers(0, 256, (2, 3))
-    pieces = [part(stage, row[None]) for row in tokens]
-    turns = [
-        SessionChunk(pieces[0], Session(), 0, TopLogits(5)),
-        SessionChunk(pieces[1], Session(), 0),
-    ]
-    found = do_continue(hosted, stage, ("out",), turns, last=True)
-    for row, result, count in zip(tokens, found, (5, 256), strict=True):
-        assert not isinstance(result, Failure)
-        expected = plain_logits(row)[-1]
-        best = np.argsort(-expected)[:count]
-        np.testing.assert_allclose(result["out"][0, -1, best], expected[best], rtol=1e-4, atol=1e-5)
-        assert (result["out"] > -1e8).sum() == count
-
-
-def test_a_text_is_scored_where_its_scores_are() -> None:
-    hosted, stage = hosted_all(language_graph())
-    tokens = np.random.default_rng(7).integers(0, 256, 6)
-    following = (*tokens[1:].tolist(), 0)
-    turn = SessionChunk(
-        part(stage, tokens[None]), Session(), 0, TopLogits(likeliest=2, next=following)
-    )
-    (result,) = do_continue(hosted, stage, ("out",), [turn])
-    assert not isinstance(result, Failure)
-    logits = plain_logits(tokens).astype(np.float64)
-    shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
-    for found, expected, after in zip(result["out"][0], shares, following, strict=True):
-        wanted = sorted({*np.argsort(-expected)[:2].tolist(), after})
-        assert np.flatnonzero(found > -1e8).tolist() == wanted, "the others need no room"
-        np.testing.assert_allclose(found[wanted], expected[wanted], rtol=1e-4, atol=1e-5)
-
-
-def test_answers_go_on_until_one_ends_or_another_needs_the_host() -> None:
-    hosted, stage = hosted_all(language_graph())
-    texts = np.random.default_rng(7).integers(0, 256, (2, 3))
-    wanted = [list(plain_greedy(text, 6)) for text in texts]
-
-    def written(*answers: Any, **more: Any) -> list[Any]:
-        greedy = Sampler(Sampling(temperature=0))
-        turns = [
-            SessionChunk(
-                part(stage, text[None]), Session(), 0, answer=it and HostGeneration(greedy, *it)
-            )
-            for text, it in zip(texts, answers, strict=True)
-        ]
-        results: Any = do_continue(hosted, stage, ("out",), turns, last=True, **more)
-        return [it["out"][0].tolist() for it in results]
-
-    assert written((6, ()), (9, ())) == wanted
-    until = wanted[1].index(wanted[1][3]) + 1
-    assert written((6, ()), (6, {wanted[1][3]})) == [it[:until] for it in wanted]
-    left = iter([True, False])
-    assert written((6, ()), (6, ()), has_time=lambda: next(left)) == [it[:2] for it in wanted]
-    tokens, (scores,) = written((6, ()), None)
-    assert (tokens, np.argmax(scores)) == (wanted[0][:1], wanted[1][0]), "one that wants scores"
-
-
-@pytest.mark.parametrize("room", [64, 4])
-def test_texts_come_and_go(room: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each gets what it would get alone, and none keeps the memory of others that are gone."""
-    monkeypatch.setattr("p2pnet.features.language.layers.kv_cache.BLOCK", room)
-    monkeypatch.setattr("p2pnet.features.language.layers.kv_cache._SOON", 1)
-    hosted, stage = hosted_all(language_graph())
-    texts = np.random.default_rng(3).integers(0, 256, (4, CONTEXT))
-    sessions, at = [Session() for _ in texts], [0] * len(texts)
-
-    def read(*who: int, length: int = 1) -> None:
-        pieces = [part(stage, texts[it][None, at[it] : at[it] + length]) for it in who]
-        turns = [
-            SessionChunk(piece, sessions[it], at[it]) for it, piece in zip(who, pieces, strict=True)
-        ]
-        results = do_continue(hosted, stage, ("out",), turns)
-        for it, result in zip(who, results, strict=True):
-            assert not isinstance(result, Failure), result
-            at[it] += length
-            wanted = plain_logits(texts[it][: at[it]])[-length:]
-            np.testing.assert_allclose(result["out"][0], wanted, rtol=1e-4, atol=1e-5)
-
-    for it, length in enumerate((1, 3, 2, 3)):
-        read(it, length=length)
-    for who in ((0, 1, 2), (0, 1, 2), (0, 1, 2, 3), (1, 3), (2,), (0, 1, 2, 3), (3,), (3,), (0, 3)):
-        read(*who)
-    at[1] = 2  # as after a wrong guess
-    read(0, 1)
-    sessions[0], at[0] = Session(), 0
-    read(0, 1)
-    read(0, 1)
-    caches = [cache for it in sessions for cache in (it.caches or {}).values()]
-    kept = {
-        tensor.untyped_storage().data_ptr(): tensor.untyped_storage().nbytes()
-        for cache in caches
-        for tensor in (cache.keys, cache.values)
-        if tensor is not None
-    }
-    assert sum(kept.values()) == sum(cache.size_bytes for cache in caches) > 0
 
 
 @pytest.mark.parametrize("size", [5, 64, 1001])
@@ -204,36 +64,3 @@ def test_the_largest_values_are_found_wherever_they_are(size: int, count: int) -
         places = top_k_indices(values, count)
         assert len(set(places)) == count
         assert sorted(values[places]) == sorted(values)[-count:]
-
-
-def test_captured_graphs_stay_within_their_limit() -> None:
-    hosted, stage = hosted_all(language_graph(trainable=False, context=CONTEXT))
-
-    def decode(texts: int) -> list[Array]:
-        """The logits after the fourth token, by when a graph is captured if there is room."""
-        sessions, given = [Session() for _ in range(texts)], part(stage, np.array([[7]]))
-        for position in range(4):
-            turns = [SessionChunk(given, session, position) for session in sessions]
-            results = do_continue(hosted, stage, ("out",), turns, last=True)
-        return [result["out"] for result in results if isinstance(result, dict)]
-
-    hosted.captured_bytes_max = 0
-    (uncaptured,) = decode(1)
-    assert hosted.captured_bytes == 0
-    hosted.captured_bytes_max = 1 << 20
-    np.testing.assert_array_equal(decode(1), [uncaptured])
-    one_bytes = hosted.captured_bytes
-    assert one_bytes > uncaptured.nbytes
-    hosted.captured_bytes_max = 2 * one_bytes
-    np.testing.assert_array_equal(decode(2), [uncaptured] * 2)
-    assert hosted.captured_bytes == one_bytes
-    hosted.drop_captured()
-    decode(2)
-    assert hosted.captured_bytes == 2 * one_bytes
-
-
-def test_a_cache_does_not_grow_beyond_the_context() -> None:
-    cache, token = KVCache(tokens_max=3 * BLOCK), (1, 1, 1, 1)
-    for _ in range(3 * BLOCK):
-        keys, _ = cache.grow(token, token)
-    assert keys.shape[-2] == 3 * BLOCK

@@ -3,70 +3,42 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
 import torch
+from component_cases import (
+    GROUPED,
+    LANGUAGE_TYPES,
+    SAMPLE,
+    a_component,
+    a_step,
+    check_same,
+    inputs_for,
+)
 from other_device import DEVICE, CudaWouldFail, other_device
-from test_components import SAMPLE, SAMPLES, a_component
 from torch import Tensor
 
 from p2pnet.errors import MalformedError, ResourceError
-from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode import fingerprint
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.layers import attention
-from p2pnet.vnode.layers.components import Component
 
 
-def check_same(run: Callable[[str], Sequence[Tensor]]) -> None:
-    wanted = run("cpu")
-    with other_device():
-        found = run(DEVICE)
-    torch.testing.assert_close(found, wanted, atol=1e-4, rtol=1e-4)
-
-
-def inputs_for(type: str, shapes: Sequence[tuple[int, ...]] = ()) -> list[Tensor]:
-    torch.manual_seed(0)
-    inputs = [torch.rand(3, *shape) for shape in shapes or SAMPLES.get(type, [SAMPLE])]
-    if type == "Embedding":
-        return [torch.randint(7, (3, 4))]
-    if type in ("LocalHead", "TokenEmbedding"):
-        return [inputs[0], torch.randint(3, (3,) if type == "LocalHead" else (3, 2))]
-    if type == "SharedKVAttention":
-        return [inputs[0], torch.rand(3, 2, 8)]
-    return inputs
-
-
-def a_step(component: Component, inputs: Sequence[Tensor]) -> list[Tensor]:
-    """The output and the gradients of a training step, then the output of inference."""
-    wanted = [True, False] if component.type == "MaskedAttention" else None
-    output, _ = component.forward(0, inputs, wanted)
-    if component.type in ("Constant", "Compare"):
-        return [output]
-    back, held = component.backward(0, [] if component.is_loss else [torch.ones_like(output)])
-    component.apply(held)
-    component.load(component.state(), 1)
-    found = [output, *(gradient for gradient in back if gradient is not None), *held]
-    return found if component.is_loss else [*found, component.infer(inputs)]
-
-
-@pytest.mark.parametrize("type", sorted(set(COMPONENTS) - {"TiedLinear", "HivemindExpert"}))
+@pytest.mark.parametrize(
+    "type", sorted(set(COMPONENTS) - LANGUAGE_TYPES - {"TiedLinear", "HivemindExpert"})
+)
 def test_every_component(type: str) -> None:
     check_same(lambda device: a_step(a_component(type, device=device), inputs_for(type)))
-
-
-GROUPED = [(4, 5, 6), (2, 5, 6), (2, 5, 6)]  # four heads of queries, two of keys and values
 
 
 @pytest.mark.parametrize(
     ("type", "config", "shapes"),
     [
         ("ScaledDotProductAttention", {}, GROUPED),
-        ("RotaryAttention", {"num_heads": 4, "num_kv_heads": 2, "window": 2}, [(5, 6)]),
         ("Upsample", {"mode": "bicubic"}, []),
         ("Upsample", {"mode": "linear"}, [SAMPLE]),
         ("AdaptiveAvgPool2d", {"output_size": 1}, []),
@@ -89,19 +61,6 @@ def test_losses_of_classes(type: str, places: tuple[int, ...]) -> None:
     torch.manual_seed(0)
     inputs = [torch.randn(3, 4, *places), torch.randint(4, (3, *places))]
     check_same(lambda device: a_step(a_component(type, device=device, weight=[1, 2, 3, 4]), inputs))
-
-
-def test_grouped_attention_to_a_cache() -> None:
-    inputs = inputs_for("ScaledDotProductAttention", GROUPED)
-
-    def in_parts(device: str) -> list[Tensor]:
-        component = a_component("ScaledDotProductAttention", device=device)
-        cache = component.new_cache()
-        assert cache is not None
-        parts = zip(*(tensor.split([2, 2, 1], dim=2) for tensor in inputs), strict=True)
-        return [component.infer(part, caches=KVCacheBatch([cache])) for part in parts]
-
-    check_same(in_parts)
 
 
 @pytest.mark.parametrize("type", ["LSTM", "GRU"])
@@ -143,7 +102,7 @@ def test_an_operation_that_is_not_deterministic_is_named(monkeypatch: pytest.Mon
         raise RuntimeError("some_cuda does not have a deterministic implementation, but you set")
 
     component = a_component("ReLU")
-    monkeypatch.setattr(component._module, "forward", forward)
+    monkeypatch.setattr(component.module, "forward", forward)
     with pytest.raises(ResourceError, match=r"needs some_cuda.* --device cpu"):
         component.infer([torch.ones(1, 2)])
 

@@ -11,8 +11,6 @@ from p2pnet.errors import MalformedError
 from p2pnet.features.language.kernels import codegen
 from p2pnet.features.language.layers import quantized_kernels
 from p2pnet.graph.spec import load_spec
-from p2pnet.vnode.layers import components
-from p2pnet.vnode.layers.components import Component
 from p2pnet.vnode.quantization import (
     INT4,
     KINDS,
@@ -23,6 +21,7 @@ from p2pnet.vnode.quantization import (
     unpack,
 )
 from p2pnet.vnode.state import encode_state
+from p2pnet.vnode.training.component import Component
 from p2pnet.vnode.training.stage_runner import StageRunner
 
 MATRIX = np.random.default_rng(1).standard_normal((64, 96)).astype(np.float32)
@@ -61,7 +60,7 @@ def test_what_does_not_fit_is_named() -> None:
 def test_a_host_computes_with_packed_weights(
     kind: str, fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(components, "has_kernels", lambda: fast)
+    monkeypatch.setattr(quantized_kernels, "has_kernels", lambda: fast)
     graph = load_spec(
         {
             "name": "small",
@@ -115,10 +114,10 @@ def test_layers_with_the_same_input_become_one(
     packed |= {name: array for name, array in state.items() if name not in each}
     x, found = torch.randn(1, 5, 64), []
     for fast in (True, False):
-        monkeypatch.setattr(components, "has_kernels", lambda fast=fast: fast)
+        monkeypatch.setattr(quantized_kernels, "has_kernels", lambda fast=fast: fast)
         component = Component("layer", type, LAYERS[type], seed=None, frozen=True)
         component.load(packed, 0)
-        assert (component._module.joined is not None) == fast
+        assert (component.module.joined is not None) == fast
         found.append(component.infer([x]))
     assert float((found[0] - found[1]).norm() / found[1].norm()) < 0.02
 

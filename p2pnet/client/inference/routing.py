@@ -29,7 +29,7 @@ from p2pnet.hops.spans import Tracing
 from p2pnet.hops.tensors import Array, Buffer, decode, dtype_name, encode
 from p2pnet.v1 import gossip_pb2, vnode_pb2
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.batching import ALL_LOGITS, TopLogits
+from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
 BUSY_PAUSE_S = 0.05

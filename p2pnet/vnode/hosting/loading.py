@@ -27,6 +27,7 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 from p2pnet.vnode.hosting.extensions import REMOTE_LAYERS, Gateways, RemoteLayers
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM, FetchState, HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
+from p2pnet.vnode.inference.decoder import Decoder
 from p2pnet.vnode.router import HopRouter
 from p2pnet.vnode.training.attestations import DigestRecorder
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -115,20 +116,25 @@ class LoadedVNodes:
         """Waits briefly until `step`, and all known decisions, are applied; False: not in time."""
         return True
 
+    @property
+    def decoder(self) -> Decoder:
+        """Runs the sessions of these VNodes; raises UsageError if the feature is missing."""
+        return self._hosted.decoder
+
     @contextmanager
     def capturing(self) -> Iterator[None]:
         """Lets the computation within capture graphs, as far as there is free memory."""
-        memory, runner, use = self._around.memory, self._hosted, Use.CAPTURED_GRAPHS
-        runner.captured_bytes_max = memory.room_bytes(use, self)
+        memory, decoder, use = self._around.memory, self.decoder, Use.CAPTURED_GRAPHS
+        decoder.captured_bytes_max = memory.room_bytes(use, self)
         try:
             yield
         finally:
             # An empty reservation would keep these VNodes in memory after a newer commit's.
-            size_bytes = 0 if self._released else runner.captured_bytes
-            if not (size_bytes and memory.reserve(use, self, size_bytes, runner.drop_captured)):
+            size_bytes = 0 if self._released else decoder.captured_bytes
+            if not (size_bytes and memory.reserve(use, self, size_bytes, decoder.drop_captured)):
                 memory.release(use, self)
-                if runner.captured_bytes:
-                    runner.drop_captured()
+                if decoder.captured_bytes:
+                    decoder.drop_captured()
 
     def release(self) -> None:
         """Gives back what these VNodes have reserved while they answered: they are dropped."""

@@ -12,16 +12,10 @@ soon after another.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
-
-import numpy as np
 
 from p2pnet.base.core import Tick
-from p2pnet.hops.tensors import Array
-from p2pnet.vnode.hosting.reservations import Reservations, Use
 
 REQUESTS_MAX = 1024  # waiting
 INPUT_BYTES_MAX = 256 << 20  # of the waiting requests
@@ -66,7 +60,7 @@ class VNodesDropped:
 
 @dataclass(frozen=True, slots=True)
 class BatchDone:
-    """The compute thread has finished a `RunBatch`, in which it computed the stage so many `times`."""
+    """The compute thread has finished a `RunBatch`, which ran the stage this many `times`."""
 
     times: int = 1
 
@@ -273,198 +267,3 @@ class BatchScheduler:
         self._complete.pop(key, None)
         self._size_bytes -= waiting.size_bytes
         return waiting
-
-
-# Sessions
-#
-# A session has a cache in every stage: the keys and values of its tokens so far, in the stage's
-# attention VNodes. A part that begins before the end of the cache replaces what follows; a part at
-# position 0 starts a new cache. A host may evict a cache at any time: the client is told so at the
-# next part, and resends all tokens.
-
-SESSIONS_MAX = 64
-NETWORKS_MAX = 64
-SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
-IDLE_S = 120.0
-EVICTED = "the session was evicted"  # clients know the failure by these words
-
-
-@dataclass(slots=True)
-class Session:
-    """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
-
-    Its next part begins at `earliest` or later, and at `tokens` at most.
-
-    Attributes:
-        id: the same in all stages.
-        owner: the VNodes that it runs on, a network in one epoch.
-        reserved_bytes: what the owner's reservation includes for all of its sessions.
-    """
-
-    caches: Mapping[str, Any] | None = None
-    tokens: int = 0
-    earliest: int = 0
-    size_bytes: int = 0
-    used_at: float = 0.0
-    id: Hashable = None
-    owner: Hashable = None
-    reserved_bytes: int = 0
-
-
-class Sessions:
-    """The sessions of one host, least recently used first.
-
-    A network's own reservation covers one sequence of the greatest length, so its latest session
-    is never evicted for memory. Further ones share that reservation, and use free memory.
-    """
-
-    def __init__(self, memory: Reservations) -> None:
-        self._memory = memory
-        self._sessions: dict[Hashable, Session] = {}
-
-    def take(self, key: Hashable, position: int, now: float) -> Session | None:
-        """Removes and returns the session for a part at `position`; None: it must start again.
-
-        It is put back after the part is computed. So a part that fails, or that arrives while
-        another is computed, ends the session.
-        """
-        self.expire(now)
-        session = self._sessions.pop(key, None)
-        if position == 0:
-            return Session(used_at=now)
-        fits = session is not None and session.earliest <= position <= session.tokens
-        return session if fits else None
-
-    def put(self, key: Hashable, session: Session, now: float) -> None:
-        """Stores a session as the most recently used; may evict others."""
-        self._sessions.pop(key, None)
-        session.used_at = now
-        self._sessions[key] = session
-        if len(self._sessions) > SESSIONS_MAX:
-            del self._sessions[next(iter(self._sessions))]
-        self._fit()
-
-    def expire(self, now: float) -> None:
-        """Drops sessions that were idle for IDLE_S."""
-        self._drop(lambda session: session.used_at + IDLE_S <= now)
-
-    def drop_all_of(self, owner: Hashable) -> None:
-        """Drops the sessions of VNodes that are gone."""
-        self._drop(lambda session: session.owner == owner)
-
-    def _drop(self, unwanted: Callable[[Session], bool]) -> None:
-        if keys := [key for key, session in self._sessions.items() if unwanted(session)]:
-            for key in keys:
-                del self._sessions[key]
-            self._fit()
-
-    def _fit(self) -> None:
-        """Reserves what exceeds the owners' reservations; evicts sessions until there is room."""
-        room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
-        while sum((excess := self._excess()).values()) > room_bytes:
-            latest = self._latest()
-            del self._sessions[
-                next(
-                    key
-                    for key, session in self._sessions.items()
-                    if excess[session.owner] and session.id != latest[session.owner]
-                )
-            ]
-        self._memory.reserve(Use.KV_CACHES, "", sum(excess.values()), self._fit)
-
-    def _latest(self) -> dict[Hashable, Hashable]:
-        """The id of each owner's most recently used session."""
-        return {session.owner: session.id for session in self._sessions.values()}
-
-    def _excess(self) -> dict[Hashable, int]:
-        """By owner, the size of its sessions beyond what its own reservation covers."""
-        latest, reserved = self._latest(), dict[Hashable, int]()
-        total, of_latest = Counter[Hashable](), Counter[Hashable]()
-        for session in self._sessions.values():
-            reserved[session.owner] = session.reserved_bytes
-            total[session.owner] += session.size_bytes
-            if session.id == latest[session.owner]:
-                of_latest[session.owner] += session.size_bytes
-        return {
-            owner: max(0, size_bytes - max(reserved[owner], of_latest[owner]))
-            for owner, size_bytes in total.items()
-        }
-
-    def deadline(self) -> float | None:
-        """When the next session expires."""
-        oldest = next(iter(self._sessions.values()), None)
-        return None if oldest is None else oldest.used_at + IDLE_S
-
-    @property
-    def size_bytes(self) -> int:
-        """The size of all caches."""
-        return sum(session.size_bytes for session in self._sessions.values())
-
-    def __len__(self) -> int:
-        return len(self._sessions)
-
-
-# What a session's part wants of the network's output
-
-MASKED_LOGIT = -1e9  # instead of values that were not wanted
-
-
-@dataclass(frozen=True, slots=True)
-class TopLogits:
-    """Which of the output's values are wanted; the others need no room on the wire.
-
-    Attributes:
-        best: so many of the largest ones; 0: all.
-        likeliest: the same, but of the logarithms of probabilities, for softmax of the values.
-        next: of these also that of the token that follows each one of the part.
-    """
-
-    best: int = 0
-    likeliest: int = 0
-    next: tuple[int, ...] = ()
-
-    def of(self, values: Array) -> Array:
-        """These, for an output [samples, tokens, values] or [samples, values]."""
-        if self.likeliest:
-            values = log_softmax(values)
-        count = self.likeliest or self.best
-        if not 0 < count < values.shape[-1]:
-            return values
-        rows = values.reshape(-1, values.shape[-1])
-        places = np.stack([top_k_indices(row, count) for row in rows]).reshape(
-            *values.shape[:-1], -1
-        )
-        if self.next and len(self.next) == values.shape[-2]:
-            following = np.clip(np.array(self.next), 0, values.shape[-1] - 1)
-            following = np.broadcast_to(following[:, None], (*values.shape[:-1], 1))
-            places = np.concatenate([places, following], -1)
-        found = np.full_like(values, MASKED_LOGIT)
-        np.put_along_axis(found, places, np.take_along_axis(values, places, -1), -1)
-        return found
-
-
-ALL_LOGITS = TopLogits()
-
-
-def top_k_indices(values: Array, count: int) -> Array:
-    """The places of so many largest values, in no order.
-
-    To look at all of a vocabulary takes several times as long as at those above a bound: that so
-    many groups of values reach.
-    """
-    if count == 1:
-        return np.array([values.argmax()])
-    groups = min(len(values), 4 * count)
-    bests = values[: len(values) // groups * groups].reshape(-1, groups).max(axis=0)
-    places = np.flatnonzero(~(values < np.partition(bests, -count)[-count]))  # or NaN
-    found: Array = places[np.argpartition(values[places], -count)[-count:]]
-    return found
-
-
-def log_softmax(values: Array) -> Array:
-    """The logarithms of softmax of the last dimension; unchanged, if they are chosen from these."""
-    top = values.max(-1, keepdims=True)
-    total = np.exp(values - top).sum(-1, keepdims=True, dtype=np.float64)
-    chosen = (values <= MASKED_LOGIT).any(-1, keepdims=True)
-    found: Array = np.where(chosen, values, values - top - np.log(total)).astype(np.float32)
-    return found

@@ -17,10 +17,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import Alarm, Driver, TaskSet, loop_time
-from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
-from p2pnet.features.language.generation.sampling import Sampler
-from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
 from p2pnet.hops.refusals import clip, refusal
@@ -30,18 +27,8 @@ from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork, answer
 from p2pnet.vnode.hosting.reservations import Reservations
-from p2pnet.vnode.inference.batch_runner import (
-    Failure,
-    HostGeneration,
-    Result,
-    SessionChunk,
-    do_continue,
-    evicted,
-    run_batch,
-)
+from p2pnet.vnode.inference.batch_runner import Failure, Result, run_batch
 from p2pnet.vnode.inference.batching import (
-    NETWORKS_MAX,
-    SESSIONS_MAX,
     BatchDone,
     BatchItem,
     BatchScheduler,
@@ -50,10 +37,9 @@ from p2pnet.vnode.inference.batching import (
     InputArrived,
     Reject,
     RunBatch,
-    Sessions,
-    TopLogits,
     VNodesDropped,
 )
+from p2pnet.vnode.inference.decoder import HostGeneration, SessionChunk, evicted
 from p2pnet.vnode.inference.outputs import Outputs
 from p2pnet.vnode.inference.request_validation import (
     computes_output,
@@ -61,6 +47,8 @@ from p2pnet.vnode.inference.request_validation import (
     validate_request,
     wanted,
 )
+from p2pnet.vnode.inference.sessions import NETWORKS_MAX, SESSIONS_MAX, Sessions
+from p2pnet.vnode.inference.top_logits import TopLogits
 from p2pnet.vnode.router import HopFailed, HopRouter, TermEnded
 
 if TYPE_CHECKING:
@@ -209,8 +197,12 @@ class Inference:
         choice = TopLogits(request.best, request.likeliest, tuple(request.next))
         alone = len(tensor) > 1 or not request.together or request.hidden
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
+        generates = whole and request.HasField("writing")
+        written = None
         try:
-            written = _answer(net.graph, request, head.tokens) if whole else None
+            if request.session or generates:
+                decoder = crew.decoder  # refuses the session if the feature is missing
+                written = decoder.parse_generation(request, head.tokens) if generates else None
         except UsageError as error:
             return refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
         for stage, place in head.places:
@@ -299,7 +291,9 @@ class Inference:
         if first.stage.elsewhere:
             return await self._ask(run, first)
         if not first.asked.session:
-            return await self._compute.run(run_batch, hosted, first.stage, nodes, run.parts)
+            return await self._compute.run(
+                run_batch, hosted.do_infer, first.stage, nodes, run.parts
+            )
         return await self._continue(run, hosted, nodes)
 
     async def _continue(
@@ -321,7 +315,7 @@ class Inference:
                 taken.append(SessionChunk(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
         if taken:
-            last = all(_pass_of(it.part).asked.last for it in taken)
+            last = all(_pass_of(it.item).asked.last for it in taken)
             now = asyncio.get_running_loop().time  # the compute thread has no loop
             until = now() + GENERATION_S
 
@@ -332,13 +326,13 @@ class Inference:
             hidden = first.asked.hidden
             with first.crew.capturing():
                 found = await self._compute.run(
-                    do_continue, hosted, first.stage, nodes, taken, last, hidden, has_time
+                    hosted.decoder.do_continue, first.stage, nodes, taken, last, hidden, has_time
                 )
             for turn, result in zip(taken, found, strict=True):
-                results[turn.part.request] = result
-                written = turn.answer.tokens[:-1] if turn.answer else ()
-                turn.session.tokens = turn.position + _pass_of(turn.part).tokens + len(written)
-                self._sessions.put((run.stage, turn.part.session), turn.session, loop_time())
+                results[turn.item.request] = result
+                written = turn.generation.tokens[:-1] if turn.generation else ()
+                turn.session.tokens = turn.position + _pass_of(turn.item).tokens + len(written)
+                self._sessions.put((run.stage, turn.item.session), turn.session, loop_time())
             self._sessions_alarm.by(self._expire_sessions())
         return [results[part.request] for part in run.parts]
 
@@ -414,22 +408,6 @@ class Inference:
             logger.info("an inference request of network %s failed: %s", net.graph.name, error)
             if not hop.failed:
                 self._fail(done, Failure(f"{hop.vnode} cannot be reached: {error}"))
-
-
-def _answer(
-    graph: CompiledGraph, request: vnode_pb2.ForwardRequest, tokens: int
-) -> HostGeneration | None:
-    """What the whole network shall write after a part of so many tokens; raises UsageError."""
-    if not request.HasField("writing"):
-        return None
-    output = graph.tensor(graph.output).shape
-    if not (reads_tokens(graph) and len(output) == 2 and tokens) or request.hidden:
-        raise UsageError("only a language model writes, in a session")
-    room = graph.context_tokens - request.position - tokens + 1
-    told = request.writing
-    return HostGeneration(
-        Sampler.of(told, output[-1]), min(told.tokens, room), frozenset(told.ends)
-    )
 
 
 def _place(done: _Pass) -> Place | None:

@@ -55,32 +55,12 @@ def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:
 
 def adapted(layer: Callable[[Tensor], Tensor], x: Tensor, pair: Pair | None) -> Tensor:
     """The output of a linear layer with what its adapter adds."""
-    return _with(layer(x), x, pair)
+    return add_lora(layer(x), x, pair)
 
 
-def _with(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
+def add_lora(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
+    """Adds the low-rank update for input `x` to a linear layer's output."""
     return output if pair is None else output + F.linear(F.linear(x, pair[0]), pair[1])
-
-
-class Fusable(nn.Module):
-    """A component some of whose linear layers take the same input.
-
-    Their frozen weights can become one `joined` layer, which takes less time than several.
-    """
-
-    beside: tuple[str, ...]  # the names of these layers
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.joined: nn.Module | None = None
-
-    def outputs(self, x: Tensor, sizes: Sizes, pairs: Sequence[Pair | None]) -> list[Tensor]:
-        """Those of the layers beside each other, with what their adapters add."""
-        if self.joined is None:
-            layers = (getattr(self, name) for name in self.beside)
-            return [adapted(layer, x, pair) for layer, pair in zip(layers, pairs, strict=True)]
-        parts = self.joined(x).split_with_sizes([size for _, size in sizes], dim=-1)
-        return [_with(part, x, pair) for part, pair in zip(parts, pairs, strict=True)]
 
 
 class Linear(nn.Linear):

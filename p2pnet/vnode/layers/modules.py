@@ -12,18 +12,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from p2pnet.errors import MalformedError
-from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
-from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
-from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD, LOSSES, TIED, find_component
-from p2pnet.graph.catalogue.config import Config
+from p2pnet.graph.catalogue.components import ADAPTER, LOCAL_HEAD
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
-from p2pnet.graph.catalogue.shapes import HEAD_POOL, DoesNotFit, Shapes, as_int
+from p2pnet.graph.catalogue.shapes import HEAD_POOL
 from p2pnet.vnode.layers.attention import (
     MaskedAttention,
     MultiheadAttention,
     PositionalEmbedding,
-    RotaryAttention,
     ScaledDotProductAttention,
 )
 from p2pnet.vnode.layers.functions import (
@@ -35,9 +30,9 @@ from p2pnet.vnode.layers.functions import (
     StochasticDepth,
     Weighted,
 )
+from p2pnet.vnode.layers.layer_types import LAYER_TYPES
 from p2pnet.vnode.layers.lora import Adapter, Linear
-from p2pnet.vnode.layers.recurrent import GRU, LSTM, GatedDeltaNet
-from p2pnet.vnode.state import Expected
+from p2pnet.vnode.layers.recurrent import GRU, LSTM
 
 
 class Add(nn.Module):
@@ -329,15 +324,8 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     "MultiheadAttention": MultiheadAttention,
     "MaskedAttention": MaskedAttention,
     "ScaledDotProductAttention": ScaledDotProductAttention,
-    "RotaryAttention": RotaryAttention,
-    "KVProjection": KVProjection,
-    "SharedKVAttention": SharedKVAttention,
     "LSTM": LSTM,
     "GRU": GRU,
-    "GatedDeltaNet": GatedDeltaNet,
-    "GatedMLP": GatedMLP,
-    "Router": Router,
-    "Experts": Experts,
     ADAPTER: Adapter,
     "HivemindExpert": HivemindExpert,
     LOCAL_HEAD: LocalHead,
@@ -347,118 +335,7 @@ MODULES: dict[str, Callable[..., nn.Module]] = {
     "GivenGradient": GivenGradient,
 }
 
-# Input checks
-#
-# torch alone is too lenient: it broadcasts, accepts a sample as a batch, ignores some targets, and
-# on a GPU an index out of range ends the process's CUDA context. So the catalogue's rules are
-# checked first, for any sequence length.
 
-
-# Types whose inputs also have to have the right values.
-_OF_CLASSES = ("CrossEntropyLoss", "NLLLoss")
-_OF_TOKENS = ("Embedding", "Lookup", "TokenEmbedding")
-_RANGED = (*_OF_TOKENS, "PositionalEmbedding", *_OF_CLASSES, LOCAL_HEAD)
-
-
-class Inputs:
-    """Checks the inputs of one component; errors name `vnode`."""
-
-    def __init__(self, vnode: str, type: str, config: Config) -> None:
-        self.vnode = vnode
-        self.type = type
-        self._config = config
-        self._kind = None if type in LOSSES else find_component(vnode, type)
-        self._selects = config.get("function") == "index_select"
-        self._ranged = type in _RANGED or self._selects
-        self._fit: object = None  # the last inputs that did, by their forms
-
-    def check(self, inputs: Sequence[Tensor], *, entry: int = 0, before: int = 0) -> None:
-        """Raises MalformedError for inputs that the component, or its tied entry, does not support.
-
-        `before` is the number of earlier tokens in the sequence.
-        """
-        forms = (entry, [(tensor.shape, tensor.dtype) for tensor in inputs])
-        if forms == self._fit:
-            return
-        first = inputs[0]
-        alike = all(tensor.ndim and len(tensor) == len(first) for tensor in inputs)
-        if not alike or not len(first):
-            raise self.misfit(inputs)
-        shapes = tuple(tuple(tensor.shape[1:]) for tensor in inputs)
-        try:
-            expected = self._dtypes(shapes, entry)
-        except DoesNotFit:
-            raise self.misfit(inputs) from None
-        given = [tensor.dtype for tensor in inputs]
-        if given != expected and (expected or not {*given} <= {torch.float32, torch.int64}):
-            raise self.misfit(inputs)
-        config = self._config
-        if self.type in _OF_TOKENS and not entry:
-            self._check_range(inputs[-1], as_int(config["num_embeddings"]), "tokens")
-        elif self._selects:
-            self._check_range(inputs[1][0].float(), first.shape[as_int(config["dim"])], "indices")
-        elif self.type == LOCAL_HEAD and expected[1] == torch.int64:
-            classes = inputs[1][inputs[1] != IGNORED]
-            self._check_range(classes, as_int(config["out_features"]), "classes")
-        elif self.type in _OF_CLASSES:
-            classes = inputs[1][inputs[1] != as_int(config["ignore_index"])]
-            self._check_range(classes, first.shape[as_int(config["class_dim"])], "classes")
-        elif self.type == "PositionalEmbedding":
-            places, tokens = as_int(config["num_embeddings"]), before + first.shape[1]
-            if tokens > places:
-                raise MalformedError(
-                    f"{self.vnode} supports {places} tokens, but the sequence now has {tokens}"
-                )
-        if not self._ranged:
-            self._fit = forms
-
-    def check_learnable(self, inputs: Sequence[Tensor]) -> None:
-        """Raises MalformedError for valid inputs that cannot be trained with."""
-        first = inputs[0]
-        if self.type.startswith("BatchNorm") and first.numel() == first.shape[1]:
-            raise MalformedError(
-                f"{self.vnode} ({self.type}) got one value per channel, which has no variance: "
-                "use larger batches or fewer micro_batches, and leave out a last batch that is "
-                "too small"
-            )
-
-    def misfit(self, inputs: Sequence[Tensor]) -> MalformedError:
-        """The error for unsupported inputs."""
-        given = " and ".join(str(dtype_and_shape(tensor)) for tensor in inputs[:8])
-        return MalformedError(f"{self.vnode} ({self.type}) cannot take {given}")
-
-    def _dtypes(self, shapes: Shapes, entry: int) -> list[torch.dtype]:
-        """The dtypes for inputs of these shapes; none if either will do.
-
-        Raises DoesNotFit for unsupported shapes.
-        """
-        if self._kind is None:
-            shape, dtype = LOSSES[self.type].target(self._config, shapes[0])
-            if shapes[1:] != (shape,):
-                raise DoesNotFit("another target")
-            return [torch.float32, getattr(torch, dtype)]
-        kind = TIED if entry else self._kind
-        if not kind.inputs_min <= len(shapes) <= kind.inputs_max + kind.adapted:
-            raise DoesNotFit("another number of inputs")
-        kind.shape(self._config, shapes)
-        if self.type == LOCAL_HEAD:
-            classes = self._config["loss"] == "CrossEntropyLoss"
-            return [torch.float32, torch.int64 if classes else torch.float32]
-        if kind.mixed:
-            return []
-        return [torch.int64 if kind.whole else torch.float32] * len(shapes)
-
-    def _check_range(self, numbers: Tensor, count: int, what: str) -> None:
-        if not numbers.numel():
-            return
-        low, high = numbers.min().item(), numbers.max().item()
-        if not (low > -1 and high < count):  # floats are truncated, and may be NaN
-            raise MalformedError(
-                f"{self.vnode} got {what} {low:.15g} to {high:.15g}, but it has {count} {what}: "
-                f"use 0 to {count - 1}"
-            )
-
-
-def dtype_and_shape(tensor: Tensor) -> Expected:
-    """A tensor's dtype and shape."""
-    return Expected(str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape))
+def module_factory(type: str) -> Callable[..., nn.Module]:
+    """The constructor for a type in the catalogue; raises UsageError if its feature is missing."""
+    return MODULES[type] if type in MODULES else LAYER_TYPES["language"].modules[type]

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from p2pnet.graph.compiled import GraphPart
-    from p2pnet.vnode.layers.components import Component
+    from p2pnet.vnode.training.component import Component
 
 NO_GRADIENTS: Array = np.empty(0, np.float32)  # in the place of gradients: the VNode stays as it is
 _CLEARLY_FINITE = 1e37  # float32's maximum is 3.4e38
@@ -110,9 +110,7 @@ class StageRunner(InferenceRunner):
             if self.graph.trainable and frozen:  # packed, a backward pass would not be torch's
                 tensors = plain(tensors)
             component.load(tensors, step, may_rest=self.graph.experts == TRAIN)
-        if self.graph.context and not self.graph.trainable:
-            component.make_lean()
-        self._components[vnode] = component
+        self._add(vnode, component)
         if not frozen:
             self.step = self._base_step = step
         return step
@@ -507,7 +505,7 @@ def make_component(
 
     An `empty` one is frozen and has no weights yet: it can only `load` them.
     """
-    from p2pnet.vnode.layers.components import Component
+    from p2pnet.vnode.training.component import Component
 
     node = graph.node(vnode)
     return Component(

@@ -26,8 +26,8 @@ from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
-from p2pnet.vnode.inference.batching import TopLogits
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
+from p2pnet.vnode.inference.top_logits import TopLogits
 
 LOADING_S = 0.5  # until the node is asked again whether it has the model
 FAILED_S = 30.0  # until it is asked again after a failure

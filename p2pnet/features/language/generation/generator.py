@@ -35,7 +35,8 @@ from p2pnet.features.language.text.tool_calls import before_partial
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.incremental_decoding import looks_around
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.inference.batching import ALL_LOGITS, SESSION_BYTES_MAX, TopLogits, log_softmax
+from p2pnet.vnode.inference.sessions import SESSION_BYTES_MAX
+from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
 
 if TYPE_CHECKING:
     from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary

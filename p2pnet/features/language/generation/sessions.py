@@ -23,7 +23,8 @@ from p2pnet.features.language.generation.sampling import Sampler
 from p2pnet.features.language.generation.speculative_decoding import Guess, Guesser
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
-from p2pnet.vnode.inference.batching import EVICTED, TopLogits, log_softmax
+from p2pnet.vnode.inference.sessions import EVICTED
+from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # at a time: hosts keep a few sessions for each

@@ -20,15 +20,16 @@ from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.launch import Plan, floats
 from p2pnet.features.language.kernels.matmul import PlainProduct
+from p2pnet.features.language.layers.attention import Rope, RotaryAttention, frequencies
 from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.features.language.layers.fusion import Fusable
+from p2pnet.features.language.layers.gated_delta_net import GatedDeltaNet
 from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
 from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
 from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.layers.attention import MultiheadAttention, Rope, RotaryAttention, frequencies
-from p2pnet.vnode.layers.lora import Fusable
+from p2pnet.vnode.layers.attention import MultiheadAttention
 from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
-from p2pnet.vnode.layers.recurrent import GatedDeltaNet
 
 # Computes a component of its inputs and caches; None: these are for its module. What it calls
 # depends on nothing but their forms.

@@ -1,4 +1,4 @@
-"""The kernel of a gated delta network (see `p2pnet.vnode.layers.recurrent`), token after token."""
+"""The kernel of a gated delta network (see `layers.gated_delta_net`), token after token."""
 
 from __future__ import annotations
 

@@ -6,8 +6,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.features.language.layers.fusion import Fusable
 from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
-from p2pnet.vnode.layers.lora import Fusable, adapted, pairs
+from p2pnet.vnode.layers.lora import adapted, pairs
 
 
 class GatedMLP(Fusable):

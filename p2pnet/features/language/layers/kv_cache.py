@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
 from p2pnet.graph.catalogue.sequences import BLOCK
+from p2pnet.vnode.layers.attention import grouped_attention
 
 _PADDED = 256  # tokens that a sequence may lack beside others: more cost more than a call for each
 _SOON = 16  # tokens within which caches are not copied again
@@ -198,7 +198,7 @@ class KVCacheBatch:
     ) -> Tensor:
         """Causal attention of a part to itself and all before it; adds its keys and values.
 
-        With a `window`, to so many tokens at most. `sinks`: see `_sunk`.
+        With a `window`, to so many tokens at most. `sinks`: see `_masked`.
         """
         several = len(self._each) > 1 and query.ndim == 4 and query.shape[-2] == 1 and sinks is None
         if several and (rows := _rows_of(self._each)) is not None:
@@ -256,11 +256,11 @@ def _attend(
             keys, values = keys[..., -window:, :], values[..., -window:, :]
         if sinks is None:
             return _of_one_token(query, keys, values, None, scale)
-        return product(query, keys, values, scale=scale, sinks=sinks)
+        return _masked(query, keys, values, None, scale, sinks)
     if not before:
         return causal(query, key, value, window, scale=scale, sinks=sinks)
     mask = _mask_of_part(part, before, window, query.device)
-    return product(query, keys, values, mask, scale=scale, sinks=sinks)
+    return _masked(query, keys, values, mask, scale, sinks)
 
 
 def causal(
@@ -276,8 +276,8 @@ def causal(
     tokens = query.shape[-2]
     if sinks is not None or (window and window < tokens):
         mask = _mask(tokens, 0, window, query.device)
-        return product(query, key, value, mask, scale=scale, sinks=sinks)
-    return product(query, key, value, is_causal=True, scale=scale)
+        return _masked(query, key, value, mask, scale, sinks)
+    return grouped_attention(query, key, value, is_causal=True, scale=scale)
 
 
 def _mask(part: int, before: int, window: int, device: torch.device) -> Tensor:
@@ -288,44 +288,26 @@ def _mask(part: int, before: int, window: int, device: torch.device) -> Tensor:
 _mask_of_part = lru_cache(maxsize=2)(_mask)  # most layers of a model see alike
 
 
-def product(
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    mask: Tensor | None = None,
-    *,
-    is_causal: bool = False,
-    scale: float = 0.0,
-    sinks: Tensor | None = None,
-    dropout: float = 0.0,
-) -> Tensor:
-    """torch's product; several query heads may share a key. `scale` 0 is torch's own."""
-    if sinks is not None:
-        return _sunk(query, key, value, mask, scale or query.shape[-1] ** -0.5, sinks)
-    grouped = query.ndim > 3 and query.shape[-3] != key.shape[-3]
-    if grouped and not query.is_cpu:
-        # In float32, CUDA has `enable_gqa` only in the kernel that keeps all scores in memory.
-        heads, grouped = query.shape[-3], False
-        key, value = (
-            tensor.repeat_interleave(heads // tensor.shape[-3], dim=-3) for tensor in (key, value)
-        )
-    return F.scaled_dot_product_attention(
-        query, key, value, mask, dropout, is_causal, scale=scale or None, enable_gqa=grouped
-    )
-
-
 def _of_one_token(
     query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scale: float
 ) -> Tensor:
     """The same with the heads that share a key as its tokens, so that it is read once."""
     together = query.reshape(*key.shape[:-2], -1, query.shape[-1]) if query.ndim > 3 else query
-    return product(together, key, value, mask, scale=scale).reshape(*query.shape[:-1], -1)
+    return grouped_attention(together, key, value, mask, scale=scale).reshape(*query.shape[:-1], -1)
 
 
-def _sunk(
-    query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scale: float, sinks: Tensor
+def _masked(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    mask: Tensor | None,
+    scale: float,
+    sinks: Tensor | None,
 ) -> Tensor:
     """Attention that may also go to nothing: each head has a score for that in `sinks`."""
+    if sinks is None:
+        return grouped_attention(query, key, value, mask, scale=scale)
+    scale = scale or query.shape[-1] ** -0.5
     heads, tokens = key.shape[1], query.shape[-2]
     key, value, found = key[:, :, None], value[:, :, None], []
     rows = max(1, _SCORES // (query.shape[1] * key.shape[-2]))

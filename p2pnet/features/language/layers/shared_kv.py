@@ -8,9 +8,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from p2pnet.features.language.layers.attention import Rope, rotated
+from p2pnet.features.language.layers.fusion import Fusable
 from p2pnet.features.language.layers.kv_cache import KVCacheBatch, causal
-from p2pnet.vnode.layers.attention import Rope, rotated
-from p2pnet.vnode.layers.lora import Fusable, adapted, pairs
+from p2pnet.vnode.layers.lora import adapted, pairs
 
 
 class KVProjection(Fusable):

@@ -1,0 +1,262 @@
+"""Prefill and decode on a host: KV caches, compiled kernels and graph capture.
+
+A host that has the whole model also samples, and keeps decoding while no other request is waiting.
+That saves a round trip per token, and the logits never cross the network.
+
+The `do_...` methods run in the compute thread, the only one that imports torch.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pnet.base.core import keep_latest
+from p2pnet.data.fitting import reads_tokens
+from p2pnet.errors import MalformedError, UsageError
+from p2pnet.features.language.generation.sampling import Sampler
+from p2pnet.features.language.inference.graph_capture import (
+    CapturedGraph,
+    Dispatch,
+    GraphRecorder,
+    run_eagerly,
+)
+from p2pnet.graph.compiled import BY_TOKEN
+from p2pnet.graph.stages import Stage
+from p2pnet.hops.tensors import Array
+from p2pnet.v1 import vnode_pb2
+from p2pnet.vnode.inference.batch_runner import Result, run_concatenated
+from p2pnet.vnode.inference.decoder import Decoder, HostGeneration, SessionChunk, evicted
+from p2pnet.vnode.inference.runner import InferenceRunner, array_as_received, finite_outputs
+from p2pnet.vnode.stage_plan import Operation
+from p2pnet.vnode.state import to_array, to_tensor
+
+if TYPE_CHECKING:
+    from p2pnet.features.language.inference.kernel_layers import KernelForward
+    from p2pnet.features.language.layers.kv_cache import KVCache, KVCacheBatch
+    from p2pnet.vnode.layers.components import InferenceComponent
+
+_GRAPHS_PER_STAGE = 8  # captured graphs; each batch size needs its own
+
+
+@dataclass(frozen=True, slots=True)
+class _Query:
+    """The arguments of `do_infer`, without arrays and caches."""
+
+    nodes: tuple[str, ...]
+    inputs: tuple[tuple[str, int], ...]
+    outputs: tuple[str, ...]
+    last: bool
+    hidden: bool
+
+
+class LanguageDecoder(Decoder):
+    """Decodes with the components of a runner."""
+
+    def __init__(self, runner: InferenceRunner) -> None:
+        # Without a reference cycle, the weights are freed as soon as the runner is dropped.
+        self._runner: InferenceRunner = weakref.proxy(runner)
+        self._graph = runner.graph
+        self._kernel_forwards: dict[str, KernelForward | None] = {}
+        # By query and input shapes: the captured graph, or else the bytes it needs (0: unknown).
+        self._captured: dict[object, CapturedGraph | int] = {}
+
+    def do_compile(self, vnode: str) -> None:
+        from p2pnet.features.language.layers.quantized_kernels import has_kernels
+
+        component = self._runner.component(vnode)
+        if component.kernels and has_kernels():
+            from p2pnet.features.language.inference.kernel_layers import kernel_forward
+
+            self._kernel_forwards[vnode] = kernel_forward(component.module)
+
+    def parse_generation(self, request: vnode_pb2.ForwardRequest, tokens: int) -> HostGeneration:
+        graph, params = self._graph, request.writing
+        shape = graph.tensor(graph.output).shape
+        if not (reads_tokens(graph) and len(shape) == 2 and tokens) or request.hidden:
+            raise UsageError("a host generates tokens only for a language model, in a session")
+        count = min(params.tokens, graph.context_tokens - request.position - tokens + 1)
+        return HostGeneration(Sampler.of(params, shape[-1]).choose, count, frozenset(params.ends))
+
+    def drop_captured(self) -> None:
+        self._captured, self.captured_bytes = {}, 0
+
+    def do_new_caches(self, nodes: Sequence[str]) -> dict[str, KVCache]:
+        """Empty caches for the nodes that need one."""
+        from p2pnet.features.language.layers.cached_forward import new_cache
+
+        caches = {node: new_cache(self._runner.component(self._graph.home(node))) for node in nodes}
+        for cache in filter(None, caches.values()):
+            cache.tokens_max = self._graph.context_tokens
+        return {node: cache for node, cache in caches.items() if cache is not None}
+
+    def do_continue(
+        self,
+        stage: Stage,
+        wanted: Sequence[str],
+        chunks: Sequence[SessionChunk],
+        last: bool = False,
+        hidden: bool = False,
+        has_time: Callable[[], bool] = lambda: True,
+    ) -> list[Result]:
+        from p2pnet.features.language.layers.kv_cache import KVCacheBatch
+
+        sessions = [chunk.session.caches or self.do_new_caches(stage.nodes) for chunk in chunks]
+        for chunk, caches in zip(chunks, sessions, strict=True):
+            for cache in caches.values():
+                cache.tokens = chunk.position
+        batch = {node: KVCacheBatch([caches[node] for caches in sessions]) for node in sessions[0]}
+        infer = partial(self.do_infer, caches=batch, last=last, hidden=hidden)
+        try:
+            results = run_concatenated(infer, stage, wanted, [chunk.item for chunk in chunks])
+        except MalformedError:  # retry one by one, so that only the invalid chunk fails
+            return [
+                self.do_continue(stage, wanted, (chunk,), last, hidden, has_time)[0]
+                if _earliest(chunk.session.caches or {}) <= chunk.position
+                else evicted(stage, chunk.position)
+                for chunk in chunks
+            ]
+        output = self._graph.output
+        final = [result for result in results if isinstance(result, dict) and output in result]
+        if final:  # all results have the network's output, or none
+            logits = [result[output] for result in final]
+            replies = self._generate(stage, chunks, logits, batch, has_time)
+            for result, reply in zip(final, replies, strict=True):
+                result[output] = reply
+        for chunk, caches in zip(chunks, sessions, strict=True):
+            chunk.session.caches = caches
+            chunk.session.size_bytes = sum(cache.size_bytes for cache in caches.values())
+            chunk.session.earliest = _earliest(caches)
+        return results
+
+    def _generate(
+        self,
+        stage: Stage,
+        chunks: Sequence[SessionChunk],
+        logits: Sequence[Array],
+        caches: Mapping[str, KVCacheBatch],
+        has_time: Callable[[], bool],
+    ) -> list[Array]:
+        """Each chunk's top logits or sampled tokens. Decodes for as long as all can continue."""
+        generations = [chunk.generation for chunk in chunks if chunk.generation is not None]
+        while True:
+            top = [chunk.top_logits.of(row) for chunk, row in zip(chunks, logits, strict=True)]
+            continuing = [
+                chunk.generation is not None and chunk.generation.step(row[0, -1])
+                for chunk, row in zip(chunks, top, strict=True)
+            ]
+            if not all(continuing) or not has_time():
+                break
+            tokens = np.array([generation.tokens[-1:] for generation in generations], np.int64)
+            inputs = {(edge.node, edge.slot): tokens for edge in stage.inputs}
+            try:
+                (rows,) = self.do_infer(
+                    stage.nodes, inputs, [self._graph.output], caches, last=True
+                )
+            except MalformedError:  # the session that caused it fails at its next chunk
+                break
+            logits = [row[None] for row in rows]
+        return [
+            row if chunk.generation is None else np.array([chunk.generation.tokens], np.int64)
+            for chunk, row in zip(chunks, top, strict=True)
+        ]
+
+    def do_infer(
+        self,
+        nodes: Sequence[str],
+        inputs: Mapping[tuple[str, int], Array],
+        outputs: Sequence[str],
+        caches: Mapping[str, KVCacheBatch] | None = None,
+        *,
+        last: bool = False,
+        hidden: bool = False,
+    ) -> list[Array]:
+        """Also takes the sessions' caches by node, and `last` and `hidden` as in `do_continue`."""
+        import torch
+
+        query = _Query(tuple(nodes), tuple(inputs), tuple(outputs), last, hidden)
+        arrays = [np.require(array, requirements="W") for array in inputs.values()]
+        with torch.no_grad(), np.errstate(all="ignore"):
+            if caches is not None and not self._graph.trainable and arrays[0].shape[1:2] == (1,):
+                return self._decode(query, arrays, caches)
+            return self._forward(run_eagerly, query, arrays, caches or {})
+
+    def _decode(
+        self, query: _Query, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]
+    ) -> list[Array]:
+        """One decode step. The second step of the same shape is captured, later ones replayed."""
+        key = query, tuple((array.shape, array.dtype) for array in inputs)
+        captured, room_bytes = self._captured, self.captured_bytes_max - self.captured_bytes
+        known = captured.get(key)
+        if isinstance(known, CapturedGraph):
+            values = dict(zip(query.outputs, known.play(inputs, caches), strict=True))
+            outputs = finite_outputs(values, query.nodes, query.outputs)
+        elif known is not None and known <= room_bytes:
+            inputs = [array.view() for array in inputs]  # two inputs may be one array only now
+            recorder = GraphRecorder(inputs, caches)
+            outputs = self._forward(recorder, query, inputs, caches)
+            graph = recorder.tape(outputs)
+            known = graph if graph.size_bytes <= room_bytes else graph.size_bytes
+        else:
+            outputs = self._forward(run_eagerly, query, inputs, caches)
+        keep_latest(captured, key, known or 0, _GRAPHS_PER_STAGE * len(self._runner.stages))
+        graphs = (graph for graph in self._captured.values() if isinstance(graph, CapturedGraph))
+        self.captured_bytes = sum(graph.size_bytes for graph in graphs)
+        return outputs
+
+    def _forward(
+        self,
+        do: Dispatch,
+        query: _Query,
+        inputs: Sequence[Array],
+        caches: Mapping[str, KVCacheBatch],
+    ) -> list[Array]:
+        def compute(op: Operation, inputs: list[Array]) -> Array:
+            is_end = op.node in (self._graph.head, self._graph.output)
+            if is_end and query.last and self._graph.node(op.node).type in BY_TOKEN:
+                inputs = [_last_token(do, array) for array in inputs]
+            if is_end and query.hidden:
+                output = inputs[0]
+            else:
+                output = self._forward_node(do, op, inputs, caches.get(op.node))
+            if is_end and query.last:
+                output = _last_token(do, output)
+            return do(partial(array_as_received, op), output) if op.codec else output
+
+        given = dict(zip(query.inputs, inputs, strict=True))
+        return self._runner.evaluate(query.nodes, given, query.outputs, compute)
+
+    def _forward_node(
+        self, do: Dispatch, op: Operation, inputs: list[Array], caches: KVCacheBatch | None
+    ) -> Array:
+        """Uses the kernels if they support these inputs, and else torch."""
+        component = self._runner.component(op.vnode)
+        if (forward := self._kernel_forwards.get(op.vnode)) is not None:
+            tensors = [*map(to_tensor, inputs)]
+            component.validator.check(tensors, entry=op.entry)
+            with component.translating_errors(tensors):
+                if (output := forward(do, inputs, caches)) is not None:
+                    return output
+        if caches is None:
+            return do(partial(component.infer_arrays, op.entry), *inputs)
+        return do(partial(_infer_cached, component), *inputs, caches=caches)
+
+
+def _infer_cached(component: InferenceComponent, *inputs: Array, caches: KVCacheBatch) -> Array:
+    from p2pnet.features.language.layers.cached_forward import infer_cached
+
+    return to_array(infer_cached(component, [*map(to_tensor, inputs)], caches))
+
+
+def _earliest(caches: Mapping[str, KVCache]) -> int:
+    """The earliest position to which a session can rewind."""
+    return max((cache.earliest for cache in caches.values()), default=0)
+
+
+def _last_token(do: Dispatch, array: Array) -> Array:
+    return array if array.shape[1] == 1 else do(lambda x: np.ascontiguousarray(x[:, -1:]), array)

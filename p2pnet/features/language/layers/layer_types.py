@@ -1,0 +1,81 @@
+"""Provides the core with the layer types of language models, and with quantized layers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+import numpy as np
+import torch
+from torch import nn
+
+from p2pnet.features.language.layers import quantized_kernels
+from p2pnet.features.language.layers.attention import RotaryAttention
+from p2pnet.features.language.layers.feedforward import Experts, GatedMLP, Router
+from p2pnet.features.language.layers.fusion import Fusable
+from p2pnet.features.language.layers.gated_delta_net import GatedDeltaNet
+from p2pnet.features.language.layers.quantized import QuantizedEmbedding, QuantizedLinear
+from p2pnet.features.language.layers.quantized_kernels import KernelEmbedding, KernelLinear
+from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAttention
+from p2pnet.hops.tensors import Array
+from p2pnet.vnode.layers.layer_types import LayerTypes
+from p2pnet.vnode.layers.modules import Embedding
+from p2pnet.vnode.quantization import unpack
+from p2pnet.vnode.state import PARAM
+
+_TYPES = (
+    RotaryAttention, KVProjection, SharedKVAttention, GatedDeltaNet, GatedMLP, Router, Experts,
+)  # fmt: skip
+
+
+class _LanguageLayers(LayerTypes):
+    modules: Mapping[str, Callable[..., nn.Module]] = {kind.__name__: kind for kind in _TYPES}
+
+    def load_quantized(
+        self,
+        module: nn.Module,
+        quantized: dict[str, dict[str, Array]],
+        rest: dict[str, Array],
+        device: torch.device,
+        kernels: bool,
+    ) -> nn.Module:
+        if kernels := kernels and quantized_kernels.has_kernels():
+            _fuse(module, quantized, rest)
+        for name, parts in quantized.items():
+            path, _, last = name.removeprefix(PARAM).rpartition(".")
+            if last != "weight":
+                rest[name] = unpack(parts)
+                continue
+            layer: nn.Module
+            bias = rest.pop(f"{name.removesuffix(last)}bias", None)
+            if isinstance(module.get_submodule(path), Embedding):
+                layer = KernelEmbedding(parts) if kernels else QuantizedEmbedding(parts, device)
+            elif kernels:  # only a top-level Linear can be the LM head
+                bias = None if bias is None else np.array(bias)
+                layer = KernelLinear(parts, bias, scores=not path)
+            else:
+                layer = QuantizedLinear(parts, bias, device)
+            if path:
+                module.set_submodule(path, layer)
+            else:
+                module = layer
+        return module
+
+
+LAYERS = _LanguageLayers()
+
+
+def _fuse(root: nn.Module, quantized: dict[str, dict[str, Array]], rest: dict[str, Array]) -> None:
+    """Fuses the quantized linear layers that share an input, and removes their tensors."""
+    for path, module in list(root.named_modules()):
+        if not isinstance(module, Fusable):
+            continue
+        layers = [f"{PARAM}{path}{'.' * bool(path)}{name}" for name in module.beside]
+        weights = [quantized.get(f"{layer}.weight", {}) for layer in layers]
+        if len({tuple(parts) for parts in weights}) > 1 or not weights[0]:
+            continue
+        biases = [rest.pop(f"{layer}.bias") for layer in layers if f"{layer}.bias" in rest]
+        fused = {key: np.concatenate([parts[key] for parts in weights]) for key in weights[0]}
+        module.joined = KernelLinear(fused, np.concatenate(biases) if biases else None)
+        for layer, name in zip(layers, module.beside, strict=True):
+            del quantized[f"{layer}.weight"]
+            delattr(module, name)

@@ -1,0 +1,137 @@
+"""The inference sessions on a host, with LRU eviction of their KV caches. Sans-I/O.
+
+A session is a sequence that arrives in chunks. It has a cache in every stage, for the keys and
+values of its tokens so far. A chunk that starts before the end of the cache replaces the rest; one
+at position 0 starts a new cache. A host may evict a cache at any time: the next chunk then fails,
+and the client resends all tokens.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from p2pnet.vnode.hosting.reservations import Reservations, Use
+
+SESSIONS_MAX = 64
+NETWORKS_MAX = 64
+SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
+IDLE_S = 120.0
+EVICTED = "the session was evicted"  # clients know the failure by these words
+
+
+@dataclass(slots=True)
+class Session:
+    """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
+
+    Its next part begins at `earliest` or later, and at `tokens` at most.
+
+    Attributes:
+        id: the same in all stages.
+        owner: the VNodes that it runs on, a network in one epoch.
+        reserved_bytes: what the owner's reservation includes for all of its sessions.
+    """
+
+    caches: Mapping[str, Any] | None = None
+    tokens: int = 0
+    earliest: int = 0
+    size_bytes: int = 0
+    used_at: float = 0.0
+    id: Hashable = None
+    owner: Hashable = None
+    reserved_bytes: int = 0
+
+
+class Sessions:
+    """The sessions of one host, least recently used first.
+
+    A network's own reservation covers one sequence of the greatest length, so its latest session
+    is never evicted for memory. Further ones share that reservation, and use free memory.
+    """
+
+    def __init__(self, memory: Reservations) -> None:
+        self._memory = memory
+        self._sessions: dict[Hashable, Session] = {}
+
+    def take(self, key: Hashable, position: int, now: float) -> Session | None:
+        """Removes and returns the session for a part at `position`; None: it must start again.
+
+        It is put back after the part is computed. So a part that fails, or that arrives while
+        another is computed, ends the session.
+        """
+        self.expire(now)
+        session = self._sessions.pop(key, None)
+        if position == 0:
+            return Session(used_at=now)
+        fits = session is not None and session.earliest <= position <= session.tokens
+        return session if fits else None
+
+    def put(self, key: Hashable, session: Session, now: float) -> None:
+        """Stores a session as the most recently used; may evict others."""
+        self._sessions.pop(key, None)
+        session.used_at = now
+        self._sessions[key] = session
+        if len(self._sessions) > SESSIONS_MAX:
+            del self._sessions[next(iter(self._sessions))]
+        self._fit()
+
+    def expire(self, now: float) -> None:
+        """Drops sessions that were idle for IDLE_S."""
+        self._drop(lambda session: session.used_at + IDLE_S <= now)
+
+    def drop_all_of(self, owner: Hashable) -> None:
+        """Drops the sessions of VNodes that are gone."""
+        self._drop(lambda session: session.owner == owner)
+
+    def _drop(self, unwanted: Callable[[Session], bool]) -> None:
+        if keys := [key for key, session in self._sessions.items() if unwanted(session)]:
+            for key in keys:
+                del self._sessions[key]
+            self._fit()
+
+    def _fit(self) -> None:
+        """Reserves what exceeds the owners' reservations; evicts sessions until there is room."""
+        room_bytes = min(SESSION_BYTES_MAX, self._memory.room_bytes(Use.KV_CACHES))
+        while sum((excess := self._excess()).values()) > room_bytes:
+            latest = self._latest()
+            del self._sessions[
+                next(
+                    key
+                    for key, session in self._sessions.items()
+                    if excess[session.owner] and session.id != latest[session.owner]
+                )
+            ]
+        self._memory.reserve(Use.KV_CACHES, "", sum(excess.values()), self._fit)
+
+    def _latest(self) -> dict[Hashable, Hashable]:
+        """The id of each owner's most recently used session."""
+        return {session.owner: session.id for session in self._sessions.values()}
+
+    def _excess(self) -> dict[Hashable, int]:
+        """By owner, the size of its sessions beyond what its own reservation covers."""
+        latest, reserved = self._latest(), dict[Hashable, int]()
+        total, of_latest = Counter[Hashable](), Counter[Hashable]()
+        for session in self._sessions.values():
+            reserved[session.owner] = session.reserved_bytes
+            total[session.owner] += session.size_bytes
+            if session.id == latest[session.owner]:
+                of_latest[session.owner] += session.size_bytes
+        return {
+            owner: max(0, size_bytes - max(reserved[owner], of_latest[owner]))
+            for owner, size_bytes in total.items()
+        }
+
+    def deadline(self) -> float | None:
+        """When the next session expires."""
+        oldest = next(iter(self._sessions.values()), None)
+        return None if oldest is None else oldest.used_at + IDLE_S
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all caches."""
+        return sum(session.size_bytes for session in self._sessions.values())
+
+    def __len__(self) -> int:
+        return len(self._sessions)

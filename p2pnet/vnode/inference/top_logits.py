@@ -1,0 +1,72 @@
+"""Reduces logits to the top k on the host, so that they compress well on the wire."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from p2pnet.hops.tensors import Array
+
+MASKED_LOGIT = -1e9  # instead of values that were not wanted
+
+
+@dataclass(frozen=True, slots=True)
+class TopLogits:
+    """Which of the output's values are wanted; the others need no room on the wire.
+
+    Attributes:
+        best: so many of the largest ones; 0: all.
+        likeliest: the same, but of the logarithms of probabilities, for softmax of the values.
+        next: of these also that of the token that follows each one of the part.
+    """
+
+    best: int = 0
+    likeliest: int = 0
+    next: tuple[int, ...] = ()
+
+    def of(self, values: Array) -> Array:
+        """These, for an output [samples, tokens, values] or [samples, values]."""
+        if self.likeliest:
+            values = log_softmax(values)
+        count = self.likeliest or self.best
+        if not 0 < count < values.shape[-1]:
+            return values
+        rows = values.reshape(-1, values.shape[-1])
+        places = np.stack([top_k_indices(row, count) for row in rows]).reshape(
+            *values.shape[:-1], -1
+        )
+        if self.next and len(self.next) == values.shape[-2]:
+            following = np.clip(np.array(self.next), 0, values.shape[-1] - 1)
+            following = np.broadcast_to(following[:, None], (*values.shape[:-1], 1))
+            places = np.concatenate([places, following], -1)
+        found = np.full_like(values, MASKED_LOGIT)
+        np.put_along_axis(found, places, np.take_along_axis(values, places, -1), -1)
+        return found
+
+
+ALL_LOGITS = TopLogits()
+
+
+def top_k_indices(values: Array, count: int) -> Array:
+    """The places of so many largest values, in no order.
+
+    To look at all of a vocabulary takes several times as long as at those above a bound: that so
+    many groups of values reach.
+    """
+    if count == 1:
+        return np.array([values.argmax()])
+    groups = min(len(values), 4 * count)
+    bests = values[: len(values) // groups * groups].reshape(-1, groups).max(axis=0)
+    places = np.flatnonzero(~(values < np.partition(bests, -count)[-count]))  # or NaN
+    found: Array = places[np.argpartition(values[places], -count)[-count:]]
+    return found
+
+
+def log_softmax(values: Array) -> Array:
+    """The logarithms of softmax of the last dimension; unchanged, if they are chosen from these."""
+    top = values.max(-1, keepdims=True)
+    total = np.exp(values - top).sum(-1, keepdims=True, dtype=np.float64)
+    chosen = (values <= MASKED_LOGIT).any(-1, keepdims=True)
+    found: Array = np.where(chosen, values, values - top - np.log(total)).astype(np.float32)
+    return found

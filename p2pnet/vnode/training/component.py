@@ -1,0 +1,365 @@
+"""A VNode's component in training: forward and backward pass, optimizer step, state.
+
+A backward pass uses only the component's own parameters, its cached inputs and the incoming
+gradients. Inputs are detached, so no autograd graph spans several components. Parameter gradients
+are *held* and change nothing until `apply` (architecture.md, D11).
+
+Importing this module imports torch, which only the compute thread does (`p2pnet.vnode.executor`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from p2pnet.errors import MalformedError
+from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, find_component
+from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
+from p2pnet.graph.catalogue.shapes import as_int
+from p2pnet.hops.tensors import Array
+from p2pnet.log.jobs import NO_TERMS, TrainingTerms
+from p2pnet.vnode.layers.buffers import Buffers
+from p2pnet.vnode.layers.components import CPU, InferenceComponent, contiguous_on_cpu
+from p2pnet.vnode.layers.input_validation import dtype_and_shape
+from p2pnet.vnode.layers.modules import LocalHead
+from p2pnet.vnode.state import OPTIMIZER, Expected, check_state
+from p2pnet.vnode.training.optimizers import Optimizer, clip_scale
+from p2pnet.vnode.training.step_events import Metrics
+
+
+@dataclass(slots=True)
+class _Pass:
+    """What a forward pass keeps for its backward pass: this component's autograd graph."""
+
+    leaves: list[Tensor]
+    output: Tensor
+    params: list[Tensor]  # those that the forward pass used
+    statistics: list[Tensor]  # see `Component`
+
+
+class Component(InferenceComponent):
+    """A module from the catalogue with its optimizer. Not thread-safe.
+
+    Args:
+        optimizer: one of `OPTIMIZERS`; ignored by a component without parameters.
+        optimizer_config: torch's keyword arguments; omitted ones have torch's defaults.
+        stash: weight stashing: how many steps' weights are kept for later forward passes. Those of
+            a forward pass are also kept until its backward pass.
+        spread: the number of micro-batches per step, if several hosts compute them. Batch
+            normalization then returns each one's statistics as an extra gradient, so that the
+            step's sum has them all, and `apply` updates the running statistics in order.
+        frozen: its weights are never trained, and are its only state.
+
+    Attributes:
+        is_loss: it takes "y" and returns a scalar, from which the backward pass starts.
+        bound: an upper bound on the parameter gradients of the last backward pass; infinity or
+            NaN if they must all be inspected.
+    """
+
+    def __init__(
+        self,
+        vnode: str,
+        type: str,
+        config: Mapping[str, object],
+        *,
+        seed: int | None,
+        optimizer: str = "SGD",
+        optimizer_config: Mapping[str, object] | None = None,
+        device: str = "cpu",
+        stash: int = 0,
+        spread: int = 0,
+        frozen: bool = False,
+        kernels: bool = True,
+    ) -> None:
+        super().__init__(vnode, type, config, seed=seed, device=device, kernels=kernels)
+        self.is_loss = type in LOSSES or type == LOCAL_HEAD
+        self.bound = math.inf
+        self._blind = type not in LOSSES and find_component(vnode, type).blind
+        self._frozen = frozen
+        self._stash = 0 if frozen else stash
+        self._older: deque[dict[str, Tensor]] = deque(maxlen=self._stash)  # newest last
+        self.module.requires_grad_(not frozen)
+        self._buffers = Buffers(self.module, 0 if frozen else spread)
+        self._optimizer = Optimizer(optimizer, optimizer_config or {})
+        self._passes: dict[Hashable, _Pass] = {}
+
+    @property
+    def params(self) -> Mapping[str, Tensor]:
+        """What is trained, by torch's names, in torch's order, which the gradients follow."""
+        return {} if self._frozen else self._params
+
+    @property
+    def holds(self) -> bool:
+        """Whether a step leaves something to apply."""
+        return bool(self.params) or self._buffers.spread > 0
+
+    @property
+    def held_like(self) -> list[Tensor]:
+        """Tensors with the shapes of what `backward` returns for parameters and statistics."""
+        like = [param.detach() for param in self.params.values()]
+        if self._buffers.spread:
+            like.append(self._buffers.no_statistics())
+        return like
+
+    def forward(
+        self,
+        key: Hashable,
+        inputs: Sequence[Tensor],
+        wants_gradient: Sequence[bool] | None = None,
+        *,
+        entry: int = 0,
+        draw: int = 0,
+        micro_batch: int = 0,
+        age: int = 0,
+    ) -> tuple[Tensor, Metrics | None]:
+        """The output in training mode, and the metrics if it is a loss.
+
+        `key` identifies the pass (a step's micro-batch) until its `backward`; a new pass with the
+        same key replaces the old one. `wants_gradient` says which inputs need gradients; by
+        default all that can have one. An `entry` above 0 uses the component's weight tied to
+        another layer. `draw` seeds random numbers. `age`: use the weights of so many steps ago, at
+        most `stash`. Changed buffers are *held* too, see `held_buffers`.
+
+        Raises:
+            MalformedError: inputs that the component does not support.
+            ResourceError: not enough memory.
+        """
+        self.validator.check(inputs, entry=entry)
+        if not self._frozen:
+            self.validator.check_learnable(inputs)
+        wanted = [False] * len(inputs) if self._blind else wants_gradient or [True] * len(inputs)
+        leaves = [
+            tensor.detach().to(self.device).requires_grad_(want and tensor.is_floating_point())
+            for tensor, want in zip(inputs, wanted, strict=True)
+        ]
+        statistics: list[Tensor] = []
+        if self._frozen and self._buffers.own:  # running statistics stay as they are
+            holding = self._evaluating()
+        elif self._buffers.spread:
+            holding = self._buffers.measuring(micro_batch, statistics)
+        else:
+            holding = self._buffers.holding()
+        older = age > 0 and self._stash > 0
+        params = self._older[-age] if older else self.params
+        aged = self._aged(params) if older else nullcontext()
+        with (
+            torch.enable_grad(),
+            self.translating_errors(inputs),
+            self._drawing(draw),
+            holding,
+            aged,
+        ):
+            if self.is_loss:
+                output, metrics = self._loss(*leaves)
+            else:
+                output, metrics = self._compute(leaves, entry), None
+        self._passes[key] = _Pass(leaves, output, list(params.values()), statistics)
+        return contiguous_on_cpu(output.detach()), metrics
+
+    def backward(
+        self, key: Hashable, gradients: Sequence[Tensor], weight: float = 1.0
+    ) -> tuple[list[Tensor | None], list[Tensor]]:
+        """The gradients of the inputs (None if not wanted) and of all parameters, in order.
+
+        With `spread`, the latter end with the statistics.
+
+        Gradients of the output are summed in the given order. A loss takes none, and starts with
+        `weight`, its micro-batch's share of the samples. Nothing is applied.
+
+        Raises:
+            MalformedError: a gradient's shape or dtype differs from the output's.
+            KeyError: no forward pass with that key.
+        """
+        done = self._passes[key]
+        output = done.output
+        for gradient in gradients:
+            if gradient.shape != output.shape or gradient.dtype != output.dtype:
+                raise MalformedError(
+                    f"{self.vnode} got a gradient of {dtype_and_shape(gradient)} "
+                    f"for an output of {dtype_and_shape(output)}"
+                )
+        if self.is_loss:
+            total = torch.full_like(output, weight)
+        else:
+            total = gradients[0]
+            for gradient in gradients[1:]:
+                total = total + gradient
+        targets = [leaf for leaf in done.leaves if leaf.requires_grad] + done.params
+        found: list[Tensor] = []
+        if targets:
+            with self._memory():
+                found = list(torch.autograd.grad(output, targets, total.to(self.device)))
+        self.bound = self._bound(done, total)
+        del self._passes[key]
+        rest = iter([contiguous_on_cpu(tensor) for tensor in found])
+        inputs = [next(rest) if leaf.requires_grad else None for leaf in done.leaves]
+        return inputs, [*rest, *done.statistics]
+
+    def _bound(self, done: _Pass, total: Tensor) -> float:
+        """Computes `bound`, for a matrix product from the largest values of both matrices."""
+        if self.type != "Linear" or self._frozen:
+            return math.inf
+        rows = total.numel() // total.shape[-1]
+        return rows * _largest(total) * max(1.0, _largest(done.leaves[0].detach()))
+
+    def discard(self, key: Hashable) -> None:
+        """Drops the pass with that key, if any: it gets no backward pass."""
+        self._passes.pop(key, None)
+
+    def discard_if(self, unwanted: Callable[[Any], bool]) -> None:
+        """Drops the passes whose key is unwanted."""
+        for key in [key for key in self._passes if unwanted(key)]:
+            del self._passes[key]
+
+    def held_buffers(self) -> dict[str, Tensor]:
+        """Copies of the buffers as changed by forward passes since the last `apply`."""
+        return {name: tensor.to(CPU, copy=True) for name, tensor in self._buffers.held.items()}
+
+    def apply(
+        self,
+        gradients: Sequence[Tensor],
+        *,
+        norm: float = 0.0,
+        clip_norm: float = 0.0,
+        buffers: Mapping[str, Tensor] | None = None,
+        terms: TrainingTerms = NO_TERMS,
+        step: int = 0,
+    ) -> None:
+        """Takes one optimizer step with the parameters' gradients, which are in torch's order.
+
+        Without gradients the optimizer does nothing: the VNode did not take part in the step.
+        With a `clip_norm` they are scaled as by torch.nn.utils.clip_grad_norm_, for the global
+        norm `norm`. `buffers` replace the state's; by default those that are held.
+        """
+        if self._frozen:
+            return
+        if self._stash:
+            self._older.append(dict(self._params))
+        if self._buffers.spread and gradients:
+            self._buffers.track(gradients[-1])
+            gradients = gradients[:-1]
+        if gradients:
+            here = [gradient.to(self.device) for gradient in gradients]
+            if clip_norm:
+                scale = clip_scale(norm, clip_norm)
+                here = [gradient * scale for gradient in here]
+            if self._stash:
+                self._renew()
+            self._optimizer.step(self._params, here, terms, step)
+        self._buffers.replace(self._buffers.held if buffers is None else buffers)
+        if not self._stash:
+            self._buffers.held = {}
+
+    def forget(self) -> None:
+        """Drops all passes that wait for a backward pass, and the held buffers."""
+        self._passes.clear()
+        self._buffers.held = {}
+
+    def state(self) -> dict[str, Array]:
+        """Copies of parameters, buffers and optimizer state, named as in `p2pnet.vnode.state`."""
+        tensors = self._weights()
+        for name, kept in self._optimizer.state.items():
+            tensors |= {f"{OPTIMIZER}{name}.{key}": tensor for key, tensor in kept.items()}
+        return {name: np.array(tensor.detach().to(CPU).numpy()) for name, tensor in tensors.items()}
+
+    def load(self, tensors: Mapping[str, Array], step: int, *, may_rest: bool = False) -> None:
+        """Loads a state completely, or raises and changes nothing.
+
+        The optimizer's state may be missing, as a whole, only at step 0, or with `may_rest`: the
+        VNode may have taken part in no step so far.
+
+        Raises:
+            MalformedError: a wrong name, shape, dtype or optimizer step count.
+        """
+        if self._frozen:
+            self.load_frozen(tensors)
+            return
+        expected = self._expected()
+        fresh = (step == 0 or may_rest) and not any(name.startswith(OPTIMIZER) for name in tensors)
+        kept = [] if fresh else self._kept()
+        expected |= {name: Expected("float32", shape) for _, _, name, shape in kept}
+        check_state(tensors, expected)
+        for _, key, name, _ in kept:
+            if key == "step" and not _is_count(float(tensors[name])):
+                raise MalformedError(f"a state's {name} is {tensors[name]}, not a number of steps")
+        if self._stash:
+            self._renew()
+            self._older.clear()
+        with torch.no_grad():
+            for name, tensor in self._weights().items():
+                tensor.copy_(torch.from_numpy(np.array(tensors[name])))
+        self._optimizer.state = {}
+        for param, key, name, _ in kept:
+            state = self._optimizer.state.setdefault(param, {})
+            kept_tensor = torch.from_numpy(np.array(tensors[name]))
+            state[key] = kept_tensor if key == "step" else kept_tensor.to(self.device)
+        self.forget()
+
+    def _kept(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
+        """The optimizer's state tensors: parameter, key, name in a state, shape."""
+        return [
+            (param, key, f"{OPTIMIZER}{param}.{key}", shape)
+            for param, tensor in self._params.items()
+            for key, shape in self._optimizer.kept(tensor.shape).items()
+        ]
+
+    def _loss(self, given: Tensor, target: Tensor) -> tuple[Tensor, Metrics]:
+        """The loss and its metrics; for classes, with the number of correct answers."""
+        prediction, measure = given, self.module
+        if isinstance(self.module, LocalHead):
+            prediction, measure = self.module.predict(given, target), self.module.loss
+        loss: Tensor = measure(prediction, target)
+        value = float(loss.detach())
+        if target.is_floating_point():
+            return loss, Metrics(value, 0, len(target))
+        guess = prediction.detach().argmax(dim=as_int(self.config["class_dim"]))
+        answers = int((target != as_int(self.config.get("ignore_index", IGNORED))).sum())
+        return loss, Metrics(value, int((guess == target).sum()), max(1, answers))
+
+    def _renew(self) -> None:
+        """Copies the parameters, so that in-place steps do not change those of earlier passes."""
+        for name, param in self._params.items():
+            self._params[name] = nn.Parameter(param.detach().clone())
+        self._use(self._params)
+
+    def _use(self, params: Mapping[str, Tensor]) -> None:
+        for name, param in params.items():
+            path, _, last = name.rpartition(".")
+            setattr(self.module.get_submodule(path), last, param)
+
+    @contextmanager
+    def _aged(self, params: Mapping[str, Tensor]) -> Iterator[None]:
+        """Lets a forward pass use other parameters."""
+        try:
+            self._use(params)
+            yield
+        finally:
+            self._use(self._params)
+
+    @contextmanager
+    def _drawing(self, draw: int) -> Iterator[None]:
+        if not self.draws:
+            yield
+            return
+        devices = [] if self.device.type == "cpu" else [self.device]
+        with torch.random.fork_rng(devices=devices):
+            (torch.manual_seed if devices else torch.default_generator.manual_seed)(draw)
+            yield
+
+
+def _largest(tensor: Tensor) -> float:
+    """The largest absolute value; NaN if there is a NaN."""
+    low, high = (float(end) for end in torch.aminmax(tensor))
+    return high if math.isnan(low) else max(-low, high)
+
+
+def _is_count(value: float) -> bool:
+    return math.isfinite(value) and value >= 0 and value.is_integer()
