@@ -333,7 +333,8 @@ class AsyncClient(CharterCalls):
             SpecError: the model is not supported; says why, before anything is sent.
             UsageError: the files cannot be read, the name is taken, or the swarm is too small.
         """
-        from p2pnet.features.language.checkpoints.checkpoint import TEMPLATE, open_checkpoint
+        from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+        from p2pnet.features.language.checkpoints.model_files import TEMPLATE
         from p2pnet.features.language.text.tokenizer import Published
         from p2pnet.graph.spec import with_access
 

@@ -20,7 +20,7 @@ from tokenizers import (
 )
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.checkpoints.checkpoint import POOLING
+from p2pnet.features.language.models.config_json import POOLING
 from p2pnet.features.language.text.tokenizer import Bytes, Published
 
 TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja? 東京 🦊"

@@ -23,9 +23,9 @@ from p2pnet.features.language.api.anthropic import MessageAsked
 from p2pnet.features.language.api.openai import ChatAsked
 from p2pnet.features.language.api.responses import ResponseAsked
 from p2pnet.features.language.api.server import listen, serve, url_of
-from p2pnet.features.language.checkpoints.checkpoint import POOLING
 from p2pnet.features.language.generation.generator import Writer
 from p2pnet.features.language.generation.sessions import TEXTS_MAX
+from p2pnet.features.language.models.config_json import POOLING
 from p2pnet.features.language.text.tokenizer import Published
 
 openai = later("openai")

@@ -26,10 +26,10 @@ from p2pnet.client.release_checks import check_states, committed
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.submission import States
 from p2pnet.errors import MalformedError, SpecError, UsageError
-from p2pnet.features.language.checkpoints.checkpoint import ADAPTER_CONFIG, CONFIG, parse_object
 from p2pnet.features.language.checkpoints.lora_config import LoraConfig
+from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 from p2pnet.features.language.import_export import check_directory, check_imported, has_states
-from p2pnet.features.language.models.config_json import ENCODERS
+from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.shapes import as_int, matrices

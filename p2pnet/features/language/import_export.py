@@ -22,8 +22,10 @@ from p2pnet.client import datasets
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization
-from p2pnet.features.language.checkpoints.checkpoint import CONFIG, FILES, Checkpoint, parse_object
+from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
+from p2pnet.features.language.checkpoints.model_files import FILES
 from p2pnet.features.language.models.architecture import Design, Source, whole_tensors
+from p2pnet.features.language.models.config_json import CONFIG, parse_object
 from p2pnet.features.language.models.families import design, trained_in_part
 from p2pnet.features.language.text.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
 from p2pnet.graph.adapters import adapters_of

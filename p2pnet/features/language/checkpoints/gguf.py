@@ -16,12 +16,13 @@ from typing import Any
 import numpy as np
 
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.features.language.checkpoints.checkpoint import CONFIG, POOLING, check_files
 from p2pnet.features.language.checkpoints.gguf_config import ARCHITECTURES, Metadata, config_of
 from p2pnet.features.language.checkpoints.gguf_header import Header, Tensor, damaged, read_header
 from p2pnet.features.language.checkpoints.gguf_names import name_of
 from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
+from p2pnet.features.language.checkpoints.model_files import check_files
 from p2pnet.features.language.models.architecture import Source
+from p2pnet.features.language.models.config_json import CONFIG, POOLING
 
 Array = np.ndarray[Any, np.dtype[Any]]
 

@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from p2pnet.errors import P2PNetError, UsageError
-from p2pnet.features.language.checkpoints.checkpoint import (
+from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_parts
+from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
+from p2pnet.features.language.checkpoints.model_files import (
     ADAPTER_CONFIG,
-    CONFIG,
     ELSEWHERE,
     SMALL,
     check_model,
     listed_weights,
 )
-from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_parts
-from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
+from p2pnet.features.language.models.config_json import CONFIG
 
 _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?:/([\w./-]+\.gguf))?(?:@([\w./-]+))?", re.ASCII)
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.checkpoints.checkpoint import ADAPTER_CONFIG
+from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 
 # The keys of peft's LoraConfig, in three groups. Any other key has to be unset.
 APPLIED = (

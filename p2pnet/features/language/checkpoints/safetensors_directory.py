@@ -12,21 +12,15 @@ from typing import Any
 
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization
-from p2pnet.features.language.checkpoints.checkpoint import (
-    CONFIG,
-    ELSEWHERE,
-    Array,
-    listed_weights,
-    parse_object,
-    small_files,
-)
 from p2pnet.features.language.checkpoints.dequantization import (
     FP8_SCALES,
     MXFP4_BLOCKS,
     MXFP4_SCALES,
 )
+from p2pnet.features.language.checkpoints.model_files import ELSEWHERE, listed_weights, small_files
 from p2pnet.features.language.models.architecture import Source
-from p2pnet.features.language.models.config_json import ENCODERS
+from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
+from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from p2pnet.errors import SpecError
+
+CONFIG = "config.json"
+POOLING = "1_Pooling/config.json"  # of embedding models
 
 _ACTIVATIONS = {
     "silu": "silu",
@@ -184,3 +188,14 @@ class Config:
         return self.whole(
             "head_dim", self.whole("hidden_size") // self.whole("num_attention_heads")
         )
+
+
+def parse_object(name: str, text: str) -> dict[str, Any]:
+    """The object that a JSON file has; raises SpecError."""
+    try:
+        found = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise SpecError(f"{name} is not JSON: {error}") from None
+    if not isinstance(found, dict):
+        raise SpecError(f"{name} has no JSON object")
+    return found

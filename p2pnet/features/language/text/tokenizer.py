@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pnet.data import corpora
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.features.language.checkpoints.checkpoint import CONFIG, POOLING, parse_object
-from p2pnet.features.language.models.config_json import ENCODERS
+from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, POOLING, parse_object
 from p2pnet.features.language.text import channels
 from p2pnet.features.language.text.detokenizer import Decoder, Spelling
 from p2pnet.features.language.text.encoding import Encoder, within
