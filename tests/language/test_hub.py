@@ -78,7 +78,7 @@ def test_only_the_models_own_weights_are_downloaded(get: Get) -> None:
 
 def test_progress_is_reported_with_the_arguments_of_huggingface_hub_1_1() -> None:
     told: list[tuple[int, int]] = []
-    bar = hub._telling(lambda *both: told.append(both))
+    bar = hub._progress_class(lambda *both: told.append(both))
     with bar(unit="B", total=9, disable=True, name="huggingface_hub.http_get") as shown:
         shown.update(4)
     assert told == [(4, 9)]

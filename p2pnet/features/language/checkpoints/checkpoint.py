@@ -1,4 +1,4 @@
-"""Reads checkpoints of language models: a directory as transformers saves it, or a GGUF file.
+"""Opens a language model's checkpoint: a directory saved by transformers, or a GGUF file.
 
 Tensors are read one at a time, so that a model larger than this machine's memory can be imported.
 """
@@ -22,9 +22,9 @@ class Checkpoint(Protocol):
     """A model on disk.
 
     Attributes:
-        files: its small files, by name.
+        files: its text files (configs, tokenizer), by name.
         config: its config.json.
-        weights: how its weights are kept best, by the names of `kernels.quantization`.
+        weights: the format in `vnode.quantization` that best matches its weights, or "float32".
     """
 
     weights: str
@@ -32,32 +32,30 @@ class Checkpoint(Protocol):
     config: dict[str, Any]
 
     def locate(self, param: str, source: Source) -> Source:
-        """Where this checkpoint has a parameter that transformers has in `source`."""
+        """Translates a parameter's `source` in transformers' layout to this checkpoint's layout."""
 
     def shape(self, tensor: str) -> tuple[int, ...] | None:
-        """The shape of a tensor; None if there is no such tensor. Raises SpecError."""
+        """A tensor's shape, or None if it does not exist. Raises SpecError."""
 
     def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
-        """A tensor as float32; or one entry of its first dimension, or some of its last."""
+        """Reads a tensor as float32: all of it, one index of its first dimension, or some columns."""
 
     def kept_as(self, tensor: str, kind: str) -> str:
-        """How a matrix is kept that could be `kind`, in a network with `weights`."""
+        """The format to store a matrix in, if the network's is `weights` and the layer's `kind`."""
 
     def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
-        """What `read` gives, as `p2pnet.vnode.quantization` has it, if the file
-        has it just so.
-        """
+        """The tensor in the quantized format `kind`, or None if that needs requantizing."""
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
-        """The tensors of the text model that would be lost if only these were read."""
+        """The text model's tensors that would be lost if only `tensors` were read."""
 
 
 def open_checkpoint(path: Path) -> Checkpoint:
-    """Opens a directory or a GGUF file, or a model on the Hugging Face hub by its name.
+    """Opens a directory, a GGUF file, or a model on the Hugging Face Hub by its name.
 
     Raises:
-        UsageError: it is none of these, or cannot be read; says what to do.
-        SpecError: its config is invalid.
+        UsageError: the path is none of these, or cannot be read.
+        SpecError: the config is invalid.
     """
     path = path.expanduser()
     if hub.is_name(path):

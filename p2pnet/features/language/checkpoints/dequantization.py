@@ -1,4 +1,4 @@
-"""Quantized safetensors checkpoints: which can be dequantized, and how. Pure; with numpy."""
+"""Dequantizes FP8 and MXFP4 safetensors checkpoints, and rejects other methods. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from p2pnet.errors import SpecError
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
-# Where config.json describes it: for transformers, for older compressed-tensors, and for MLX.
+# The config.json keys for quantization in transformers, older compressed-tensors, and MLX.
 KEYS = ("quantization_config", "compression_config", "quantization")
-# After the name of an FP8 weight. Both multiply it, whatever their names say.
+# Suffixes of an FP8 weight's scale tensor. Despite the names, both are multipliers.
 FP8_SCALES = ("_scale_inv", "_scale")
 ADVICE = "use the unquantized checkpoint, an FP8 one, or a GGUF file"
-# MXFP4 (Open Compute Project, "OCP Microscaling Formats", 2023): values of 4 bits, in blocks that
-# share a power of 2.
+# MXFP4 (Open Compute Project, "OCP Microscaling Formats", 2023): 4-bit floats, in blocks that share
+# a power-of-two scale.
 MXFP4_BLOCKS, MXFP4_SCALES = "_blocks", "_scales"
 _FOUR_BITS = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6], np.float32)
 _FOUR_BITS = np.concatenate([_FOUR_BITS, -_FOUR_BITS])
@@ -33,7 +33,7 @@ def check_quantization(config: Mapping[str, Any]) -> None:
 
 
 def _unsupported(settings: Any, family: Any) -> str:
-    """What to call a quantization that is not supported; "" if it is."""
+    """The name of the quantization method if it is unsupported, else ""."""
     settings = _object(settings)
     method = settings.get("quant_method")
     if method in ("fp8", "fbgemm_fp8") or (method, family) == ("mxfp4", "gpt_oss"):
@@ -56,7 +56,7 @@ def _object(value: Any) -> Mapping[str, Any]:
 
 
 def _groups(settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """How compressed-tensors has the weights of each group of layers."""
+    """The weight settings of each layer group in compressed-tensors."""
     groups = _object(settings.get("config_groups")).values()
     return [weights for group in groups if (weights := _object(_object(group).get("weights")))]
 
@@ -64,10 +64,10 @@ def _groups(settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 def fp8_block(
     config: Mapping[str, Any], name: str, shape: Sequence[int], scales: Sequence[int]
 ) -> tuple[int, int]:
-    """The rows and columns of an FP8 matrix that share a scale: all, a row, or a block.
+    """The size of the blocks that share an FP8 scale: the whole matrix, a row, or a tile.
 
     Raises:
-        SpecError: there are too many or too few scales.
+        SpecError: the number of scales does not match.
     """
     down, across = (*scales, 1, 1)[:2]
     declared = []
@@ -88,7 +88,7 @@ def fp8_block(
 
 
 def from_fp8(values: Array, scales: Array, block: tuple[int, int], first_column: int) -> Array:
-    """A matrix, or its columns from `first_column` on, times the scales of its blocks."""
+    """Multiplies a matrix, or its columns from `first_column` on, by its block scales."""
     grid = scales.reshape(len(scales) if scales.ndim else 1, -1)
     rows = np.arange(values.shape[0]) // block[0]
     columns = (first_column + np.arange(values.shape[1])) // block[1]
@@ -97,7 +97,7 @@ def from_fp8(values: Array, scales: Array, block: tuple[int, int], first_column:
 
 
 def from_mxfp4(pairs: Array, exponents: Array) -> Array:
-    """The matrix that an expert has in MXFP4, as (inputs, outputs)."""
+    """Dequantizes one expert's MXFP4 matrix to shape (inputs, outputs)."""
     values = np.stack([_FOUR_BITS[pairs & 15], _FOUR_BITS[pairs >> 4]], axis=-1)
     powers = exponents.astype(int)[..., None] - 127
     found: Array = np.ldexp(values.reshape(*pairs.shape[:2], -1), powers)

@@ -1,6 +1,6 @@
-"""Reads GGUF files, the format of llama.cpp, as if they were checkpoints of transformers.
+"""Reads GGUF files (llama.cpp's format) as if they were transformers checkpoints.
 
-Quantized weights are dequantized where hosts cannot take them as they are.
+Quantized weights are dequantized unless hosts can use them unchanged.
 """
 
 from __future__ import annotations
@@ -26,14 +26,13 @@ from p2pnet.features.language.models.config_json import CONFIG, POOLING
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
-_WHOLE = ("F32", "F16")
-# By GGUF's names of types, those that `p2pnet.vnode.quantization` has in as
-# many bits.
+_UNQUANTIZED = ("F32", "F16")
+# The GGUF types that convert to our int4 format without requantizing.
 _FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
 _GROUP = 32
 _EXPERT = re.compile(r"layers\.(\d+)\..*experts\d+\.(\d+)\.(gate|up|down)_proj\.(weight|bias)")
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.(\w+).*")
-_PART = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
+_SHARD = re.compile(r"(.+)-(\d{5})-of-(\d{5})\.gguf")
 _POOLINGS = {
     1: "pooling_mode_mean_tokens",
     2: "pooling_mode_cls_token",
@@ -42,23 +41,23 @@ _POOLINGS = {
 
 
 class GgufFile:
-    """See `p2pnet.features.language.checkpoints.checkpoint.Checkpoint`."""
+    """A `Checkpoint` in one GGUF file or in several shards."""
 
     def __init__(self, path: Path) -> None:
         headers: list[Header] = []
         self._data: dict[str, Array] = {}  # the bytes of each tensor
-        for part in _parts(path):
-            header, data = _opened(part)
+        for part in _shard_paths(path):
+            header, data = _open(part)
             headers.append(header)
             self._data |= {name: data[at.begin : at.end] for name, at in header.tensors.items()}
         self._tensors = _tensors(headers, str(path))
         self._meta = Metadata(headers[0].values, self._tensors, self._dequantized)
         self.files = _files(self._meta)
         self.config: dict[str, Any] = json.loads(self.files[CONFIG])
-        self.weights = _weights(self._tensors)
+        self.weights = _dominant_format(self._tensors)
 
     def locate(self, param: str, source: Source) -> Source:
-        """See `Checkpoint`: GGUF has matrices as (outputs, inputs), and norms that begin at 1."""
+        """GGUF stores all matrices as (outputs, inputs), and norm weights with the 1 added."""
         if expert := _EXPERT.fullmatch(param):
             layer, number, name, kind = expert.groups()
             both = f"blk.{layer}.ffn_gate_up_exps.{kind}"
@@ -70,7 +69,7 @@ class GgufFile:
         return replace(source, tensor=name, turned=False, plus=0.0)
 
     def shape(self, tensor: str) -> tuple[int, ...] | None:
-        """See `Checkpoint`; with the dimensions of length 1 that the converter drops."""
+        """Restores the dimensions of length 1 that llama.cpp's converter drops."""
         if tensor not in self._tensors:
             return None
         shape = self._tensors[tensor].shape
@@ -81,21 +80,19 @@ class GgufFile:
         return shape
 
     def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
-        """See `Checkpoint`."""
-        array = self._ordered(tensor, self._dequantized(tensor, part, columns))
+        array = self._reorder(tensor, self._dequantized(tensor, part, columns))
         if tensor.endswith(".ssm_a"):
             array = np.log(np.maximum(-array, np.finfo(np.float32).tiny))
         whole = part is None and columns is None
         return array.reshape(self.shape(tensor) or ()) if whole else array
 
     def kept_as(self, tensor: str, kind: str) -> str:
-        """See `Checkpoint`: files of mostly 4 bits have more for what counts most."""
+        """Mixed 4-bit files keep their most sensitive matrices in more bits; those become int8."""
         type = self._tensors[tensor].type
-        fits = type in _FOUR_BITS if kind == "int4" else type in (*_WHOLE, "BF16")
+        fits = type in _FOUR_BITS if kind == "int4" else type in (*_UNQUANTIZED, "BF16")
         return kind if fits or self.weights != "int4" else "int8"
 
     def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
-        """See `Checkpoint`."""
         tensor, type = source.tensor, self._tensors[source.tensor].type
         if kind != "int4" or type not in _FOUR_BITS:
             return None
@@ -103,18 +100,18 @@ class GgufFile:
         by_head = (
             tensor.endswith("ssm_out.weight") and self.config["linear_value_head_dim"] % _GROUP
         )
-        if wanted.start % _GROUP or by_head:  # scales would belong to other groups
+        if wanted.start % _GROUP or by_head:  # the scales would apply to the wrong groups
             return None
-        values, scales = _super_groups(data) if type == "Q4_K" else _groups(data, type)
+        values, scales = _unpack_q4_k(data) if type == "Q4_K" else _unpack_q4(data, type)
         groups = slice(wanted.start // _GROUP, wanted.stop // _GROUP)
-        values = self._ordered(tensor, values[:, wanted])
+        values = self._reorder(tensor, values[:, wanted])
         return {
             "int4": values[:, ::2] | (values[:, 1::2] << 4),
-            "scales": self._ordered(tensor, scales[:, groups]),
+            "scales": self._reorder(tensor, scales[:, groups]),
         }
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
-        """See `Checkpoint`."""
+        """Ignores the layers for multi-token prediction."""
         known = {*tensors, *self._meta.asked}
         drafts = range(self._meta.layers, self._meta.whole("block_count"))
         return [
@@ -125,7 +122,7 @@ class GgufFile:
         ]
 
     def _blocks(self, tensor: str, part: int | None, columns: range | None) -> tuple[Array, slice]:
-        """The bytes of the blocks that have these columns, and where among theirs these are."""
+        """The raw blocks that contain these columns, and the columns' range within the blocks."""
         from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
         found = self._tensors[tensor]
@@ -146,18 +143,18 @@ class GgufFile:
         array = dequantize(data, GGMLQuantizationType[self._tensors[tensor].type])
         return np.asarray(array, np.float32)[..., wanted]
 
-    def _ordered(self, tensor: str, array: Array) -> Array:
-        """With rows and columns in the order of transformers."""
+    def _reorder(self, tensor: str, array: Array) -> Array:
+        """Permutes rows and columns into transformers' order."""
         block, config = _BLOCK.fullmatch(tensor), self.config
         name = block[2] if block else ""
         if name in ("attn_q", "attn_k") and config["model_type"] in ("llama", "smollm3"):
-            # llama.cpp has the two values of a pair, which turn together, side by side.
+            # llama.cpp interleaves the two values of each RoPE pair.
             heads = config["num_attention_heads" if name == "attn_q" else "num_key_value_heads"]
             halves = array.reshape(heads, -1, 2, *array.shape[1:])
             return halves.swapaxes(1, 2).reshape(array.shape)
         if "linear_num_key_heads" not in config:
             return array
-        # Of a recurrent layer, it has the first value head of each key head, then each second one.
+        # In a recurrent layer, GGUF has the first value head of every key head, then the second.
         keys, values = config["linear_num_key_heads"], config["linear_num_value_heads"]
 
         def by_key(rows: Array) -> Array:
@@ -174,18 +171,18 @@ class GgufFile:
 
 
 def check_headers(headers: Sequence[Header], name: str) -> None:
-    """Checks a model by the headers of its parts; raises SpecError or UsageError."""
+    """Validates a model from the headers of its shards; raises SpecError or UsageError."""
     check_files(_files(Metadata(headers[0].values, _tensors(headers, name), None)))
 
 
 def _tensors(headers: Sequence[Header], name: str) -> dict[str, Tensor]:
-    """Those of all parts; the first one says everything else about the model."""
+    """The tensors of all shards. Only the first shard has the model's metadata."""
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, dequantize
 
     count = headers[0].values.get("split.count") or 1
     if count != len(headers):
         raise UsageError(
-            f"{name} is one of {count} parts: give it and the others their names back, "
+            f"{name} is one of {count} parts: restore their original names, "
             f"NAME-00001-of-{count!s:0>5}.gguf and so on"
         )
     tensors = {name: tensor for header in headers for name, tensor in header.tensors.items()}
@@ -202,7 +199,7 @@ def _tensors(headers: Sequence[Header], name: str) -> dict[str, Tensor]:
 
 
 def _files(meta: Metadata) -> dict[str, str]:
-    """The small files that a checkpoint's directory would have."""
+    """The text files that the checkpoint would have as a directory."""
     config, pooling = config_of(meta), meta.whole("pooling_type", 0, least=0)
     texts = tokenizer_files(
         meta.values.get, embeds=pooling > 0, ends=ARCHITECTURES[meta.architecture].ends
@@ -213,8 +210,8 @@ def _files(meta: Metadata) -> dict[str, str]:
     return files
 
 
-def _weights(tensors: Mapping[str, Tensor]) -> str:
-    """How most matrices are kept best; each expert's count."""
+def _dominant_format(tensors: Mapping[str, Tensor]) -> str:
+    """The format that best matches most matrices, counting each expert separately."""
     matrices: Counter[str] = Counter()
     for name, tensor in tensors.items():
         if len(tensor.shape) > 1 and name.endswith(".weight"):
@@ -222,23 +219,23 @@ def _weights(tensors: Mapping[str, Tensor]) -> str:
     most = matrices.most_common(1)[0][0] if matrices else ""
     if most in ("BF16", "MXFP4"):
         return "bfloat16"
-    return "int4" if most in _FOUR_BITS else "float32" if most in _WHOLE else "int8"
+    return "int4" if most in _FOUR_BITS else "float32" if most in _UNQUANTIZED else "int8"
 
 
-def _groups(data: Array, type: str) -> tuple[Array, Array]:
-    """The values of Q4_0 or Q4_1, [rows, columns], and the scale and lowest value of each group."""
+def _unpack_q4(data: Array, type: str) -> tuple[Array, Array]:
+    """Unpacks Q4_0 or Q4_1 to values [rows, columns] and each group's scale and minimum."""
     front = 2 if type == "Q4_0" else 4  # bytes
     blocks = data.reshape(len(data), -1, front + _GROUP // 2)
     scales = np.ascontiguousarray(blocks[..., :front]).view(np.float16)
-    if front == 2:  # the lowest value is -8 times the scale
+    if front == 2:  # the minimum is -8 times the scale
         scales = np.concatenate([scales, -8 * scales], axis=2)
     pairs = blocks[..., front:]
     values = np.concatenate([pairs & 15, pairs >> 4], axis=2)
     return values.reshape(len(data), -1), scales
 
 
-def _super_groups(data: Array) -> tuple[Array, Array]:
-    """The same for Q4_K, whose scales are themselves in 6 bits, in blocks of 8 groups."""
+def _unpack_q4_k(data: Array) -> tuple[Array, Array]:
+    """Like `_unpack_q4` for Q4_K, whose scales have 6 bits, in super-blocks of 8 groups."""
     from gguf.quants import Q4_K
 
     blocks = data.reshape(-1, 16 + 4 * _GROUP)
@@ -251,23 +248,23 @@ def _super_groups(data: Array) -> tuple[Array, Array]:
 
 
 def names_of_parts(name: str) -> list[str]:
-    """The names of all files of a model, of which this is one."""
-    found = _PART.fullmatch(name)
+    """The file names of all shards of the model that this file belongs to."""
+    found = _SHARD.fullmatch(name)
     if found is None:
         return [name]
     begin, _, count = found.groups()
     return [f"{begin}-{number:05}-of-{count}.gguf" for number in range(1, int(count) + 1)]
 
 
-def _parts(path: Path) -> list[Path]:
+def _shard_paths(path: Path) -> list[Path]:
     parts = [path.with_name(name) for name in names_of_parts(path.name)]
     if missing := [part.name for part in parts if not part.exists()]:
-        raise UsageError(f"{path} is a part of a model, and {missing[0]} is not beside it")
+        raise UsageError(f"{path} is one part of a model, and {missing[0]} is missing beside it")
     return parts
 
 
-def _opened(path: Path) -> tuple[Header, Array]:
-    """The header of a file, and the bytes behind it."""
+def _open(path: Path) -> tuple[Header, Array]:
+    """Returns a file's header and a memory map of its tensor data."""
     try:
         with path.open("rb") as file:
             header = read_header(file.read, str(path))

@@ -1,4 +1,4 @@
-"""The config.json that transformers would have for the metadata of a GGUF file. Pure."""
+"""Translates a GGUF file's metadata to the config.json of transformers. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from p2pnet.features.language.models.positions import FAR, NEAR, RECURRENT
 Array = np.ndarray[Any, np.dtype[Any]]
 Json = dict[str, Any]
 
-# Tensors that become settings of positions.
+# Tensors that become RoPE settings.
 _ROPE_FREQS = "rope_freqs.weight"
 _ROPE_FACTORS = {f"{kind}_factor": f"rope_factors_{kind}.weight" for kind in ("short", "long")}
-# Settings that llama.cpp applies, and that only some families have or none.
+# Settings that llama.cpp applies, but that we support for only some families, or none.
 _RARE = (
     "logit_scale", "embedding_scale", "residual_scale", "attn_logit_softcapping",
     "final_logit_softcapping", "attention.scale", "attention.clamp_kqv", "attention.max_alibi_bias",
     "attention.sliding_window", "attention.temperature_scale", "expert_count",
     "expert_weights_scale", "rope.scaling.yarn_log_multiplier", "rope.scaling.alpha",
 )  # fmt: skip
-_NEVER_TURNS = 1e29  # how much slower such a pair is in `_ROPE_FREQS`, at least
+_UNROTATED = 1e29  # a divisor in `_ROPE_FREQS` from which a pair counts as not rotated
 
 
 class Metadata:
-    """The settings of a model; raises SpecError for those that are missing or of another type.
+    """A model's GGUF metadata. Getters raise SpecError for a missing or mistyped value.
 
     Args:
-        read: gives a small tensor; None before the download, when only the header is checked.
+        read: reads a small tensor; None before the download, when only the header is validated.
 
     Attributes:
-        asked: the keys and tensors that have been looked at; others must not matter.
+        asked: the keys and tensors that were read; all others must have no effect on the model.
     """
 
     def __init__(
@@ -85,38 +85,39 @@ class Metadata:
         )
 
     def vector(self, tensor: str) -> Array | None:
-        """A tensor that is a setting; None if there is none, or no data yet."""
+        """A tensor that holds a setting; None if it is absent or not downloaded yet."""
         self.asked.add(tensor)
         return self._read(tensor).flatten() if self._read and tensor in self.tensors else None
 
     def rows(self, tensor: str) -> int:
         if tensor not in self.tensors:
-            raise SpecError(f"this GGUF file has no {tensor}: is it a whole language model?")
+            raise SpecError(f"this GGUF file has no {tensor}: is it a complete language model?")
         return math.prod(self.tensors[tensor].shape[:-1])
 
     @property
     def layers(self) -> int:
-        """Without those that draft further tokens (multi-token prediction)."""
+        """The number of layers, without those for multi-token prediction."""
         layers = self.whole("block_count") - self.whole("nextn_predict_layers", 0, least=0)
         if not 0 < layers <= len(self.tensors):
             raise self.unsupported("block_count")
         return layers
 
 
-def _decoder(meta: Metadata, **own: Any) -> Json:
-    """What Llama and its kin have in common; `own`: what a family has in another form."""
+def _decoder(meta: Metadata, **overrides: Any) -> Json:
+    """The config common to Llama-like models, with a family's `overrides`."""
     heads, width = meta.whole("attention.head_count"), meta.whole("embedding_length")
     head_dim = meta.whole("attention.key_length", width // heads)
     meta.only("attention.value_length", head_dim)
-    if "partial_rotary_factor" not in own:
+    if "partial_rotary_factor" not in overrides:
         meta.only("rope.dimension_count", head_dim)
-    theta = meta.number("rope.freq_base", own.pop("rope_theta", 10_000.0))
+    theta = meta.number("rope.freq_base", overrides.pop("rope_theta", 10_000.0))
     return {
         "hidden_size": width,
-        "intermediate_size": own.get("intermediate_size") or meta.whole("feed_forward_length"),
+        "intermediate_size": overrides.get("intermediate_size")
+        or meta.whole("feed_forward_length"),
         "num_hidden_layers": meta.layers,
         "num_attention_heads": heads,
-        "num_key_value_heads": own.get("num_key_value_heads")
+        "num_key_value_heads": overrides.get("num_key_value_heads")
         or meta.whole("attention.head_count_kv", heads),
         "head_dim": head_dim,
         "rms_norm_eps": meta.number("attention.layer_norm_rms_epsilon", 1e-6),
@@ -130,13 +131,13 @@ def _decoder(meta: Metadata, **own: Any) -> Json:
         "bos_token_id": meta.values.get("tokenizer.ggml.bos_token_id"),
         "eos_token_id": meta.values.get("tokenizer.ggml.eos_token_id"),
         **_scaling(meta),
-        **own,
+        **overrides,
     }
 
 
 def _scaling(meta: Metadata) -> Json:
     kind = meta.get("rope.scaling.type", "none")
-    if kind in ("none", "longrope"):  # whose factors are tensors
+    if kind in ("none", "longrope"):  # LongRoPE's factors are tensors
         return {}
     if kind not in ("linear", "yarn"):
         raise meta.unsupported("rope.scaling.type")
@@ -159,25 +160,25 @@ def _llama(meta: Metadata) -> Json:
     config = _decoder(meta)
     if "blk.0.ffn_up.bias" in meta.tensors:
         config["mlp_bias"] = True
-    if (slower := meta.vector(_ROPE_FREQS)) is not None:
-        slower = slower.astype(np.float64)
-        config["rope_scaling"] = llama3_scaling(slower, config["rope_theta"], config["head_dim"])
+    if (divisors := meta.vector(_ROPE_FREQS)) is not None:
+        divisors = divisors.astype(np.float64)
+        config["rope_scaling"] = llama3_scaling(divisors, config["rope_theta"], config["head_dim"])
     return config
 
 
-def llama3_scaling(slower: Array, theta: float, head_dim: int) -> Json:
-    """How Llama 3.1 and later came to longer texts.
+def llama3_scaling(divisors: Array, theta: float, head_dim: int) -> Json:
+    """Recovers the RoPE scaling parameters of Llama 3.1 and later.
 
-    GGUF has only the result: by how much slower each pair of values turns. So the settings that all
-    these models have must give the same.
+    GGUF stores only the resulting divisor of each frequency, so this checks that the parameters
+    common to these models reproduce them.
     """
-    factor, low, high, length = float(slower.max()), 1.0, 4.0, 8192
+    factor, low, high, length = float(divisors.max()), 1.0, 4.0, 8192
     waves = 2 * math.pi * theta ** (np.arange(0, head_dim, 2) / head_dim)
     share = ((length / waves - low) / (high - low)).clip(0, 1)
-    if slower.shape != waves.shape or not np.allclose(
-        slower, 1 / ((1 - share) / factor + share), rtol=1e-3
+    if divisors.shape != waves.shape or not np.allclose(
+        divisors, 1 / ((1 - share) / factor + share), rtol=1e-3
     ):
-        raise _undescribed()
+        raise _unknown_scaling()
     return {
         "rope_type": "llama3",
         "factor": factor,
@@ -187,9 +188,9 @@ def llama3_scaling(slower: Array, theta: float, head_dim: int) -> Json:
     }
 
 
-def _undescribed() -> SpecError:
+def _unknown_scaling() -> SpecError:
     return SpecError(
-        "the positions of this GGUF file are scaled in a way that it does not describe: use "
+        "this GGUF file's RoPE scaling is of a kind that it does not describe: use "
         "the checkpoint's directory instead"
     )
 
@@ -200,7 +201,7 @@ def _experts(meta: Metadata) -> Json:
         "num_experts": meta.whole("expert_count"),
         "num_experts_per_tok": meta.whole("expert_used_count"),
         "moe_intermediate_size": hidden,
-        "intermediate_size": hidden,  # of dense layers, which there are none of
+        "intermediate_size": hidden,  # of dense layers; these models have none
         "norm_topk_prob": bool(meta.get("expert_weights_norm", True)),
     }
 
@@ -209,16 +210,16 @@ def _qwen3_moe(meta: Metadata) -> Json:
     return _decoder(meta, **_experts(meta))
 
 
-def _partly_turned(meta: Metadata, **own: Any) -> Json:
-    config = _decoder(meta, partial_rotary_factor=1.0, **own)
-    turned = meta.whole("rope.dimension_count", config["head_dim"])
-    return config | {"partial_rotary_factor": turned / config["head_dim"]}
+def _partial_rope(meta: Metadata, **overrides: Any) -> Json:
+    config = _decoder(meta, partial_rotary_factor=1.0, **overrides)
+    rotary_dim = meta.whole("rope.dimension_count", config["head_dim"])
+    return config | {"partial_rotary_factor": rotary_dim / config["head_dim"]}
 
 
-def _qwen35(meta: Metadata, **own: Any) -> Json:
+def _qwen35(meta: Metadata, **overrides: Any) -> Json:
     heads = meta.whole("ssm.time_step_rank")
     recurrent = (f"blk.{number}.ssm_a" in meta.tensors for number in range(meta.layers))
-    return _partly_turned(meta, **own) | {
+    return _partial_rope(meta, **overrides) | {
         "layer_types": [RECURRENT if yes else FAR for yes in recurrent],
         "linear_conv_kernel_dim": meta.whole("ssm.conv_kernel"),
         "linear_key_head_dim": meta.whole("ssm.state_size"),
@@ -241,12 +242,12 @@ def _gpt_oss(meta: Metadata) -> Json:
         sliding_window=meta.whole("attention.sliding_window"),
     )
     scaling = config.get("rope_scaling", {"rope_type": "default"})
-    return config | {"rope_scaling": {**scaling, "truncate": False}}  # which GGUF has no key for
+    return config | {"rope_scaling": {**scaling, "truncate": False}}  # GGUF has no key for this
 
 
 def _phi3(meta: Metadata) -> Json:
     window = meta.whole("attention.sliding_window", 0, least=0)
-    config = _partly_turned(meta, sliding_window=window or None, pad_token_id=None)
+    config = _partial_rope(meta, sliding_window=window or None, pad_token_id=None)
     vectors = {key: meta.vector(name) for key, name in _ROPE_FACTORS.items()}
     attention = meta.number("rope.scaling.attn_factor", 1.0)
     if factors := {key: vector.tolist() for key, vector in vectors.items() if vector is not None}:
@@ -256,32 +257,34 @@ def _phi3(meta: Metadata) -> Json:
     return config
 
 
-def _gemma(meta: Metadata, **own: Any) -> Json:
-    config = _decoder(meta, rope_theta=1e6, **own)
+def _gemma(meta: Metadata, **overrides: Any) -> Json:
+    config = _decoder(meta, rope_theta=1e6, **overrides)
     del config["hidden_act"]
     window = meta.whole("attention.sliding_window", 0, least=0)
     key = "attention.sliding_window_pattern"
     if isinstance(meta.get(key, 6), list):
-        near = meta.by_layer(key, meta.layers)
+        sliding = meta.by_layer(key, meta.layers)
     else:
-        near = [(number + 1) % meta.whole(key, 6) for number in range(meta.layers)]
-    far = config.pop("rope_scaling", {"rope_type": "default"})
+        sliding = [(number + 1) % meta.whole(key, 6) for number in range(meta.layers)]
+    full = config.pop("rope_scaling", {"rope_type": "default"})
     return config | {
         "sliding_window": window or config["max_position_embeddings"],
-        "layer_types": [NEAR if window and yes else FAR for yes in near],
+        "layer_types": [NEAR if window and yes else FAR for yes in sliding],
         "final_logit_softcapping": meta.number("final_logit_softcapping", 0.0) or None,
         "rope_parameters": {
             NEAR: {"rope_type": "default", "rope_theta": meta.number("rope.freq_base_swa", 1e4)},
-            FAR: {**far, "rope_theta": config.pop("rope_theta")},
+            FAR: {**full, "rope_theta": config.pop("rope_theta")},
         },
     }
 
 
 def _gemma3(meta: Metadata) -> Json:
     config = _gemma(meta)
-    # GGUF has no key for it. Only the model of 27B differs, which llama.cpp knows by its layers.
-    of_27b = config["hidden_size"] // config["num_attention_heads"]
-    return config | {"query_pre_attn_scalar": of_27b if meta.layers == 62 else config["head_dim"]}
+    # GGUF has no key for this. Only the 27B model differs; llama.cpp detects it by its depth.
+    scalar_27b = config["hidden_size"] // config["num_attention_heads"]
+    return config | {
+        "query_pre_attn_scalar": scalar_27b if meta.layers == 62 else config["head_dim"]
+    }
 
 
 def _gemma4(meta: Metadata) -> Json:
@@ -290,21 +293,21 @@ def _gemma4(meta: Metadata) -> Json:
     experts = meta.whole("expert_count", 0, least=0)
     config = _gemma(meta, intermediate_size=hidden[0], num_key_value_heads=heads[0])
     share = 0.25
-    if (slower := meta.vector(_ROPE_FREQS)) is not None:
-        turning = int((slower < _NEVER_TURNS).sum())
-        if (slower[:turning] != 1).any():
-            raise _undescribed()
-        share = turning / len(slower)
+    if (divisors := meta.vector(_ROPE_FREQS)) is not None:
+        rotated = int((divisors < _UNROTATED).sum())
+        if (divisors[:rotated] != 1).any():
+            raise _unknown_scaling()
+        share = rotated / len(divisors)
     config["rope_parameters"][FAR] |= {"rope_type": "proportional", "partial_rotary_factor": share}
     head_dim = meta.whole("attention.key_length_swa")
     meta.only("rope.dimension_count_swa", head_dim)
-    first_far = [*config["layer_types"], FAR].index(FAR)
+    first_full = [*config["layer_types"], FAR].index(FAR)
     per_layer = meta.whole("embedding_length_per_layer_input", 0, least=0)
     config |= {
         "global_head_dim": config["head_dim"],
         "head_dim": head_dim,
         "num_global_key_value_heads": heads[-1],
-        "attention_k_eq_v": f"blk.{first_far}.attn_v.weight" not in meta.tensors,
+        "attention_k_eq_v": f"blk.{first_full}.attn_v.weight" not in meta.tensors,
         "num_kv_shared_layers": meta.whole("attention.shared_kv_layers", 0, least=0),
         "use_double_wide_mlp": hidden[-1] != hidden[0],
         "hidden_size_per_layer_input": per_layer,
@@ -335,7 +338,7 @@ def _gpt2(meta: Metadata) -> Json:
 
 
 def _bert(meta: Metadata) -> Json:
-    """Also RoBERTa and XLM-RoBERTa: without their positions for padding, they are BERT."""
+    """Also covers RoBERTa and XLM-RoBERTa, which equal BERT without their padding positions."""
     return {
         "hidden_size": meta.whole("embedding_length"),
         "intermediate_size": meta.whole("feed_forward_length"),
@@ -354,7 +357,7 @@ class Architecture:
 
     Attributes:
         model_type, model_class: its names in transformers.
-        ends: tokens that end an answer, which llama.cpp knows by their text.
+        ends: end-of-generation tokens that llama.cpp recognizes by their text.
     """
 
     model_type: str
@@ -386,7 +389,7 @@ ARCHITECTURES = {
 
 
 def config_of(meta: Metadata) -> Json:
-    """Raises SpecError for what is not supported."""
+    """Builds the config.json; raises SpecError for an unsupported model."""
     if meta.values.get("general.type") == "adapter":
         raise SpecError("this GGUF file is an adapter: import its directory, as peft wrote it")
     if meta.architecture not in ARCHITECTURES:

@@ -1,7 +1,7 @@
-"""Parses the header of a GGUF file: metadata, and where its tensors are.
+"""Parses a GGUF file's header: its metadata and the offsets of its tensors.
 
-The package `gguf` reads only whole files on disk. This reads a stream, so a download can be judged
-by its first bytes.
+The `gguf` package reads only complete files on disk. This reads a stream, so that a download can be
+validated from its first bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NUMBERS = {
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """`shape` is in numpy's order; `begin` and `end` count bytes from the start of the data."""
+    """A tensor's layout. `shape` is in numpy's order; `begin` and `end` are data offsets."""
 
     shape: tuple[int, ...]
     type: str
@@ -35,7 +35,7 @@ class Tensor:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """`size_bytes` includes the padding before the data."""
+    """A parsed header. `size_bytes` includes the padding before the data."""
 
     values: dict[str, Any]
     tensors: dict[str, Tensor]
@@ -43,15 +43,15 @@ class Header:
 
 
 def read_header(read: Callable[[int], bytes], name: str) -> Header:
-    """Reads no further than the header of the file `name`.
+    """Reads the header of the file `name`, and nothing beyond it.
 
     Raises:
-        UsageError: it is cut off or damaged.
-        SpecError: a type of tensors is unknown.
+        UsageError: the header is truncated or corrupt.
+        SpecError: a tensor type is unknown.
     """
     reader = _Reader(read, name)
     if read(len(MAGIC)) != MAGIC:
-        raise UsageError(f"{name} is no GGUF file: give one, or the directory of a checkpoint")
+        raise UsageError(f"{name} is not a GGUF file: give one, or the directory of a checkpoint")
     if (version := reader.number("I")) not in (2, 3):
         raise SpecError(
             f"{name} is big-endian or in version {version} of GGUF, which is not supported: use "
@@ -67,7 +67,7 @@ def read_header(read: Callable[[int], bytes], name: str) -> Header:
 
 
 def damaged(name: str, why: str) -> UsageError:
-    """The error for a file that is not as the format says."""
+    """The error for a file that violates the format."""
     return UsageError(f"{name} cannot be read ({why}): is the download complete?")
 
 

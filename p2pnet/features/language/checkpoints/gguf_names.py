@@ -1,11 +1,11 @@
-"""What llama.cpp's converter calls the tensors of transformers. Pure."""
+"""Maps tensor names from transformers to GGUF, as llama.cpp's converter does. Sans-I/O."""
 
 from __future__ import annotations
 
 import re
 
 _LAYER = re.compile(r"(?:layers|h|encoder\.layer)\.(\d+)\.(.+)")
-# Modules, whose weight and bias keep these endings.
+# Module names; the suffixes ".weight" and ".bias" stay.
 _MODULES = {
     "embed_tokens": "token_embd",
     "norm": "output_norm",
@@ -24,7 +24,7 @@ _MODULES = {
     # Phi-3
     "self_attn.qkv_proj": "attn_qkv",
     "mlp.gate_up_proj": "ffn_up",
-    # mixtures of experts
+    # MoE
     "mlp.gate": "ffn_gate_inp",
     "mlp.router": "ffn_gate_inp",
     "router.proj": "ffn_gate_inp",
@@ -88,7 +88,7 @@ _NORM_AFTER_ATTENTION = ("gemma3", "gemma4", "gpt-oss", "qwen35", "qwen35moe")
 
 
 def name_of(tensor: str, architecture: str) -> str:
-    """The name in a GGUF file, for all tensors but those of experts."""
+    """A tensor's GGUF name. Does not cover the tensors of MoE experts."""
     name, front = tensor.removeprefix("model."), ""
     if layer := _LAYER.fullmatch(name):
         name, front = layer[2], f"blk.{layer[1]}."

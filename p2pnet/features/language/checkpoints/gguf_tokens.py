@@ -1,7 +1,7 @@
-"""Builds the files of a tokenizer from the vocabulary of a GGUF file.
+"""Builds tokenizer files from the vocabulary of a GGUF file.
 
-GGUF has no rules for splitting texts, only the name that llama.cpp has for them. So the rules are
-here, by these names, as the models' own tokenizers have them.
+GGUF stores only llama.cpp's name for a pre-tokenizer, not its rules. The rules are listed here
+under those names, as the models' own tokenizers define them.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from typing import Any
 
 from p2pnet.errors import SpecError
 
-Value = Callable[..., Any]  # the value of a field, and what it is if there is none
+Value = Callable[..., Any]  # returns a metadata field's value, or the given default
 
-_NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # types of tokens
+_NORMAL, _UNKNOWN, _CONTROL, _USER_DEFINED = 1, 2, 3, 4  # token types
 _SPECIAL = {
     "bos": "bos", "eos": "eos", "eot": "eot", "eom": "eom", "unk": "unknown", "sep": "seperator",
     "pad": "padding",
 }  # fmt: skip
 _SPACE = "\u2581"
-_DIRECTORY = "use a newer GGUF file, or the checkpoint's directory"
+_ADVICE = "use a newer GGUF file, or the checkpoint's directory"
 
 
 @dataclass(frozen=True, slots=True)
-class _Split:
-    """How texts are split into words before these become tokens.
+class _PreTokenizer:
+    """A pre-tokenizer, which splits text into words before BPE.
 
     Attributes:
-        pattern: "": as GPT-2 does it.
-        digits: each digit is a word.
-        whole: a word that is a token is not split, whatever the merges say.
-        begins: texts begin with a special token, unless the file says otherwise.
+        pattern: the regular expression; "" for GPT-2's.
+        digits: each digit is a separate word.
+        whole: a word that is in the vocabulary is one token, regardless of the merges.
+        begins: texts start with a BOS token, unless the file overrides this.
     """
 
     pattern: str = ""
@@ -45,60 +45,63 @@ _WORDS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}%s| ?[^\s\p{L}\p{N}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-_LLAMA_3 = _Split(_WORDS % "{1,3}", whole=True, begins=True)
+_LLAMA_3 = _PreTokenizer(_WORDS % "{1,3}", whole=True, begins=True)
 _CASED = (
     r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+%(suffix)s"
     r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*%(suffix)s"
     r"|\p{N}%(digits)s| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-_TEKKEN = _Split(_CASED % {"suffix": "", "digits": ""}, whole=True, begins=True)
-_GPT_4O = _Split(
+_TEKKEN = _PreTokenizer(_CASED % {"suffix": "", "digits": ""}, whole=True, begins=True)
+_GPT_4O = _PreTokenizer(
     _CASED % {"suffix": "(?i:'s|'t|'re|'ve|'m|'ll|'d)?", "digits": "{1,3}"}, whole=True
 )
-_QWEN_35 = _Split(
+_QWEN_35 = _PreTokenizer(
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}"
     r"| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-_SPLITS = {
-    "gpt-2": _Split(),
-    "smollm": _Split(digits=True),
+_PRE_TOKENIZERS = {
+    "gpt-2": _PreTokenizer(),
+    "smollm": _PreTokenizer(digits=True),
     "llama-bpe": _LLAMA_3,
     "llama3": _LLAMA_3,
     "llama-v3": _LLAMA_3,
     "falcon3": _LLAMA_3,
-    "smaug-bpe": _Split(_WORDS % "{1,3}"),
-    "qwen2": _Split(_WORDS % ""),
-    "deepseek-r1-qwen": _Split(_WORDS % ""),
+    "smaug-bpe": _PreTokenizer(_WORDS % "{1,3}"),
+    "qwen2": _PreTokenizer(_WORDS % ""),
+    "deepseek-r1-qwen": _PreTokenizer(_WORDS % ""),
     "tekken": _TEKKEN,
     "qwen35": _QWEN_35,
     "gpt-4o": _GPT_4O,
-    "dbrx": _Split(_WORDS % "{1,3}"),  # Phi-4
-    "roberta-bpe": _Split(),
+    "dbrx": _PreTokenizer(_WORDS % "{1,3}"),  # Phi-4
+    "roberta-bpe": _PreTokenizer(),
 }
 
 
-# The numbers of special tokens that a file does not name, by the kind of its tokenizer.
-_USUAL = {"llama": {"bos": 1, "eos": 2, "unk": 0}, "bert": {"bos": 101, "sep": 102, "unk": 100}}
+# Default ids of special tokens, by tokenizer kind.
+_DEFAULT_IDS = {
+    "llama": {"bos": 1, "eos": 2, "unk": 0},
+    "bert": {"bos": 101, "sep": 102, "unk": 100},
+}
 
 
 def tokenizer_files(value: Value, *, embeds: bool, ends: Sequence[str] = ()) -> dict[str, str]:
-    """`tokenizer.json` and what belongs to it.
+    """Builds `tokenizer.json` and its config files.
 
     Args:
-        embeds: the model is made for embeddings.
-        ends: further tokens that end an answer, if the vocabulary has them.
+        embeds: whether this is an embedding model.
+        ends: additional end-of-generation tokens, used if they are in the vocabulary.
 
     Raises:
-        SpecError: names what is not supported.
+        SpecError: the tokenizer is unsupported or corrupt.
     """
     kind = str(value("tokenizer.ggml.model"))
     if not value("tokenizer.ggml.tokens") or kind not in _MODELS:
-        raise SpecError(f"the tokenizer of this GGUF file ({kind}) is not supported: {_DIRECTORY}")
+        raise SpecError(f"the tokenizer of this GGUF file ({kind}) is not supported: {_ADVICE}")
     try:
         return _files(value, kind, embeds, ends)
     except SpecError:
         raise
-    except Exception as error:  # the library has no other type
+    except Exception as error:  # the library raises plain Exception
         raise SpecError(f"the tokenizer of this GGUF file is damaged ({error})") from None
 
 
@@ -111,7 +114,8 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
     words, architecture = of("tokens"), value("general.architecture")
     types = of("token_type", [_NORMAL] * len(words))
     tokenizer, begins = _MODELS[kind](of, words, types)
-    strips = (architecture, kind) == ("phi3", "llama")  # its markers take the space after them
+    # its special tokens absorb a following space
+    strips = (architecture, kind) == ("phi3", "llama")
     tokenizer.add_tokens(
         [
             AddedToken(
@@ -124,15 +128,19 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
             if type in (_CONTROL, _USER_DEFINED)
         ]
     )
-    usual = _USUAL.get(kind, {})
+    usual = _DEFAULT_IDS.get(kind, {})
     found = {name: of(f"{key}_token_id", usual.get(name)) for name, key in _SPECIAL.items()}
     found["bos"] = of("cls_token_id", found["bos"]) if architecture == "bert" else found["bos"]
-    numbers = {name: int(it) for name, it in found.items() if it is not None and it < len(words)}
+    numbers = {
+        name: int(token_id)
+        for name, token_id in found.items()
+        if token_id is not None and token_id < len(words)
+    }
     if architecture == "bert":
         first, last = [words[numbers["bos"]]], [words[numbers.get("sep") or numbers["eos"]]]
     else:
         first = [words[numbers["bos"]]] if "bos" in numbers and of("add_bos_token", begins) else []
-        # Only a text that is embedded has an end: others are continued.
+        # Only a text to embed gets an EOS token; a prompt is continued.
         ended = embeds and "eos" in numbers and of("add_eos_token", False)
         last = [words[numbers["eos"]]] if ended else []
     if first or last:
@@ -141,7 +149,9 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
             special_tokens=[(word, words.index(word)) for word in {*first, *last}],
         )
     settings: dict[str, Any] = {
-        f"{name}_token": words[it] for name, it in numbers.items() if name not in ("eot", "eom")
+        f"{name}_token": words[token_id]
+        for name, token_id in numbers.items()
+        if name not in ("eot", "eom")
     }
     if templates := _templates(value):
         settings["chat_template"] = templates
@@ -158,22 +168,22 @@ def _files(value: Value, kind: str, embeds: bool, more_ends: Sequence[str]) -> d
 
 
 def _byte_pairs(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
-    """A tokenizer like GPT-2's, and whether texts begin with a special token."""
+    """A byte-level BPE tokenizer like GPT-2's, and whether texts start with a BOS token."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
     name = of("pre")
     if name in (None, "", "default"):
         raise SpecError(
-            "this GGUF file does not say how its model splits texts (tokenizer.ggml.pre), as it "
-            f"was made by an old program: {_DIRECTORY}"
+            "this GGUF file does not name its pre-tokenizer (tokenizer.ggml.pre), as it "
+            f"was made by an old converter: {_ADVICE}"
         )
-    if name not in _SPLITS:
+    if name not in _PRE_TOKENIZERS:
         raise SpecError(
-            f"this GGUF file splits texts in a way that is not supported ({name}): use the "
+            f"the pre-tokenizer of this GGUF file is not supported ({name}): use the "
             "checkpoint's directory"
         )
-    split = _SPLITS[name]
-    merges = [_pair(it) for it in of("merges", [])]
+    split = _PRE_TOKENIZERS[name]
+    merges = [_pair(merge) for merge in of("merges", [])]
     vocabulary = {word: number for number, word in enumerate(words)}
     tokenizer = Tokenizer(models.BPE(vocabulary, merges, ignore_merges=split.whole))
     steps: list[Any] = [pre_tokenizers.Digits(individual_digits=True)] if split.digits else []
@@ -193,12 +203,12 @@ def _pair(merge: str) -> tuple[str, str]:
 def _scores(of: Value) -> Sequence[float]:
     scores: Sequence[float] = of("scores")
     if not scores:
-        raise SpecError(f"this GGUF file has no scores of its tokens: {_DIRECTORY}")
+        raise SpecError(f"this GGUF file has no token scores: {_ADVICE}")
     return scores
 
 
 def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
-    """A tokenizer like Llama 2's, whose merges follow from scores; Gemma 4 lists them."""
+    """A SentencePiece BPE tokenizer like Llama 2's. Merges follow from scores, except in Gemma 4."""
     from tokenizers import Tokenizer, decoders, models, normalizers
 
     if of("model") == "gemma4":
@@ -210,16 +220,18 @@ def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> t
     tokenizer = Tokenizer(
         models.BPE(vocabulary, merges, unk_token=unknown, fuse_unk=True, byte_fallback=True)
     )
-    led = bool(of("add_space_prefix", True))
-    steps: list[Any] = [normalizers.Prepend(_SPACE)] if led else []
+    prefixed = bool(of("add_space_prefix", True))
+    steps: list[Any] = [normalizers.Prepend(_SPACE)] if prefixed else []
     tokenizer.normalizer = normalizers.Sequence([*steps, normalizers.Replace(" ", _SPACE)])
-    said: list[Any] = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
-    tokenizer.decoder = decoders.Sequence([*said, *([decoders.Strip(" ", 1, 0)] if led else [])])
+    decoding: list[Any] = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
+    tokenizer.decoder = decoders.Sequence(
+        [*decoding, *([decoders.Strip(" ", 1, 0)] if prefixed else [])]
+    )
     return tokenizer, True
 
 
 def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
-    """A tokenizer like BERT's. GGUF marks the pieces that begin a word, BERT the others."""
+    """A WordPiece tokenizer. GGUF marks word-initial pieces, whereas BERT marks the others."""
     from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
     pieces = [
@@ -227,9 +239,9 @@ def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple
         for word, type in zip(words, types, strict=True)
     ]
     vocabulary = {piece: number for number, piece in enumerate(pieces)}
-    unknown = pieces[of("unknown_token_id", _USUAL["bert"]["unk"])]
+    unknown = pieces[of("unknown_token_id", _DEFAULT_IDS["bert"]["unk"])]
     tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=unknown))
-    cased = f"{_SPACE}The" in words  # older files do not say it
+    cased = f"{_SPACE}The" in words  # older files have no key for this
     lowercase = bool(of("normalizer.lowercase", not cased))
     accents = bool(of("normalizer.strip_accents", lowercase))
     tokenizer.normalizer = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=accents)
@@ -239,7 +251,7 @@ def _word_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple
 
 
 def _unigrams(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
-    """A tokenizer like XLM-RoBERTa's."""
+    """A Unigram tokenizer like XLM-RoBERTa's."""
     from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers
 
     scored = list(zip(words, _scores(of), strict=True))
@@ -267,7 +279,7 @@ _MODELS = {
 def _merges(
     words: Sequence[str], types: Sequence[int], scores: Sequence[float]
 ) -> Iterator[tuple[float, int, tuple[str, str]]]:
-    """All ways to join two tokens to one, each with its rank: the best score first."""
+    """Every pair of tokens that merges into another, with a sort key: highest score first."""
     known = {word for word, type in zip(words, types, strict=True) if type == _NORMAL}
     for number, word in enumerate(words):
         if word in known:

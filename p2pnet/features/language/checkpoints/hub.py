@@ -1,4 +1,4 @@
-"""Downloads published models by name from the Hugging Face hub, into its usual cache."""
+"""Downloads models from the Hugging Face Hub into its standard cache."""
 
 from __future__ import annotations
 
@@ -25,48 +25,48 @@ _NAME = re.compile(r"([\w.-]+/[\w.-]+)(?:/([\w./-]+\.gguf))?(?:@([\w./-]+))?", r
 
 
 def is_name(path: Path) -> bool:
-    """Whether it can be the name of a model, such as `owner/name`, and is not a path here."""
+    """Whether the path does not exist locally and looks like a model name, `owner/name`."""
     return _NAME.fullmatch(path.as_posix()) is not None and not path.exists()
 
 
-def download(name: str, told: Callable[[int, int], object] | None = None) -> Path:
-    """Downloads a model unless it is here already; returns its directory, or its GGUF file.
+def download(name: str, on_progress: Callable[[int, int], object] | None = None) -> Path:
+    """Downloads a model unless it is cached; returns its directory or its GGUF file.
 
     Args:
-        name: `owner/name`, or `owner/name/file.gguf`; with `@revision`, another than the newest.
-        told: called with the bytes that are here, and those of all; by default a terminal shows it.
+        name: `owner/name` or `owner/name/file.gguf`, optionally followed by `@revision`.
+        on_progress: called with the downloaded and total bytes. By default a terminal shows a bar.
 
     Raises:
-        UsageError: it cannot be downloaded; says why.
-        SpecError: it is not supported; then its weights are not downloaded.
+        UsageError: the download failed.
+        SpecError: the model is not supported; its weights are then not downloaded.
     """
     from huggingface_hub import errors, snapshot_download
     from huggingface_hub.utils.tqdm import disable_progress_bars
 
     match = _NAME.fullmatch(name)
     if match is None:
-        raise UsageError(f"{name!r} is no name of a model: write owner/name")
+        raise UsageError(f"{name!r} is not a model name: write owner/name")
     repo, file, revision = match.groups()
     if not sys.stderr.isatty():
         disable_progress_bars()
-    shown = None if told is None else _telling(told)
+    progress = None if on_progress is None else _progress_class(on_progress)
     try:
         if file:
-            return _part(repo, file, revision, shown)
+            return _download_gguf(repo, file, revision, progress)
         path = Path(snapshot_download(repo, revision=revision, allow_patterns=[*SMALL]))
         if (path / ADAPTER_CONFIG).exists() and not (path / CONFIG).exists():
             snapshot_download(repo, revision=revision, allow_patterns=["adapter_model.safetensors"])
             return path
         if not (path / CONFIG).exists():
-            raise UsageError(_without_config(repo, revision))
+            raise UsageError(_missing_config_advice(repo, revision))
         check_model(path)  # before gigabytes are downloaded
-        # Other directories of a repository have the same weights for other programs.
+        # Subdirectories hold the same weights in other formats.
         snapshot_download(
             repo,
             revision=revision,
             allow_patterns=sorted(listed_weights(path)) or ["*.safetensors"],
             ignore_patterns=["*/*", *(f"{name}*" for name in ELSEWHERE)],
-            tqdm_class=shown,
+            tqdm_class=progress,
         )
         if not any(path.glob("*.safetensors")):
             raise UsageError(
@@ -78,7 +78,7 @@ def download(name: str, told: Callable[[int, int], object] | None = None) -> Pat
         raise
     except errors.GatedRepoError:
         raise UsageError(
-            f"{repo} is only for those who accept its terms: do so on its page of the Hugging Face "
+            f"{repo} is gated: accept its terms on its page of the Hugging Face "
             "hub, then log in here with `hf auth login`"
         ) from None
     except (errors.RepositoryNotFoundError, errors.HFValidationError):
@@ -89,7 +89,7 @@ def download(name: str, told: Callable[[int, int], object] | None = None) -> Pat
     except (errors.RevisionNotFoundError, errors.RemoteEntryNotFoundError):
         missing = f"file {file}" if file else f"revision {revision}"
         raise UsageError(f"{repo} has no {missing} on the Hugging Face hub") from None
-    except Exception as error:  # the errors of its HTTP library, which differs by version
+    except Exception as error:  # the HTTP library, and so its error types, vary by version
         reason = str(error).strip().splitlines()[0]
         raise UsageError(
             f"there is no {name} here, and it could not be downloaded from the Hugging Face hub: "
@@ -97,36 +97,39 @@ def download(name: str, told: Callable[[int, int], object] | None = None) -> Pat
         ) from None
 
 
-def _telling(told: Callable[[int, int], object]) -> type[Any]:
-    """What the hub's library tells how far it is, as if it were a progress bar."""
+def _progress_class(on_progress: Callable[[int, int], object]) -> type[Any]:
+    """A silent tqdm class that passes the download's progress to a callback."""
     from tqdm import tqdm  # type: ignore[import-untyped]
 
-    class Telling(tqdm):  # type: ignore[misc]
+    class Progress(tqdm):  # type: ignore[misc]
         def __init__(self, *args: Any, **options: Any) -> None:
-            options.pop("name", None)  # older versions pass what only their own class takes
+            # older versions pass this, which only their own class accepts
+            options.pop("name", None)
             super().__init__(*args, **{**options, "file": io.StringIO(), "disable": False})
 
         def update(self, n: float | None = 1) -> None:
             super().update(n)
             if self.unit == "B" and self.total:
-                told(int(self.n), int(self.total))
+                on_progress(int(self.n), int(self.total))
 
-    return Telling
+    return Progress
 
 
-def _part(repo: str, file: str, revision: str | None, shown: type[Any] | None) -> Path:
-    """A GGUF file, with those that are the rest of the same model."""
+def _download_gguf(repo: str, file: str, revision: str | None, progress: type[Any] | None) -> Path:
+    """Downloads a GGUF file and the other shards of its model."""
     from huggingface_hub import hf_hub_download, try_to_load_from_cache
 
     names = names_of_parts(file)
     cached = (try_to_load_from_cache(repo, name, revision=revision) for name in names)
     if not all(isinstance(path, str) for path in cached):  # before gigabytes are downloaded
-        check_headers([_header(repo, name, revision) for name in names], f"{repo}/{file}")
-    first, *_ = [hf_hub_download(repo, it, revision=revision, tqdm_class=shown) for it in names]
+        check_headers([_download_header(repo, name, revision) for name in names], f"{repo}/{file}")
+    first, *_ = [
+        hf_hub_download(repo, name, revision=revision, tqdm_class=progress) for name in names
+    ]
     return Path(first)
 
 
-def _header(repo: str, file: str, revision: str | None) -> Header:
+def _download_header(repo: str, file: str, revision: str | None) -> Header:
     """Downloads a GGUF file up to the end of its header."""
     from huggingface_hub import constants, get_session, hf_hub_url
     from huggingface_hub.utils import (  # type: ignore[attr-defined]
@@ -154,12 +157,16 @@ def _header(repo: str, file: str, revision: str | None) -> Header:
         return read_header(read, f"{repo}/{file}")
 
 
-def _without_config(repo: str, revision: str | None) -> str:
-    """What to do about a repository that has no checkpoint of transformers."""
+def _missing_config_advice(repo: str, revision: str | None) -> str:
+    """The error message for a repository without a transformers checkpoint."""
     from huggingface_hub import list_repo_files
 
-    files = sorted(it for it in list_repo_files(repo, revision=revision) if it.endswith(".gguf"))
+    files = sorted(
+        file for file in list_repo_files(repo, revision=revision) if file.endswith(".gguf")
+    )
     if not files:
-        return f"{repo} has no config.json: it is no language model that transformers can read"
-    fit = next((it for it in files if "Q4_K_M" in it), files[0])
-    return f"{repo} has {len(files)} GGUF files: name the one that you want, such as {repo}/{fit}"
+        return f"{repo} has no config.json: it is not a language model that transformers can read"
+    example = next((file for file in files if "Q4_K_M" in file), files[0])
+    return (
+        f"{repo} has {len(files)} GGUF files: name the one that you want, such as {repo}/{example}"
+    )

@@ -1,4 +1,4 @@
-"""What a peft `adapter_config.json` means for each layer, if it describes plain LoRA. Pure."""
+"""Interprets a PEFT `adapter_config.json`, which must describe plain LoRA. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.model_files import ADAPTER_CONFIG
 
-# The keys of peft's LoraConfig, in three groups. Any other key has to be unset.
+# The keys of PEFT's LoraConfig, in three groups. Any other key must be unset.
 APPLIED = (
     "peft_type", "init_lora_weights", "r", "rank_pattern", "lora_alpha", "alpha_pattern",
     "use_rslora", "target_modules", "exclude_modules", "layers_to_transform", "layers_pattern",
 )  # fmt: skip
-# Metadata, settings of training, and settings that matter only together with a refused one.
+# Metadata, training settings, and settings that matter only together with a refused one.
 WITHOUT_EFFECT = (
     "task_type", "auto_mapping", "peft_version", "base_model_name_or_path", "revision",
     "inference_mode", "runtime_config", "lora_dropout", "fan_in_fan_out", "merge_weights",
@@ -31,7 +31,7 @@ REFUSED = {
     "modules_to_save": "replaces whole modules",
     "trainable_token_indices": "changes token embeddings",
     "layer_replication": "repeats layers",
-    "target_parameters": "changes parameters that are no linear layers",
+    "target_parameters": "changes parameters outside linear layers",
     "alora_invocation_tokens": "is active only after certain tokens (aLoRA)",
     "arrow_config": "routes between several adapters (Arrow)",
     "kasa_config": "truncates the base weights (KaSA)",
@@ -39,7 +39,7 @@ REFUSED = {
     "velora_config": "is a VeLoRA variant",
     "megatron_config": "is for Megatron's parallel layers",
 }
-# Initializations that leave the base weights as they are; the others subtract from them.
+# Initializations that leave the base weights unchanged; the others subtract from them.
 _PLAIN_INITS = ("gaussian", "eva", "orthogonal", "mica", "nora")
 _CONVERTIBLE_INITS = ("pissa", "olora", "corda", "astra", "lora_ga")
 _MERGE = "merge it into the model with peft's merge_and_unload(), and import that model"
@@ -47,10 +47,10 @@ _DEFAULT = 8  # peft's r and lora_alpha
 
 
 class LoraConfig:
-    """An adapter's settings. Layers are named as in the adapted model, without peft's prefix.
+    """A LoRA adapter's settings. Layers are named as in the base model, without PEFT's prefix.
 
     Raises:
-        SpecError: with these settings peft would compute something else than W + scale * B A.
+        SpecError: with these settings PEFT would compute something other than W + scale * B A.
     """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
@@ -72,7 +72,7 @@ class LoraConfig:
         _check_init(settings.get("init_lora_weights"))
 
     def scale(self, layer: str, rank: int) -> float:
-        """The factor of B A for a layer whose matrices have this rank; raises SpecError."""
+        """The multiplier of B A for a layer whose matrices have this rank; raises SpecError."""
         if not self._is_target(layer):
             raise SpecError(
                 f"the adapter has weights for {layer}, which its {ADAPTER_CONFIG} excludes "
@@ -81,7 +81,7 @@ class LoraConfig:
         if (wanted := self._for_layer("r", "rank_pattern", layer)) != rank:
             raise SpecError(
                 f"the adapter's weights for {layer} have the rank {rank}, but its {ADAPTER_CONFIG} "
-                f"says {_shown(wanted)}: are both files of the same adapter?"
+                f"says {_shown(wanted)}: are both files from the same adapter?"
             )
         alpha = self._for_layer("lora_alpha", "alpha_pattern", layer)
         if type(alpha) not in (int, float) or not 0 < alpha < 1e30:
@@ -91,14 +91,14 @@ class LoraConfig:
         return float(alpha / (math.sqrt(rank) if self._typed("use_rslora", bool) else rank))
 
     def _for_layer(self, key: str, patterns: str, layer: str) -> Any:
-        """The value of the first pattern that matches the end of the name, or else the key's."""
+        """The value of the first pattern that matches the end of the layer's name, else of `key`."""
         for pattern, value in (self._typed(patterns, dict) or {}).items():
             if _match(patterns, rf"(.*\.)?({pattern})", layer):
                 return value
         return self._settings.get(key, _DEFAULT)
 
     def _is_target(self, layer: str) -> bool:
-        if self._names("exclude_modules", layer):
+        if self._matches("exclude_modules", layer):
             return False
         targets = self._typed("target_modules", str, list)
         if (
@@ -107,7 +107,7 @@ class LoraConfig:
             or (isinstance(targets, list) and layer in targets)
         ):
             return True
-        if not self._names("target_modules", layer):
+        if not self._matches("target_modules", layer):
             return False
         blocks = self._typed("layers_to_transform", int, list)
         if blocks is None or blocks == []:
@@ -115,8 +115,8 @@ class LoraConfig:
         number = re.search(r"\.(\d+)\.", layer)
         return bool(number and int(number[1]) in (blocks if isinstance(blocks, list) else [blocks]))
 
-    def _names(self, key: str, layer: str) -> bool:
-        """Whether a regular expression, or a list of the ends of names, includes the layer."""
+    def _matches(self, key: str, layer: str) -> bool:
+        """Whether the layer matches the setting, a regular expression or a list of name suffixes."""
         given = self._typed(key, str, list) or []
         if isinstance(given, str):
             return _match(key, given, layer)

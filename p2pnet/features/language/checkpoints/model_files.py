@@ -13,8 +13,8 @@ from p2pnet.features.language.models.families import design, text_part
 from p2pnet.features.language.text.tokenizer import Published
 
 TEMPLATE = "chat_template.jinja"
-ADAPTER_CONFIG = "adapter_config.json"  # what a directory with low-rank changes of a model has
-# Beside the weights; all of them text.
+ADAPTER_CONFIG = "adapter_config.json"  # marks a directory as a LoRA adapter
+# The text files that are stored with the network.
 FILES = (
     CONFIG,
     "generation_config.json",
@@ -24,34 +24,34 @@ FILES = (
     TEMPLATE,
     POOLING,
 )
-# Also read, but not kept with the network.
+# These are read too, but not stored.
 _INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
 _MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
 SMALL = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
-ELSEWHERE = ("consolidated", "adapter_model")  # begins files with weights that are not the model's
+ELSEWHERE = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
 FILE_BYTES_MAX = 64 << 20
 _SETTINGS = "tokenizer_config.json"
 
 
 def small_files(path: Path) -> dict[str, str]:
-    """What a checkpoint's directory has beside the weights, by name; raises UsageError."""
-    found = {name: text for name in FILES if (text := _text(path / name)) is not None}
+    """Reads a checkpoint directory's text files, by name; raises UsageError."""
+    found = {name: text for name in FILES if (text := _read_text(path / name)) is not None}
     if CONFIG not in found:
         if files := sorted(path.glob("*.gguf")):
             raise UsageError(f"{path} has GGUF files: give the one that you want, {files[0]}")
         if (path / ADAPTER_CONFIG).exists():
-            raise UsageError(f"{path} is an adapter: say of which network, with --adapts NETWORK")
-        raise UsageError(f"{path} has no {CONFIG}: give the directory of a whole checkpoint")
+            raise UsageError(f"{path} is an adapter: name its network with --base-model NETWORK")
+        raise UsageError(f"{path} has no {CONFIG}: give the directory of a complete checkpoint")
     _check_embedding(path)
     config = parse_object(CONFIG, found[CONFIG])
     if (part := text_part(config)) is not config:
         found[CONFIG] = json.dumps(part, indent=2)
     others = {
-        it.stem: text
-        for it in sorted((path / _TEMPLATES).glob("*.jinja"))
-        if (text := _text(it)) is not None
+        file.stem: text
+        for file in sorted((path / _TEMPLATES).glob("*.jinja"))
+        if (text := _read_text(file)) is not None
     }
-    if others:  # older versions have all templates in one file, which every peer knows
+    if others:  # older peers know only the format with all templates in one file
         settings = parse_object(_SETTINGS, found.get(_SETTINGS, "{}"))
         templates = {"default": found.pop(TEMPLATE, ""), **others}
         settings["chat_template"] = [
@@ -62,38 +62,40 @@ def small_files(path: Path) -> dict[str, str]:
 
 
 def listed_weights(path: Path) -> set[str]:
-    """The files of the weights, where a checkpoint has several."""
-    index = _text(path / _INDEX)
+    """The weight files of a sharded checkpoint, according to its index."""
+    index = _read_text(path / _INDEX)
     named = parse_object("the index", index).get("weight_map") if index else None
     return {str(file) for file in named.values()} if isinstance(named, dict) else set()
 
 
 def check_model(path: Path) -> None:
-    """Checks what a checkpoint's directory has beside the weights.
+    """Validates a checkpoint directory's text files.
 
     Raises:
         UsageError: there is no config.json.
-        SpecError: names what is not supported.
+        SpecError: the model is not supported.
     """
     check_files(small_files(path))
 
 
 def check_files(files: Mapping[str, str]) -> None:
-    """Raises SpecError for what is not supported in a checkpoint's small files."""
+    """Raises SpecError if the config or the tokenizer is not supported."""
     design(parse_object(CONFIG, files[CONFIG]))
     Published(files).check()
 
 
 def _check_embedding(path: Path) -> None:
-    """Raises SpecError if sentence-transformers would do more than p2pnet to embed a text."""
-    modules, usual = _text(path / _MODULES), _text(path / _PROMPTS)
+    """Raises SpecError if sentence-transformers would apply steps that p2pnet lacks."""
+    modules, usual = _read_text(path / _MODULES), _read_text(path / _PROMPTS)
     try:
-        kinds = [str(it["type"]).rpartition(".")[2] for it in json.loads(modules or "[]")]
+        kinds = [str(module["type"]).rpartition(".")[2] for module in json.loads(modules or "[]")]
     except (ValueError, TypeError, KeyError, RecursionError):
         raise SpecError(f"{_MODULES} is damaged") from None
-    if strange := [it for it in kinds if it not in ("Transformer", "Pooling", "Normalize")]:
+    if unsupported := [
+        kind for kind in kinds if kind not in ("Transformer", "Pooling", "Normalize")
+    ]:
         raise SpecError(
-            f"the embeddings of this model go through a layer of the type {strange[0]}, which is "
+            f"the embeddings of this model go through a layer of the type {unsupported[0]}, which is "
             "not supported: use a model without it"
         )
     prompts = parse_object(_PROMPTS, usual or "{}")
@@ -105,7 +107,7 @@ def _check_embedding(path: Path) -> None:
         )
 
 
-def _text(path: Path) -> str | None:
+def _read_text(path: Path) -> str | None:
     try:
         if path.stat().st_size > FILE_BYTES_MAX:
             raise UsageError(f"{path} is larger than {FILE_BYTES_MAX >> 20} MiB")

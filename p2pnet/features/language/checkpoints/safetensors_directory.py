@@ -24,17 +24,17 @@ from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
 
-# Names that checkpoints of a bare model lack, or those with a head have in front.
+# Tensor name prefixes, which depend on the model class that saved the checkpoint.
 _PREFIXES = (
     "", "transformer.", "model.", "model.language_model.", "language_model.model.",
     "language_model.", "bert.", "roberta.",
 )  # fmt: skip
 _EMBEDDINGS = ("embed_tokens.weight", "wte.weight", "embeddings.word_embeddings.weight")
-# Some have all experts of a layer in one tensor, with the rows of gates before the others.
+# Some checkpoints fuse all experts of a layer into one tensor, with the gate rows first.
 _EXPERT = re.compile(r"(.+\.experts)\.(\d+)\.(gate|up|down)_proj\.weight")
 _FLOATS, _FP8 = ("F64", "F32", "F16", "BF16"), ("F8_E4M3", "F8_E5M2")
-# What does not change the logits of a text: parts for images and sound, heads for other tasks,
-# buffers that follow from the config, and the scales with which FP8 kernels round activations.
+# Tensors that do not affect text logits: vision and audio towers, other tasks' heads, buffers
+# derived from the config, and the activation scales of FP8 kernels.
 _UNNEEDED = re.compile(
     r"(^|\.)(visual|vision_\w+|audio_\w+|embed_vision|embed_audio|multi_modal_projector"
     r"|mtp|pooler|cls)\."
@@ -44,9 +44,7 @@ _UNNEEDED = re.compile(
 
 
 class Directory:
-    """See `p2pnet.features.language.checkpoints.checkpoint.Checkpoint`; the weights may be in
-    several files.
-    """
+    """A `Checkpoint` in a directory, whose weights may be sharded over several files."""
 
     def __init__(self, path: Path) -> None:
         self.files = small_files(path)
@@ -56,7 +54,7 @@ class Directory:
         found = sorted(path.glob("*.safetensors"))
         if missing := sorted(listed - {file.name for file in found}):
             raise UsageError(f"{path} lacks {', '.join(missing)}: download them too")
-        # Some have the same weights again, for other programs.
+        # Some repositories duplicate the weights for other programs.
         listed = listed or {"model.safetensors"}
         found = [file for file in found if file.name in listed] or [
             file for file in found if not file.name.startswith(ELSEWHERE)
@@ -90,7 +88,7 @@ class Directory:
             self.files[CONFIG] = json.dumps(self.config, indent=2)
 
     def _has_own_head(self) -> bool:
-        """Whether the last layer differs from the Embedding, which counts more than config.json."""
+        """Whether the LM head differs from the embedding; if so, that overrides config.json."""
         head = self._name("lm_head.weight")
         words = self._name("embed_tokens.weight") or self._name("wte.weight")
         if head is None or words is None:
@@ -99,7 +97,7 @@ class Directory:
         return not one.to(other.dtype).equal(other)
 
     def locate(self, param: str, source: Source) -> Source:
-        """See `Checkpoint`."""
+        """Finds an expert's weights within fused tensors."""
         expert = _EXPERT.fullmatch(source.tensor)
         if expert is None or self._name(source.tensor):
             return source
@@ -113,7 +111,6 @@ class Directory:
         return source
 
     def shape(self, tensor: str) -> tuple[int, ...] | None:
-        """See `Checkpoint`."""
         name = self._name(tensor)
         if name is None:
             blocks = self._name(tensor + MXFP4_BLOCKS)
@@ -132,7 +129,6 @@ class Directory:
         return self._shape(name)
 
     def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
-        """See `Checkpoint`."""
         name = self._name(tensor)
         if name is None:
             both = (self._name(tensor + end) or "" for end in (MXFP4_BLOCKS, MXFP4_SCALES))
@@ -147,15 +143,13 @@ class Directory:
         return dequantization.from_fp8(values, factors.numpy(), self._block(name, scales), first)
 
     def kept_as(self, tensor: str, kind: str) -> str:
-        """See `Checkpoint`."""
         return kind
 
     def packed(self, source: Source, kind: str) -> dict[str, Array] | None:
-        """See `Checkpoint`."""
         return None
 
     def unread(self, tensors: Iterable[str]) -> list[str]:
-        """See `Checkpoint`; warns of unknown tensors outside the text model."""
+        """Logs a warning for unknown tensors outside the text model."""
         read: set[str | None] = set()
         for tensor in tensors:
             if name := self._name(tensor):
@@ -163,21 +157,21 @@ class Directory:
             else:
                 read |= {self._name(tensor + end) for end in (MXFP4_BLOCKS, MXFP4_SCALES)}
         left = [name for name in self._files if name not in read and not _UNNEEDED.search(name)]
-        if self.config.get("model_type") in ENCODERS:  # what predicts masked tokens
+        if self.config.get("model_type") in ENCODERS:  # the masked-LM head
             left = [name for name in left if not name.startswith("lm_head.")]
         named = ((self._name(end), end) for end in _EMBEDDINGS)
         prefix = next((name.removesuffix(end) for name, end in named if name), "")
         inside = [name for name in left if name.startswith(prefix) or "lm_head." in name]
         if left and not inside:
             logger.warning(
-                "%d tensors are no part of the text model and are left out, such as %s",
+                "%d tensors are not part of the text model and are ignored, such as %s",
                 len(left),
                 left[0],
             )
         return inside
 
     def _scales(self, name: str) -> str | None:
-        """The tensor with the scales of an FP8 tensor."""
+        """The name of an FP8 tensor's scales."""
         names = (name + end for end in FP8_SCALES if self._dtype(name) in _FP8)
         return next((scales for scales in names if scales in self._files), None)
 

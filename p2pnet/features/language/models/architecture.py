@@ -1,4 +1,4 @@
-"""A checkpoint as a network: its nodes, and where their weights are. Pure."""
+"""Building blocks for describing a checkpoint as a network and locating its weights. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -11,21 +11,20 @@ import numpy as np
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.models.config_json import Config
 
-PART_TOKENS = 128  # that are read at a time; logits for all of them have to fit in memory
+PART_TOKENS = 128  # per prefill chunk; the logits for all of them must fit in memory
 Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """The tensor of a checkpoint that a parameter is.
+    """Where a parameter is within a checkpoint's tensor.
 
     Attributes:
-        part: the entry of the first dimension that it is, as an expert's; None: all.
-        turned: with its two dimensions swapped.
-        begin, step: the first of its rows, and how far the next one is: the others belong to
-            another parameter. None: it has all rows.
-        plus, times: what each of its values needs before it is one of the parameter.
-        columns: those of a matrix that it has; None: all.
+        part: its index in the first dimension, as for an expert; None: the whole tensor.
+        turned: whether the tensor is transposed.
+        begin, step: its first row and the stride, in a fused tensor; None: all rows.
+        plus, times: the parameter is (tensor + plus) * times.
+        columns: its columns; None: all.
     """
 
     tensor: str
@@ -38,7 +37,7 @@ class Source:
     columns: range | None = None
 
     def fits(self, whole: Sequence[int], shape: Sequence[int]) -> bool:
-        """Whether a tensor of the shape `whole` has a parameter of this shape."""
+        """Whether a tensor of shape `whole` contains a parameter of this shape."""
         found = tuple(whole) if self.part is None else tuple(whole[1:])
         found = tuple(reversed(found)) if self.turned else found
         if self.columns is not None and len(found) == 2:
@@ -49,7 +48,7 @@ class Source:
         return rows >= shape[0] and found[1:] == tuple(shape[1:])
 
     def taken(self, array: Array, rows: int) -> Array:
-        """The parameter, from its `part` and `columns` of the tensor."""
+        """Extracts the parameter from an array already reduced to `part` and `columns`."""
         array = array.T if self.turned and array.ndim == 2 else array
         if self.begin is not None:
             array = array[self.begin :: self.step][:rows]
@@ -59,7 +58,7 @@ class Source:
 
 
 def whole_tensors(params: Sequence[tuple[Source, Array]]) -> dict[str, Array]:
-    """The tensors of a checkpoint, from its parameters: the reverse of `Source.taken`.
+    """Reassembles a checkpoint's tensors from parameters, reversing `Source.taken`.
 
     Raises:
         UsageError: copies of one tensor differ.
@@ -85,7 +84,7 @@ def _joined(rows: Sequence[tuple[Source, Array]]) -> Array:
     if first.columns is not None:
         ordered = sorted(rows, key=lambda row: min(row[0].columns or ()))
         return np.concatenate([array for _, array in ordered], axis=1)
-    size = max((it.begin or 0) + (len(array) - 1) * it.step + 1 for it, array in rows)
+    size = max((source.begin or 0) + (len(array) - 1) * source.step + 1 for source, array in rows)
     whole = np.zeros((size, *one.shape[1:]), one.dtype)
     for source, array in rows:
         begin = source.begin or 0
@@ -96,7 +95,7 @@ def _joined(rows: Sequence[tuple[Source, Array]]) -> Array:
 
 
 class Sources(dict[str, Source]):
-    """The names of transformers: the model's own with a prefix, but for the head."""
+    """Sources by parameter. The default is the same name with a prefix, which the head lacks."""
 
     def __init__(self, prefix: str, head: str) -> None:
         super().__init__()
@@ -106,7 +105,7 @@ class Sources(dict[str, Source]):
         return Source(param if param.startswith(self._head) else self.prefix + param)
 
     def join(self, node: str, tensor: str, sizes: Mapping[str, int]) -> None:
-        """Notes that the weights of some layers are the rows of one tensor, in this order."""
+        """Records that some layers' weights are consecutive rows of one fused tensor."""
         begin = 0
         for layer, rows in sizes.items():
             whole = f"{self.prefix}{node}.{tensor}.weight"
@@ -114,20 +113,20 @@ class Sources(dict[str, Source]):
             begin += rows
 
     def centre(self, norms: Sequence[str]) -> None:
-        """Notes that the weights of these norms begin at 0, and not at 1 as torch's do."""
-        for it in norms:
-            self[f"{it}.weight"] = Source(f"{self.prefix}{it}.weight", plus=1.0)
+        """Records that these norms are zero-centered: the checkpoint stores weight - 1."""
+        for norm in norms:
+            self[f"{norm}.weight"] = Source(f"{self.prefix}{norm}.weight", plus=1.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Design:
-    """A network for a checkpoint.
+    """The network for a checkpoint.
 
     Attributes:
-        spec: without a name.
+        spec: the network's spec, without a name.
         sources: by parameter, `VNODE.NAME`.
-        unused: tensors that a checkpoint may have, although the model does not compute with them.
-        warning: what to tell whoever imports it.
+        unused: tensors that the checkpoint may have although the model ignores them.
+        warning: a message for the user who imports it.
     """
 
     spec: dict[str, Any]
@@ -137,7 +136,7 @@ class Design:
 
 
 def activation(name: str) -> tuple[str, dict[str, Any]]:
-    """The component for an activation by the name that GatedMLP has for it, and its config."""
+    """The component type and config for one of GatedMLP's activation names."""
     if name == "silu":
         return "SiLU", {}
     return "GELU", {"approximate": "tanh" if name == "gelu_tanh" else "none"}
@@ -146,7 +145,7 @@ def activation(name: str) -> tuple[str, dict[str, Any]]:
 def spec_of(
     nodes: list[dict[str, Any]], longest: int, context: int, *, whole: bool = False
 ) -> dict[str, Any]:
-    """The spec of a language model that is not trained; `whole`: it takes no text in parts."""
+    """The spec of a frozen language model. With `whole`, prefill is not chunked."""
     if context > longest:
         raise SpecError(f"the model takes texts of up to {longest} tokens, not {context}")
     part = (context or longest) if whole else min(PART_TOKENS, longest)
@@ -162,7 +161,7 @@ def spec_of(
 
 
 def head(tied: bool, embedding: str, words: Mapping[str, int]) -> dict[str, Any]:
-    """The layer that gives each token's score; often with the weight of the Embedding."""
+    """The LM head, which computes the logits; if `tied`, with the embedding's weight."""
     if tied:
         return {"id": "lm_head", "type": "TiedLinear", "tied": embedding, "group": "ends"}
     width, size = words["embedding_dim"], words["num_embeddings"]
@@ -171,7 +170,7 @@ def head(tied: bool, embedding: str, words: Mapping[str, int]) -> dict[str, Any]
 
 
 def capped(last: dict[str, Any], config: Config) -> list[dict[str, Any]]:
-    """The last layer, and beside it the soft cap of its logits if the model has one."""
+    """The last layer, followed in the same group by logit soft-capping if the model has it."""
     if not config.get("final_logit_softcapping"):
         return [last]
     group = {"group": last.get("group", "head")}

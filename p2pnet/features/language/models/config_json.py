@@ -1,4 +1,4 @@
-"""A checkpoint's config.json, read as transformers does. Pure."""
+"""Reads a checkpoint's config.json with the defaults of transformers. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _ACTIVATIONS = {
 
 
 def _sizes(
-    words: int, width: int, hidden: int, layers: int, heads: int, longest: int
+    vocabulary: int, width: int, hidden: int, layers: int, heads: int, positions: int
 ) -> dict[str, Any]:
     return {
-        "vocab_size": words, "hidden_size": width, "intermediate_size": hidden,
+        "vocab_size": vocabulary, "hidden_size": width, "intermediate_size": hidden,
         "num_hidden_layers": layers, "num_attention_heads": heads,
-        "max_position_embeddings": longest,
+        "max_position_embeddings": positions,
     }  # fmt: skip
 
 
@@ -56,7 +56,7 @@ _BERT = {
     **_sizes(30_522, 768, 3072, 12, 12, 512), "layer_norm_eps": 1e-12, "type_vocab_size": 2,
     "hidden_act": "gelu",
 }  # fmt: skip
-# What transformers takes for a key that a config.json lacks: it does not write all of them.
+# transformers' defaults, which it omits when it writes a config.json.
 DEFAULTS: dict[str, dict[str, Any]] = {
     "llama": _sizes(32_000, 4096, 11_008, 32, 32, 2048),
     "mistral": {
@@ -124,8 +124,8 @@ DEFAULTS: dict[str, dict[str, Any]] = {
         "activation_function": "gelu_new", "tie_word_embeddings": True,
     },
 }  # fmt: skip
-ENCODERS = ("bert", "roberta", "xlm-roberta", "mpnet")  # which give embeddings, and write no texts
-_ALSO_CALLED = {
+ENCODERS = ("bert", "roberta", "xlm-roberta", "mpnet")  # these embed and cannot generate
+_ALIASES = {
     "n_embd": "hidden_size", "n_head": "num_attention_heads", "n_layer": "num_hidden_layers",
     "n_positions": "max_position_embeddings", "num_experts": "num_local_experts",
 }  # fmt: skip
@@ -133,19 +133,19 @@ _ALSO_CALLED = {
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """A config.json of a family that is known."""
+    """The config.json of a supported model family."""
 
     given: Mapping[str, Any]
     family: str
 
     def get(self, key: str, default: Any = None) -> Any:
-        """A value; `default` for null, and for a key that is missing and has no usual value."""
-        name = key if key in self.given else _ALSO_CALLED.get(key, key)
+        """A value; `default` if it is null, or missing without a default in transformers."""
+        name = key if key in self.given else _ALIASES.get(key, key)
         value = self.given[name] if name in self.given else DEFAULTS[self.family].get(key)
         return default if value is None else value
 
     def whole(self, key: str, default: int | None = None, least: int = 1) -> int:
-        """A whole number from `least` on; raises SpecError."""
+        """An integer of at least `least`; raises SpecError."""
         value = self.get(key, default)
         if type(value) is not int or value < least:
             raise SpecError(
@@ -154,7 +154,7 @@ class Config:
         return value
 
     def mapping(self, key: str) -> Mapping[str, Any]:
-        """An object, empty if there is none; raises SpecError."""
+        """A JSON object, empty if it is missing; raises SpecError."""
         value = self.get(key) or DEFAULTS[self.family].get(key, {})
         if not isinstance(value, dict):
             raise SpecError(f"config.json expects {key} to be an object, not {value!r}")
@@ -168,7 +168,7 @@ class Config:
         return float(value)
 
     def activation(self, key: str) -> str:
-        """An activation as components call it; raises SpecError."""
+        """An activation, by the name that our components use; raises SpecError."""
         name = self.get(key, "silu")
         if name not in _ACTIVATIONS:
             raise SpecError(
@@ -178,20 +178,20 @@ class Config:
         return _ACTIVATIONS[name]
 
     def only(self, key: str, wanted: Any) -> None:
-        """Raises SpecError for another value than the one that is supported."""
+        """Raises SpecError unless the value is `wanted`, the only supported one."""
         if self.get(key, wanted) != wanted:
             raise SpecError(f"{key}={self.get(key)} is not supported: only {wanted}")
 
     @property
     def head_dim(self) -> int:
-        """The values of a head of attention."""
+        """The size of an attention head."""
         return self.whole(
             "head_dim", self.whole("hidden_size") // self.whole("num_attention_heads")
         )
 
 
 def parse_object(name: str, text: str) -> dict[str, Any]:
-    """The object that a JSON file has; raises SpecError."""
+    """Parses a JSON file that must contain an object; raises SpecError."""
     try:
         found = json.loads(text)
     except (ValueError, RecursionError) as error:

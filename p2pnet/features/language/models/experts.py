@@ -1,4 +1,4 @@
-"""Layers that are a mixture of experts, which are divided among VNodes. Pure."""
+"""Mixture-of-experts (MoE) layers, with their experts spread over several VNodes. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from typing import Any
 from p2pnet.features.language.models.architecture import Source, Sources
 from p2pnet.features.language.models.config_json import Config
 
-EXPERTS_VNODES = 4  # among which those of a layer are divided: each costs a journey
-_MIXED = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss")
+EXPERTS_VNODES = 4  # per layer; each may cost a round trip
+_MOE_FAMILIES = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss")
 
 
 def mixed_layers(config: Config, layers: int) -> list[bool]:
-    """Which layers are a mixture of experts."""
-    if config.family not in _MIXED:
+    """Whether each layer is an MoE layer."""
+    if config.family not in _MOE_FAMILIES:
         return [False] * layers
     every, plain = config.whole("decoder_sparse_step", 1), config.get("mlp_only_layers") or []
     return [(number + 1) % every == 0 and number not in plain for number in range(layers)]
 
 
-def _parts(config: Config) -> list[range]:
-    """The experts of a layer, divided among VNodes."""
+def _expert_ranges(config: Config) -> list[range]:
+    """The expert indices of each VNode of a layer."""
     experts = config.whole("num_experts")
     size = -(-experts // EXPERTS_VNODES)
     return [range(begin, min(begin + size, experts)) for begin in range(0, experts, size)]
@@ -30,31 +30,31 @@ def _parts(config: Config) -> list[range]:
 def expert_nodes(
     config: Config, at: str, each: Mapping[str, Any], x: str, shares: str
 ) -> list[dict[str, Any]]:
-    """The VNodes with a layer's experts, which belong to no group."""
+    """The VNodes with a layer's experts. They belong to no placement group."""
     return [
         {
             "id": f"{at}.experts{number}", "type": "Experts", "inputs": [x, shares],
             "config": {**each, "first": part.start, "count": len(part)},
         }
-        for number, part in enumerate(_parts(config))
+        for number, part in enumerate(_expert_ranges(config))
     ]  # fmt: skip
 
 
 def expert_places(config: Config, at: str) -> list[tuple[str, int]]:
-    """How the parameters of each expert begin, and its number."""
-    parts = enumerate(_parts(config))
+    """Each expert's parameter prefix and index."""
+    parts = enumerate(_expert_ranges(config))
     return [(f"{at}.experts{part}.{number}", number) for part, some in parts for number in some]
 
 
 def mixture(config: Config, at: str) -> list[dict[str, Any]]:
-    """A layer's experts, which may live on several hosts, and what chooses among them."""
+    """An MoE layer's router and experts; the experts may be on several hosts."""
     width, top = config.whole("hidden_size"), config.whole("num_experts_per_tok")
     clamped = config.family == "gpt_oss"
     if clamped:
         config.only("swiglu_limit", 7.0)
         config.only("swiglu_alpha", 1.702)
     x, gate = f"{at}.post_attention_layernorm", f"{at}.mlp.gate"
-    chosen = {
+    router = {
         "in_features": width, "experts": config.whole("num_experts"), "top": top,
         "normalised": bool(config.get("norm_topk_prob", False)), "bias": clamped,
     }  # fmt: skip
@@ -64,33 +64,33 @@ def mixture(config: Config, at: str) -> list[dict[str, Any]]:
         "activation": "clamped" if clamped else config.activation("hidden_act"),
     }  # fmt: skip
     nodes: list[dict[str, Any]] = [
-        {"id": gate, "type": "Router", "config": chosen, "inputs": [x], "group": at}
+        {"id": gate, "type": "Router", "config": router, "inputs": [x], "group": at}
     ]
     nodes += expert_nodes(config, f"{at}.mlp", each, x, gate)
-    added = [it["id"] for it in nodes[1:]]
-    if config.family == "qwen3_5_moe_text":  # one expert computes all tokens
+    added = [node["id"] for node in nodes[1:]]
+    if config.family == "qwen3_5_moe_text":  # a shared expert processes all tokens
         one = {
             "in_features": width, "hidden": config.whole("shared_expert_intermediate_size"),
             "activation": each["activation"],
         }  # fmt: skip
         share = {"in_features": width, "out_features": 1, "bias": False}
-        own, much = f"{at}.mlp.shared_expert", f"{at}.mlp.shared_expert_gate"
+        shared, shared_gate = f"{at}.mlp.shared_expert", f"{at}.mlp.shared_expert_gate"
         for node in (
-            {"id": own, "type": "GatedMLP", "config": one, "inputs": [x]},
-            {"id": much, "type": "Linear", "config": share, "inputs": [x]},
-            {"id": f"{much}d", "type": "Sigmoid"},
-            {"id": f"{own}s", "type": "Function", "config": {"function": "mul"},
-             "inputs": [f"{much}d", own]},
+            {"id": shared, "type": "GatedMLP", "config": one, "inputs": [x]},
+            {"id": shared_gate, "type": "Linear", "config": share, "inputs": [x]},
+            {"id": f"{shared_gate}d", "type": "Sigmoid"},
+            {"id": f"{shared}s", "type": "Function", "config": {"function": "mul"},
+             "inputs": [f"{shared_gate}d", shared]},
         ):  # fmt: skip
             nodes.append({**node, "group": at})
-        added.append(f"{own}s")
+        added.append(f"{shared}s")
     if len(added) == 1:
         return [*nodes, {"id": f"{at}.mlp", "type": "Identity", "group": at}]
     return [*nodes, {"id": f"{at}.mlp", "type": "Add", "inputs": added, "group": at}]
 
 
 def note_experts(config: Config, at: str, sources: Sources) -> None:
-    """Notes where the weights of a layer's experts are."""
+    """Records the sources of an MoE layer's weights."""
     whole = f"{sources.prefix}{at}.mlp.experts"
     if config.family == "gpt_oss":
         for kind in ("weight", "bias"):
@@ -101,7 +101,7 @@ def note_experts(config: Config, at: str, sources: Sources) -> None:
                 sources[f"{node}.{name}.weight"] = Source(f"{whole}.{number}.{name}.weight")
             continue
         for kind, end in (("weight", ""), ("bias", "_bias")):
-            # The rows of both take turns, and layers are written as (inputs, outputs).
+            # Gate and up rows are interleaved, and matrices are stored as (inputs, outputs).
             for begin, name in enumerate(("gate_proj", "up_proj")):
                 sources[f"{node}.{name}.{kind}"] = Source(
                     f"{whole}.gate_up_proj{end}", turned=True, begin=begin, step=2, part=number

@@ -1,8 +1,7 @@
-"""What the families of language models look like as networks. Pure.
+"""Translates a checkpoint's config.json to a network, by model family. Sans-I/O.
 
-`design` translates a checkpoint's config.json, by the names that transformers uses, to a spec, and
-says which tensor of the checkpoint each parameter is. Nodes have the names of transformers'
-modules, so that weights keep theirs.
+`design` returns a spec and the checkpoint tensor of each parameter. Nodes are named after
+transformers' modules, so that weights keep their names.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from p2pnet.features.language.models.gemma4 import gemma4
 from p2pnet.features.language.models.gpt2 import gpt2
 from p2pnet.features.language.models.llama import llama
 
-TRAINED_BATCH_MAX = 8  # of parts of a text: a large vocabulary needs much memory
+TRAINED_BATCH_MAX = 8  # sequences; the logits of a large vocabulary need much memory
 
 FAMILIES: dict[str, Callable[[Config, int], Design]] = {
     "llama": llama,
@@ -40,12 +39,12 @@ FAMILIES: dict[str, Callable[[Config, int], Design]] = {
     "gpt2": gpt2,
     **dict.fromkeys(ENCODERS, bert),
 }
-# On text alone, the three axes of their positions are one.
+# For text alone, the three axes of multimodal RoPE coincide.
 _SAME_AS = {"qwen3_vl_text": "qwen3", "qwen3_vl_moe_text": "qwen3_moe"}
 
 
 def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The config.json of what writes texts, in a model that also takes pictures."""
+    """The config of the text model, also if it is nested in a multimodal model's."""
     part, outer = config.get("text_config"), str(config.get("model_type"))
     if not isinstance(part, dict):
         return config
@@ -64,7 +63,7 @@ def text_part(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _as_qwen3(config: Config) -> dict[str, Any]:
-    """The text part of Qwen3-VL, for which transformers has no class that generates."""
+    """Presents Qwen3-VL's text model as Qwen3, since transformers has no causal-LM class for it."""
     found = {**config.given, **{key: config.get(key) for key in DEFAULTS[config.family]}}
     for name in ("rope_scaling", "rope_parameters"):
         if given := config.mapping(name):
@@ -76,10 +75,10 @@ def design(config: Mapping[str, Any], context: int = 0) -> Design:
     """The network for a checkpoint's config.json.
 
     Args:
-        context: the longest text in tokens, if not the model's own.
+        context: the context length in tokens; 0: the model's own.
 
     Raises:
-        SpecError: names what the config asks for and p2pnet does not support.
+        SpecError: the config needs something that p2pnet does not support.
     """
     family = config.get("model_type")
     if not isinstance(family, str) or family not in FAMILIES:
@@ -89,30 +88,34 @@ def design(config: Mapping[str, Any], context: int = 0) -> Design:
     dequantization.check_quantization(config)
     if config.get("is_causal", True) is False and family not in ENCODERS:
         raise SpecError(
-            "in this model tokens see those after them (is_causal: false), which is not supported: "
-            "use a model for embeddings that reads from left to right, such as Qwen3-Embedding"
+            "this model has bidirectional attention (is_causal: false), which is not supported: "
+            "use a causal embedding model, such as Qwen3-Embedding"
         )
     if config.get("per_layer_config") and FAMILIES[family] is not gemma4:
         raise SpecError("layers that differ (per_layer_config) are not supported")
     given = Config(config, family)
-    _check_writes(given)
+    _check_task(given)
     return FAMILIES[family](given, context)
 
 
-def _check_writes(config: Config) -> None:
-    """Raises SpecError for a model that neither gives the next token nor embeddings."""
+def _check_task(config: Config) -> None:
+    """Raises SpecError for a model that is neither a causal LM nor an embedding model."""
     kinds = config.get("architectures") or []
     if not isinstance(kinds, list) or not kinds:
         return
     kind = str(kinds[0])
     if config.family in ENCODERS:
         if not kind.endswith(("Model", "ForMaskedLM", "ForPreTraining")):
-            raise SpecError(f"{kind} judges texts, which is not supported: embeddings are")
+            raise SpecError(
+                f"{kind} has a task head, which is not supported: use an embedding model"
+            )
         return
     if kind.endswith(("ForCausalLM", "LMHeadModel")):
         return
     if not kind.endswith("Model"):
-        raise SpecError(f"{kind} writes no text: use a checkpoint of a model that does")
+        raise SpecError(
+            f"{kind} does not generate text: use a checkpoint of a causal language model"
+        )
     if not config.get("tie_word_embeddings"):
         raise SpecError(
             f"{kind} is a model without its last layer (lm_head), which is not supported: use a "
@@ -123,27 +126,27 @@ def _check_writes(config: Config) -> None:
 def trained_in_part(
     spec: Mapping[str, Any], trained: Sequence[str], optimizer: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """A model of which some nodes can be trained, and the others are frozen.
+    """Makes some nodes of a spec trainable, and freezes the others.
 
     Args:
-        trained: nodes by their ids, by how these begin (`layers.29`), or with wildcards.
+        trained: node ids, prefixes of ids (`layers.29`), or wildcard patterns.
 
     Raises:
-        SpecError: there is no such node.
+        SpecError: a pattern matches no node.
     """
     nodes = [dict(node) for node in spec["nodes"]]
     ids = [node["id"] for node in nodes]
     chosen: dict[str, None] = {}
     for pattern in trained:
-        found = [it for it in ids if fnmatchcase(it, pattern) or fnmatchcase(it, f"{pattern}.*")]
+        found = [id for id in ids if fnmatchcase(id, pattern) or fnmatchcase(id, f"{pattern}.*")]
         if not found:
-            parts = list(dict.fromkeys(".".join(it.split(".")[:2]) for it in ids))
+            parts = list(dict.fromkeys(".".join(id.split(".")[:2]) for id in ids))
             raise SpecError(
                 f"the model has no {pattern!r} to train: it has {', '.join(parts[:3])}, ..., "
                 f"{', '.join(parts[-3:])}"
             )
         chosen |= dict.fromkeys(found)
-    for node in nodes:  # a head that shares the weight of an Embedding is trained with it
+    for node in nodes:  # training a tied head trains its embedding
         if "tied" in node and node["id"] in chosen:
             chosen[node["tied"]] = None
     for node in nodes:

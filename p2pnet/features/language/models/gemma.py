@@ -1,4 +1,4 @@
-"""Gemma 3 as a network. Pure."""
+"""Gemma 3 as a network. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, tu
 
 
 def gemma3(config: Config, context: int) -> Design:
-    """As Llama, but with a norm behind each part, too, and positions that differ by layer."""
+    """Like Llama, but with a norm also after each sublayer, and RoPE settings by layer type."""
     for key in ("attn_logit_softcapping", "use_bidirectional_attention"):
         if config.get(key):
             raise SpecError(f"{key}={config.get(key)} is not supported")
@@ -40,10 +40,16 @@ def gemma3(config: Config, context: int) -> Design:
     }
     placed, kinds = _positions(config, longest), layer_kinds(config, layers, (NEAR, FAR))
     tied = bool(config.get("tie_word_embeddings"))
-    words = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
+    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
     ends = {"group": "ends"}
     nodes: list[dict[str, Any]] = [
-        {"id": "embed_tokens", "type": "Embedding", "config": words, "inputs": ["tokens"], **ends},
+        {
+            "id": "embed_tokens",
+            "type": "Embedding",
+            "config": embedding,
+            "inputs": ["tokens"],
+            **ends,
+        },
         {"id": "embedded", "type": "Scale", "config": {"factor": width**0.5}, **ends},
     ]
     last, sources = "embedded", Sources("model.", "lm_head.")
@@ -64,23 +70,23 @@ def gemma3(config: Config, context: int) -> Design:
             nodes.append(node if inputs is None else node | {"inputs": inputs})
             norms += [f"{at}.{id}"] if type == "RMSNorm" else []
         norms.append(f"{at}.self_attn.k_norm")
-        # Attention is scaled by another number than the usual head_dim.
+        # Attention is scaled by query_pre_attn_scalar instead of head_dim.
         scale = (head_dim / config.number("query_pre_attn_scalar", 256)) ** 0.5
         query = f"{at}.self_attn.q_norm.weight"
         sources[query] = Source(f"model.{query}", plus=1.0, times=scale)
         last = f"{at}.output"
     sources.centre(norms)
     nodes.append({"id": "norm", "type": "RMSNorm", "config": norm, **ends})
-    nodes += capped(head(tied, "embed_tokens", words), config)
+    nodes += capped(head(tied, "embed_tokens", embedding), config)
     return Design(spec_of(nodes, longest, context), sources)
 
 
 def _positions(config: Config, longest: int) -> dict[str, dict[str, Any]]:
-    """The settings for positions of both kinds of layers."""
+    """The RoPE settings of sliding-window and of full-attention layers."""
     given = Config(config.mapping("rope_parameters"), config.family)
-    near, far = given.mapping(NEAR), given.mapping(FAR) or config.mapping("rope_scaling")
+    sliding, full = given.mapping(NEAR), given.mapping(FAR) or config.mapping("rope_scaling")
     window = {"window": config.whole("sliding_window")}
     return {
-        NEAR: turns(config, longest, near, config.number("rope_local_base_freq", 1e4)) | window,
-        FAR: turns(config, longest, far, config.number("rope_theta", 1e6)),
+        NEAR: turns(config, longest, sliding, config.number("rope_local_base_freq", 1e4)) | window,
+        FAR: turns(config, longest, full, config.number("rope_theta", 1e6)),
     }

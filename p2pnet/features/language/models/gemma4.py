@@ -1,8 +1,8 @@
-"""Gemma 4 as a network. Pure.
+"""Gemma 4 as a network. Sans-I/O.
 
-Beside its hidden state, a layer may need the embedded tokens, and the keys and values of an earlier
-layer. These travel in one tensor with the hidden state, so the layers form a chain, and a host
-computes all of its layers in one stage.
+Besides the hidden state, a layer may need the token embeddings and an earlier layer's keys and
+values. These are concatenated to the hidden state, so that the layers form a chain and a host
+computes all its layers in one stage.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from p2pnet.features.language.models.experts import expert_nodes, expert_places
 from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
 
 _HIDDEN, _EMBEDDED = "hidden", "embedded"
-_PER_LAYER = ("head_dim", "num_key_value_heads")  # what may differ from layer to layer
+_PER_LAYER = ("head_dim", "num_key_value_heads")  # settings that may differ between layers
 
 
 def gemma4(config: Config, context: int) -> Design:
-    """As Gemma 3; by size with per-layer embeddings, shared keys and values, or experts."""
+    """Like Gemma 3; some sizes add per-layer embeddings, shared keys and values, or MoE."""
     if config.get("use_bidirectional_attention") == "all":
         raise SpecError("use_bidirectional_attention=all is not supported")
     model = _Model(config)
@@ -40,13 +40,13 @@ def gemma4(config: Config, context: int) -> Design:
         last = model.layer(number, last)
     model.group = "ends"
     model.norm("norm", last)
-    scores = head(bool(config.get("tie_word_embeddings")), "embed_tokens", words)
-    nodes = model.nodes + capped(scores, config)
+    lm_head = head(bool(config.get("tie_word_embeddings")), "embed_tokens", words)
+    nodes = model.nodes + capped(lm_head, config)
     return Design(spec_of(nodes, model.longest, context), model.sources, tuple(model.unused))
 
 
 class _Model:
-    """The nodes so far, and where their weights are."""
+    """Builds the list of nodes and the sources of their weights."""
 
     def __init__(self, config: Config) -> None:
         self.config, self.width = config, config.whole("hidden_size")
@@ -65,10 +65,10 @@ class _Model:
                 "layers of this model take keys and values from another model "
                 "(num_kv_shared_layers), which is not supported: import that one"
             )
-        self._carried: dict[str, int] = {}  # the widths of the parts of the last layer's output
+        self._carried: dict[str, int] = {}  # the widths of the previous output's parts
 
     def add(self, id: str, type: str, config: Mapping[str, Any], *inputs: str) -> str:
-        """Adds a node, which by default takes the one before."""
+        """Adds a node, whose input by default is the previous node."""
         taken = list(inputs) or [self.nodes[-1]["id"]]
         node = {"id": id, "type": type, "config": config, "inputs": taken, "group": self.group}
         self.nodes.append(node)
@@ -87,9 +87,9 @@ class _Model:
         return self.add(id, "Weighted", {"function": "mul", "shape": [size]})
 
     def layer(self, number: int, last: str) -> str:
-        """Adds a layer behind the node `last`; returns its last node."""
+        """Adds a layer after the node `last`; returns the layer's last node."""
         at = self.group = f"layers.{number}"
-        values = self._unpacked(at, last)
+        values = self._split_input(at, last)
         x = values[_HIDDEN]
         self._attention(number, values)
         x = self.add(f"{at}.attended", "Add", {}, x, self.norm(f"{at}.post_attention_layernorm"))
@@ -98,10 +98,10 @@ class _Model:
         if self._per_layer:
             self._per_layer_input(number, x, values[_EMBEDDED])
         values[_HIDDEN] = self._weighted(f"{at}.layer_scalar", 1)
-        return self._packed(number, values)
+        return self._concat_output(number, values)
 
-    def _unpacked(self, at: str, last: str) -> dict[str, str]:
-        """The nodes with the parts of the last layer's output, by name."""
+    def _split_input(self, at: str, last: str) -> dict[str, str]:
+        """Splits the previous layer's output; returns the nodes of its parts by name."""
         if len(self._carried) < 2:
             return {_HIDDEN: last, _EMBEDDED: _EMBEDDED}
         whole, start, values = self.add(f"{at}.input", "Identity", {}, last), 0, {}
@@ -111,8 +111,8 @@ class _Model:
             start += length
         return values
 
-    def _packed(self, number: int, values: Mapping[str, str]) -> str:
-        """Joins what later layers need."""
+    def _concat_output(self, number: int, values: Mapping[str, str]) -> str:
+        """Concatenates the values that later layers need."""
         self._carried = {_HIDDEN: self.width}
         if self._per_layer and number + 1 < len(self.kinds):
             self._carried[_EMBEDDED] = self.width
@@ -127,12 +127,12 @@ class _Model:
         return self.add(f"layers.{number}.output", "Concat", {"dim": -1}, *parts)
 
     def _kv_layer(self, kind: str) -> int:
-        """The layer whose keys and values later ones of its kind share."""
+        """The layer whose keys and values are shared by later layers of this type."""
         own = enumerate(self.kinds[: self._first_shared])
         return max((number for number, other in own if other == kind), default=0)
 
     def _heads(self, number: int) -> dict[str, int]:
-        """The heads of a layer's keys: full attention has larger and often fewer ones."""
+        """A layer's KV heads. Full attention has larger and often fewer ones."""
         config = self.config
         own: dict[str, Any] = {}
         if "per_layer_config" in config.given:
@@ -162,8 +162,8 @@ class _Model:
             for param in ("weight", "bias")
         ]
         if number < self._first_shared:
-            alike = kind == FAR and bool(config.get("attention_k_eq_v"))
-            values[kind] = self.add(f"{at}.kv", "KVProjection", {**both, "k_eq_v": alike}, x)
+            k_eq_v = kind == FAR and bool(config.get("attention_k_eq_v"))
+            values[kind] = self.add(f"{at}.kv", "KVProjection", {**both, "k_eq_v": k_eq_v}, x)
             self.sources |= {f"{at}.kv.{name}": Source(f"model.{at}.{name}") for name in names}
         else:  # published checkpoints have them, and transformers ignores them too
             self.unused += [f"model.{at}.{name}" for name in names]
@@ -204,7 +204,9 @@ class _Model:
             self.sources[f"{node}.down_proj.weight"] = Source(down, part=expert)
 
     def _per_layer_input(self, number: int, x: str, embedded: str) -> None:
-        """Each layer has its own slice of the tables, which are too large for one host."""
+        """Adds per-layer embeddings. Each layer gets a slice, as the tables exceed one host's
+        memory.
+        """
         at, size = f"layers.{number}", self._per_layer
         projection, norm, table = (
             f"per_layer_model_projection.{number}",

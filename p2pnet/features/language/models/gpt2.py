@@ -1,4 +1,4 @@
-"""GPT-2 as a network. Pure."""
+"""GPT-2 as a network. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pnet.features.language.models.config_json import Config
 
 
 def gpt2(config: Config, context: int) -> Design:
-    """Layers of attention and a feed-forward part; places are added to the words."""
+    """A pre-norm transformer with learned position embeddings."""
     width, heads = config.whole("n_embd"), config.whole("n_head")
     for key, wanted in (
         ("scale_attn_weights", True),
@@ -21,15 +21,15 @@ def gpt2(config: Config, context: int) -> Design:
     hidden = config.whole("n_inner", 4 * width)
     act, settings = activation(config.activation("activation_function"))
     norm = {"normalized_shape": width, "eps": config.number("layer_norm_epsilon", 1e-5)}
-    words = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
-    places = {"num_embeddings": longest, "embedding_dim": width}
+    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
+    positions = {"num_embeddings": longest, "embedding_dim": width}
     tied = bool(config.get("tie_word_embeddings"))
     nodes: list[dict[str, Any]] = [
         {
-            "id": "wte", "type": "Embedding", "config": words, "inputs": ["tokens"],
+            "id": "wte", "type": "Embedding", "config": embedding, "inputs": ["tokens"],
             "group": "ends",
         },
-        {"id": "wpe", "type": "PositionalEmbedding", "config": places, "group": "ends"},
+        {"id": "wpe", "type": "PositionalEmbedding", "config": positions, "group": "ends"},
     ]  # fmt: skip
     sources = {
         "wte.weight": Source("wte.weight"),
@@ -61,12 +61,12 @@ def gpt2(config: Config, context: int) -> Design:
             ("mlp.c_fc.", "mlp.c_fc."),
             ("mlp.c_proj.", "mlp.c_proj."),
         ):
-            # GPT-2's layers are written as (inputs, outputs).
+            # GPT-2's Conv1D layers store their weights as (inputs, outputs).
             sources[f"{at}.{param}weight"] = Source(f"{at}.{tensor}weight", turned=True)
             sources[f"{at}.{param}bias"] = Source(f"{at}.{tensor}bias")
         for name in ("ln_1.weight", "ln_1.bias", "ln_2.weight", "ln_2.bias"):
             sources[f"{at}.{name}"] = Source(f"{at}.{name}")
     nodes.append({"id": "ln_f", "type": "LayerNorm", "config": norm, "group": "ends"})
-    nodes.append(head(tied, "wte", words))
+    nodes.append(head(tied, "wte", embedding))
     sources["lm_head.weight"] = Source("lm_head.weight")
     return Design(spec_of(nodes, longest, context), sources)

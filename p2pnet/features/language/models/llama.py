@@ -1,4 +1,4 @@
-"""Llama and its kin as networks: Mistral, Phi-3, Qwen, SmolLM and gpt-oss. Pure."""
+"""Llama-like models as networks: Llama, Mistral, Phi-3, Qwen, SmolLM and gpt-oss. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _HYBRID = ("qwen3_5_text", "qwen3_5_moe_text")  # most of their layers are recur
 
 
 def llama(config: Config, context: int) -> Design:
-    """Layers of attention and a feed-forward part, each after a norm and beside a residual."""
+    """A pre-norm transformer with RoPE, grouped-query attention and gated MLPs or MoE."""
     width, layers = config.whole("hidden_size"), config.whole("num_hidden_layers")
     longest = config.whole("max_position_embeddings")
     short = longrope_length(config, longest)
@@ -31,9 +31,15 @@ def llama(config: Config, context: int) -> Design:
     norm = {"normalized_shape": width, "eps": config.number("rms_norm_eps", 1e-6)}
     tied = bool(config.get("tie_word_embeddings", False))
     ends = {"group": "ends"} if tied else {}
-    words = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
+    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
     nodes: list[dict[str, Any]] = [
-        {"id": "embed_tokens", "type": "Embedding", "config": words, "inputs": ["tokens"], **ends}
+        {
+            "id": "embed_tokens",
+            "type": "Embedding",
+            "config": embedding,
+            "inputs": ["tokens"],
+            **ends,
+        }
     ]
     placed = rope(config, longest, context)
     sources = Sources("model.", "lm_head.")
@@ -53,43 +59,43 @@ def llama(config: Config, context: int) -> Design:
             nodes += mixture(config, at)
             note_experts(config, at, sources)
         norms += [f"{at}.input_layernorm", f"{at}.post_attention_layernorm"]
-        norms += [f"{at}.{name}.{it}" for it in ("q_norm", "k_norm") if settings.get("qk_norm")]
+        norms += [f"{at}.{name}.{qk}" for qk in ("q_norm", "k_norm") if settings.get("qk_norm")]
         last = f"{at}.output"
         ends_at = {"type": "Add", "inputs": [f"{at}.attended", f"{at}.mlp"], "group": at}
         nodes.append({"id": last, **ends_at})
     nodes.append({"id": "norm", "type": "RMSNorm", "config": norm, **ends})
-    nodes.append(head(tied, "embed_tokens", words))
+    nodes.append(head(tied, "embed_tokens", embedding))
     if config.family in _HYBRID:
         sources.centre(norms)
-    if config.family == "phi3":  # which has some layers in one tensor
-        heads, shared = (it * config.head_dim for it in _heads(config))
+    if config.family == "phi3":  # its QKV and gate/up projections are fused
+        heads, kv_heads = (count * config.head_dim for count in _heads(config))
         for number in range(layers):
-            rows = {"q_proj": heads, "k_proj": shared, "v_proj": shared}
+            rows = {"q_proj": heads, "k_proj": kv_heads, "v_proj": kv_heads}
             sources.join(f"layers.{number}.self_attn", "qkv_proj", rows)
             each = dict.fromkeys(("gate_proj", "up_proj"), config.whole("intermediate_size"))
             sources.join(f"layers.{number}.mlp", "gate_up_proj", each)
     warning = (
-        f"with a context above {short}, this model uses its positions for long texts (LongRoPE) "
-        "in short ones too, whose answers then differ from those of transformers"
+        f"with a context above {short}, this model uses its long-context RoPE factors (LongRoPE) "
+        "for short texts too, so its output for those differs from transformers'"
     )
     spec = spec_of(nodes, longest, context)
     return Design(spec, sources, warning=warning if 0 < short < context else "")
 
 
 def _heads(config: Config) -> tuple[int, int]:
-    """Those of queries, and those of keys and values."""
+    """The numbers of query heads and of KV heads."""
     heads = config.whole("num_attention_heads")
-    shared = config.whole("num_key_value_heads", heads)
-    if heads % shared and "num_key_value_heads" not in config.given:
-        shared = heads
-    return heads, shared
+    kv_heads = config.whole("num_key_value_heads", heads)
+    if heads % kv_heads and "num_key_value_heads" not in config.given:
+        kv_heads = heads
+    return heads, kv_heads
 
 
 def _mixers(
     config: Config, layers: int, positions: dict[str, Any]
 ) -> Sequence[tuple[str, str, dict[str, Any]]]:
-    """What each layer has to look at earlier tokens: its name, type and settings."""
-    heads, shared = _heads(config)
+    """The name, type and settings of each layer's token mixer: attention or Gated DeltaNet."""
+    heads, kv_heads = _heads(config)
     # The other families have no such setting, and transformers ignores it there.
     bias = config.family == "qwen2" or (
         config.family not in ("mistral", "phi3") and bool(config.get("attention_bias", False))
@@ -97,7 +103,7 @@ def _mixers(
     attention = {
         "embed_dim": config.whole("hidden_size"),
         "num_heads": heads,
-        "num_kv_heads": shared,
+        "num_kv_heads": kv_heads,
         "head_dim": config.head_dim,
         "bias": bias,
         "out_bias": bias and config.family != "qwen2",
@@ -107,10 +113,10 @@ def _mixers(
         "sinks": config.family == "gpt_oss",
     }
     placed = {True: positions, False: {"rope": "none"}}
-    turned, near = turned_layers(config, layers), windows(config, layers)
+    turned, layer_windows = turned_layers(config, layers), windows(config, layers)
     found = [
         ("self_attn", "RotaryAttention", {**attention, **placed[turns], **window})
-        for turns, window in zip(turned, near, strict=True)
+        for turns, window in zip(turned, layer_windows, strict=True)
     ]
     if config.family not in _HYBRID:
         return found
@@ -127,8 +133,8 @@ def _mixers(
     }
     kinds = layer_kinds(config, layers, (RECURRENT, FAR))
     return [
-        it if kind == FAR else ("linear_attn", "GatedDeltaNet", recurrent)
-        for it, kind in zip(found, kinds, strict=True)
+        attention_layer if kind == FAR else ("linear_attn", "GatedDeltaNet", recurrent)
+        for attention_layer, kind in zip(found, kinds, strict=True)
     ]
 
 

@@ -1,4 +1,4 @@
-"""How the layers of a model know where tokens are, and how far back they look. Pure."""
+"""Translates a config's RoPE and sliding-window settings. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from p2pnet.errors import SpecError
 from p2pnet.features.language.models.config_json import Config
 
 NEAR, FAR, RECURRENT = "sliding_attention", "full_attention", "linear_attention"
-_TURNED_IN_PART = ("phi3", "qwen3_5_text", "qwen3_5_moe_text")  # the others ignore the setting
+_PARTIAL_ROPE = ("phi3", "qwen3_5_text", "qwen3_5_moe_text")  # the others ignore the setting
 
 
-def _given(config: Config) -> Mapping[str, Any]:
-    """What config.json says of positions: transformers 5 has all in `rope_parameters`."""
+def _rope_config(config: Config) -> Mapping[str, Any]:
+    """The config's RoPE settings, which transformers 5 keeps in `rope_parameters`."""
     given = config.mapping("rope_scaling") or config.mapping("rope_parameters")
     if any(isinstance(entry, dict) for entry in given.values()):
-        raise SpecError("positions that differ from layer to layer are not supported")
+        raise SpecError("RoPE settings that differ between layers are not supported")
     return given
 
 
@@ -27,25 +27,25 @@ def _kind(config: Config, given: Mapping[str, Any]) -> str:
 
 
 def _original_length(config: Config, given: Mapping[str, Any], longest: int) -> int:
-    """The context of a model before it was extended."""
+    """A model's context length before it was extended."""
     key = "original_max_position_embeddings"
     return config.whole(key, given.get(key, longest))
 
 
 def longrope_length(config: Config, longest: int) -> int:
     """The length up to which a model with LongRoPE uses its short factors; 0 for other models."""
-    given = _given(config)
+    given = _rope_config(config)
     is_long = _kind(config, given) == "longrope"
     return min(_original_length(config, given, longest), longest) if is_long else 0
 
 
 def rope(config: Config, longest: int, context: int) -> dict[str, Any]:
-    """The settings for positions in a network for texts of up to `context` tokens."""
-    given, theta = _given(config), config.number("rope_theta", 10_000.0)
+    """RotaryAttention's RoPE settings for a context length of `context` tokens."""
+    given, theta = _rope_config(config), config.number("rope_theta", 10_000.0)
     if not (short := longrope_length(config, longest)):
         return turns(config, longest, given, theta)
-    # transformers chooses by the length of the text, and computes all of it again when that passes
-    # `short`. A KV cache must stay valid, so the context chooses, as in llama.cpp.
+    # transformers chooses the factors by the text's length, and recomputes everything when that
+    # exceeds `short`. A KV cache must stay valid, so we choose by context length, like llama.cpp.
     key = "long_factor" if context > short else "short_factor"
     plain = turns(config, longest, {**given, "rope_type": "default"}, theta)
     factors, pairs = given.get(key), plain.get("turned", config.head_dim) // 2
@@ -59,17 +59,17 @@ def rope(config: Config, longest: int, context: int) -> dict[str, Any]:
 
 
 def turns(
-    config: Config, longest: int, given: Mapping[str, Any], usual_theta: float
+    config: Config, longest: int, given: Mapping[str, Any], default_theta: float
 ) -> dict[str, Any]:
-    """The settings of a RotaryAttention for what config.json says of positions."""
+    """Translates a config's RoPE settings to RotaryAttention's."""
     kind, length = _kind(config, given), _original_length(config, given, longest)
     share = given.get("partial_rotary_factor") or config.get("partial_rotary_factor") or 1.0
     try:
-        theta = float(given.get("rope_theta") or usual_theta)
+        theta = float(given.get("rope_theta") or default_theta)
         factor = float(given.get("factor") or (longest / length if kind == "yarn" else 1.0))
         scaling: dict[str, list[float]] = {
             "default": [],
-            "dynamic": [],  # which begins beyond the longest text
+            "dynamic": [],  # takes effect only beyond the context length
             "linear": [factor],
             "proportional": [float(share), factor],
             "llama3": [
@@ -87,23 +87,21 @@ def turns(
             ],
         }
         whole = share == 1.0 or kind == "proportional"
-        partly = {} if whole else {"turned": int(config.head_dim * share)}
+        partial_rope = {} if whole else {"turned": int(config.head_dim * share)}
     except (TypeError, ValueError, ZeroDivisionError):
         raise SpecError("rope_scaling has something other than numbers") from None
     if kind not in scaling:
-        raise SpecError(
-            f"positions of the type {kind!r} are not supported: {', '.join(scaling)} are"
-        )
-    if partly and config.family not in _TURNED_IN_PART:
-        raise SpecError(f"partial_rotary_factor={share} is not supported with {kind} positions")
+        raise SpecError(f"RoPE of the type {kind!r} is not supported: {', '.join(scaling)} are")
+    if partial_rope and config.family not in _PARTIAL_ROPE:
+        raise SpecError(f"partial_rotary_factor={share} is not supported with {kind} RoPE")
     used = "default" if kind == "dynamic" else kind
     if kind == "yarn" and given.get("truncate") is False:
         used = "yarn_exact"
-    return {"rope": used, "theta": theta, "rope_scaling": scaling[kind], **partly}
+    return {"rope": used, "theta": theta, "rope_scaling": scaling[kind], **partial_rope}
 
 
 def _attention_factor(given: Mapping[str, Any], factor: float) -> float:
-    """By how much YaRN sharpens attention to longer texts."""
+    """YaRN's attention temperature factor."""
 
     def scale(share: float) -> float:
         return 0.1 * share * math.log(factor) + 1.0 if factor > 1 else 1.0
@@ -113,23 +111,23 @@ def _attention_factor(given: Mapping[str, Any], factor: float) -> float:
 
 
 def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
-    """What each layer is: by `layer_types`, or as older configs and those of few words say it."""
+    """Each layer's type: from `layer_types`, or derived as for configs that lack it."""
     kinds = config.get("layer_types")
     if kinds is None:
         if config.family == "smollm3":
-            near = [not it for it in turned_layers(config, layers)]
+            sliding = [not rotated for rotated in turned_layers(config, layers)]
         elif config.family == "gpt_oss":
-            near = [number % 2 == 0 for number in range(layers)]
+            sliding = [number % 2 == 0 for number in range(layers)]
         elif config.family.startswith("gemma"):
             every = config.whole("sliding_window_pattern", 6)
-            near = [(number + 1) % every != 0 for number in range(layers)]
+            sliding = [(number + 1) % every != 0 for number in range(layers)]
         elif RECURRENT in known:
             every = config.whole("full_attention_interval")
-            near = [(number + 1) % every != 0 for number in range(layers)]
+            sliding = [(number + 1) % every != 0 for number in range(layers)]
         else:
             first = config.get("max_window_layers", layers)
-            near = [number >= first for number in range(layers)]
-        kinds = [known[0] if it else FAR for it in near]
+            sliding = [number >= first for number in range(layers)]
+        kinds = [known[0] if is_sliding else FAR for is_sliding in sliding]
     unknown = sorted({str(kind) for kind in kinds} - set(known))
     if unknown or len(kinds) != layers:
         raise SpecError(f"layer_types of this checkpoint are not supported: {unknown}")
@@ -137,7 +135,7 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
 
 
 def windows(config: Config, layers: int) -> list[dict[str, int]]:
-    """How far each layer looks back."""
+    """Each layer's sliding-window setting."""
     window = config.get("sliding_window")
     if config.family == "llama" or not window:
         return [{}] * layers
@@ -152,7 +150,7 @@ def windows(config: Config, layers: int) -> list[dict[str, int]]:
 
 
 def turned_layers(config: Config, layers: int) -> list[bool]:
-    """Which layers use positions: SmolLM3 leaves every fourth without."""
+    """Whether each layer uses RoPE. SmolLM3 omits it in every fourth layer (NoPE)."""
     if config.family != "smollm3":
         return [True] * layers
     given = config.get("no_rope_layers")
@@ -161,4 +159,4 @@ def turned_layers(config: Config, layers: int) -> list[bool]:
         return [(number + 1) % every != 0 for number in range(layers)]
     if len(given) < layers:
         raise SpecError(f"no_rope_layers has {len(given)} values for {layers} layers")
-    return [bool(it) for it in given[:layers]]
+    return [bool(flag) for flag in given[:layers]]
