@@ -1,7 +1,7 @@
-"""Has a model write only what a form allows: JSON of a schema, a pattern, one of several texts.
+"""Constrained decoding with llguidance: structured output by JSON schema, regex or grammar.
 
-Before each token llguidance says which ones can go on the text, and the others are never chosen. A
-form is one of its grammars, as text.
+Before each token, llguidance masks the tokens that the grammar does not allow next. Grammars are
+passed around as text in llguidance's format.
 """
 
 from __future__ import annotations
@@ -21,63 +21,63 @@ if TYPE_CHECKING:
 
 Array = np.ndarray[Any, np.dtype[Any]]
 
-# JSON as Python writes it. Free to choose, small models fill whole answers with spaces.
+# Whitespace as in Python's json. Left free, small models fill whole replies with spaces.
 _SPACING: Any = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-_SPECIAL = b"\xff"  # how llguidance tells special tokens from text
-_REFUSED_CHARACTERS = 300  # of what is wrong with a form
-# What all programs can read (RFC 8259, 6). Without it, small models write digits without end.
-_WHOLE = {"minimum": 1 - 2**53, "maximum": 2**53 - 1}
+_SPECIAL = b"\xff"  # llguidance's prefix for special tokens
+_ERROR_CHARACTERS = 300  # the longest error message
+# The interoperable range (RFC 8259, section 6). Unbounded, small models emit endless digits.
+_SAFE_INTEGERS = {"minimum": 1 - 2**53, "maximum": 2**53 - 1}
 _COMBINE = ("allOf", "anyOf", "oneOf", "if", "$ref", "dependentSchemas")
 _BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 
 
 def json_form(schema: Mapping[str, Any]) -> str:
-    """The form of JSON values with this schema; raises UsageError if it cannot be read."""
+    """The grammar of JSON values with this schema; raises UsageError if it is invalid."""
     try:
         return llguidance.LLMatcher.grammar_from_json_schema(_narrowed(schema), overrides=_SPACING)
     except ValueError as error:
-        raise UsageError(f"the schema cannot be read: {error}"[:_REFUSED_CHARACTERS]) from None
+        raise UsageError(f"the schema cannot be read: {error}"[:_ERROR_CHARACTERS]) from None
 
 
 def pattern_form(pattern: str) -> str:
-    """The form of texts that a regular expression matches as a whole."""
+    """The grammar of texts that fully match a regular expression."""
     return llguidance.LLMatcher.grammar_from_regex(pattern)
 
 
 def choice_form(texts: Sequence[str]) -> str:
-    """The form that has just these texts."""
+    """The grammar that allows exactly these texts."""
     return grammar_form("start: " + " | ".join(map(json.dumps, texts)))
 
 
 def grammar_form(grammar: str) -> str:
-    """The form of a context-free grammar, in the notation of llama.cpp (GBNF) or Lark.
+    """Converts a context-free grammar in GBNF (llama.cpp) or Lark notation.
 
     Raises:
-        UsageError: it cannot be read.
+        UsageError: the grammar is invalid.
     """
     try:
         return llguidance.grammar_from("grammar", grammar)
     except ValueError as error:
-        raise UsageError(f"the grammar cannot be read: {error}"[:_REFUSED_CHARACTERS]) from None
+        raise UsageError(f"the grammar cannot be read: {error}"[:_ERROR_CHARACTERS]) from None
 
 
 def embedded(schema: Mapping[str, Any]) -> str:
-    """JSON values with this schema as a part of a Lark grammar."""
+    """A Lark expression for JSON values with this schema."""
     return f"%json {json.dumps({**_narrowed(schema), 'x-guidance': _SPACING})}"
 
 
 def _narrowed(schema: Mapping[str, Any]) -> dict[str, Any]:
-    """A schema in which whole numbers have an end, and objects only what it names."""
+    """Tightens a schema: integers get bounds, and objects only their listed properties."""
     closed = not _is_combined(schema)
 
     def narrow(part: Any) -> Any:
         if isinstance(part, list):
-            return [narrow(it) for it in part]
+            return [narrow(item) for item in part]
         if not isinstance(part, Mapping):
             return part
-        found = {name: narrow(it) for name, it in part.items()}
-        if found.get("type") == "integer" and not any(it in found for it in _BOUNDS):
-            found |= _WHOLE
+        found = {name: narrow(value) for name, value in part.items()}
+        if found.get("type") == "integer" and not any(key in found for key in _BOUNDS):
+            found |= _SAFE_INTEGERS
         if closed and found.get("type") == "object" and found.get("properties"):
             found = {"additionalProperties": False, **found}
         return found
@@ -87,33 +87,34 @@ def _narrowed(schema: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _is_combined(schema: Any) -> bool:
-    """Whether an object's properties may be named in several places."""
+    """Whether an object's properties may be defined in several subschemas."""
     if isinstance(schema, list):
         return any(map(_is_combined, schema))
     if not isinstance(schema, Mapping):
         return False
-    beside = "properties" in schema and any(it in schema for it in _COMBINE)
+    beside = "properties" in schema and any(key in schema for key in _COMBINE)
     return beside or len(schema.get("allOf", ())) > 1 or any(map(_is_combined, schema.values()))
 
 
 class Vocabulary:
-    """A model's tokens, as forms need them; making it takes a second for a large one."""
+    """A model's tokens in llguidance's format. Building it takes a second for a large vocabulary."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         words = tokenizer.words()
-        for token, mark in tokenizer.marks.items():  # grammars can name these
+        for token, mark in tokenizer.marks.items():  # grammars can refer to these
             words[token] = _SPECIAL + mark.encode()
-        ends = sorted(tokenizer.ends) or [len(words)]  # which no model writes
+        ends = sorted(tokenizer.ends) or [len(words)]  # the fallback is an id that is never sampled
         self.tokens = llguidance.LLTokenizer(
-            llguidance.TokenizerWrapper(_Words(tokenizer, [*words, b""], ends[0])), eos_token=ends
+            llguidance.TokenizerWrapper(_TokenizerAdapter(tokenizer, [*words, b""], ends[0])),
+            eos_token=ends,
         )
 
 
 class Guide:
-    """Follows one answer through its form.
+    """Tracks one reply's position in its grammar.
 
     Raises:
-        UsageError: the form cannot be used.
+        UsageError: the grammar is invalid.
     """
 
     def __init__(self, vocabulary: Vocabulary, form: str) -> None:
@@ -123,11 +124,11 @@ class Guide:
 
     @property
     def complete(self) -> bool:
-        """Whether nothing can follow."""
+        """Whether the grammar allows no further token."""
         return self._matcher.is_stopped()
 
     def allowed(self, logits: Array) -> Array:
-        """The logits [tokens], and -inf for what cannot follow."""
+        """The logits, with -inf for the tokens that are not allowed next."""
         llguidance.numpy.fill_next_token_bitmask(self._matcher, self._mask)
         self._check()
         found = logits.astype(np.float32)
@@ -135,18 +136,18 @@ class Guide:
         return found
 
     def add(self, token: int) -> None:
-        """The answer goes on with this token."""
+        """Advances by a sampled token."""
         self._matcher.consume_token(token)
         self._check()
 
     def _check(self) -> None:
         if self._matcher.is_error():
-            reason = self._matcher.get_error().partition("\n")[0][:_REFUSED_CHARACTERS]
-            raise UsageError(f"the form of the answer cannot be used: {reason}")
+            reason = self._matcher.get_error().partition("\n")[0][:_ERROR_CHARACTERS]
+            raise UsageError(f"the reply's grammar or schema cannot be used: {reason}")
 
 
-class _Words:
-    """A tokenizer under the names that llguidance has for its parts."""
+class _TokenizerAdapter:
+    """Adapts a `Tokenizer` to the interface that llguidance expects."""
 
     bos_token_id = None
     special_token_ids: Sequence[int] = ()

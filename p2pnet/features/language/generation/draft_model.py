@@ -1,7 +1,7 @@
-"""A small model that guesses how a large one goes on (`guessing.py`).
+"""The draft model for speculative decoding (`speculative_decoding.py`).
 
-It is a network like any other. The user's own node answers for it, as peers do for one that is
-served: a guess that had to travel would be worth nothing.
+It is an ordinary network, which the user's own node serves: draft tokens that had to cross the
+network would save nothing.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
 from p2pnet.vnode.inference.top_logits import TopLogits
 
-LOADING_S = 0.5  # until the node is asked again whether it has the model
-FAILED_S = 30.0  # until it is asked again after a failure
-GUESS_S = 2.0  # longer than any guess is worth
-WORDS = TopLogits(best=256)  # among which it chooses
-BEHIND_MAX = 2 * GUESS_MAX  # tokens that it reads together with a guess
+LOADING_S = 0.5  # between polls while the node loads the model
+FAILED_S = 30.0  # before retrying after a failure
+DRAFT_S = 2.0  # a draft that takes longer is useless
+_TOP_LOGITS = TopLogits(best=256)  # the draft model samples among these
+BEHIND_MAX = 2 * GUESS_MAX  # tokens that it may prefill while drafting
 
 Load = Callable[[], Awaitable[Passes | None]]
 
@@ -43,27 +43,27 @@ logger = logging.getLogger(__name__)
 async def find_guesser(
     session: Session, name: str, tokenizer: Tokenizer
 ) -> tuple[NetworkInfo, CompiledGraph]:
-    """A network that can guess for a model with this tokenizer.
+    """Looks up a draft model, and checks that it has this tokenizer.
 
     Raises:
-        NotFoundError: there is none of that name.
-        UsageError: its tokens are others.
+        NotFoundError: there is no network of that name.
+        UsageError: its vocabulary differs.
     """
     info = await session.find(name)
     graph = CompiledGraph.from_json((await session.status(info)).graph)
     other = await tokenizer_of(session, graph)
     if await asyncio.to_thread(lambda: other.words() != tokenizer.words()):
         raise UsageError(
-            f"{name} cannot guess for this model, as its tokenizer is another one: name a smaller "
+            f"{name} cannot be this model's draft model, as its tokenizer differs: name a smaller "
             "model of the same family"
         )
     return info, graph
 
 
 def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
-    """Has the user's own node answer for a network for LEASE_S_MAX, whenever it is called.
+    """A function that makes the user's own node serve a network for another LEASE_S_MAX.
 
-    It returns what reaches the network there, or None while it is loaded.
+    That function returns the route to the network, or None while it is still loading.
     """
     found: tuple[NetworkInfo, CompiledGraph] | None = None
 
@@ -71,9 +71,9 @@ def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
         nonlocal found
         found = info, graph = found or await find_guesser(session, name, tokenizer)
         me = (await session.info()).peer_id
-        rows = [it for it in await session.where_is(info) if it.role != STANDBY]
-        places = {it.vnode: (me, it.epoch) for it in rows if it.peer_id == me}
-        if len(places) < len(graph.vnodes()):  # otherwise it would be there twice
+        rows = [row for row in await session.where_is(info) if row.role != STANDBY]
+        places = {row.vnode: (me, row.epoch) for row in rows if row.peer_id == me}
+        if len(places) < len(graph.vnodes()):  # a node that hosts it all need not load it again
             places = dict.fromkeys(graph.vnodes(), (me, SERVED_TERM))
             reply = await ask_to_serve(session, info, me, LEASE_S_MAX)
             raise_refusal(reply)
@@ -85,88 +85,88 @@ def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
 
 
 class SmallModel:
-    """Guesses for one text at a time. Lives on an asyncio loop.
+    """Drafts tokens for one sequence at a time. Runs on an asyncio loop.
 
     Args:
-        name: for the log.
-        load: called now and then, so that it answers; see `in_own_node`.
+        name: the network's name, for log messages.
+        load: called periodically to keep the model served; see `in_own_node`.
     """
 
     def __init__(self, name: str, load: Load) -> None:
         self._name, self._load = name, load
-        self._reader: TextSession | None = None  # None: it does not answer now
-        self._turn = asyncio.Lock()  # to read
+        self._session: TextSession | None = None  # None while the model is unavailable
+        self._lock = asyncio.Lock()  # guards the session
         self._context = 0
         self._load_at = 0.0
         self._problem = ""
         self._is_wanted = False
         self._text, self._sampler = np.empty(0, np.int64), Sampler(Sampling())
         self._preparing: asyncio.Task[None] | None = None
-        self._tasks = TaskSet("guesses of a small model")
+        self._tasks = TaskSet("draft model")
 
     def follow(self, text: Array) -> bool:
-        """Whether it can go on with a text now; if not, it prepares for that meanwhile."""
+        """Whether it can draft for this text now. If not, it loads or prefills in the background."""
         self._is_wanted = True
         if self._preparing is not None and not self._preparing.done():
             return False
         if loop_time() >= self._load_at:
             self._preparing = self._tasks.spawn(self._keep_loaded())
-        elif self._reader is not None:
-            if len(text) - self._reader.shared(self._end_of(text)) <= BEHIND_MAX:
+        elif self._session is not None:
+            if len(text) - self._session.shared(self._tail(text)) <= BEHIND_MAX:
                 return True
             self._preparing = self._tasks.spawn(self._catch_up(text))
         return False
 
     def rest(self) -> None:
-        """The text has ended."""
+        """Stops drafting, as the text has ended."""
         self._is_wanted, self._text = False, self._text[:0]
 
     async def guess(self, sampler: Sampler, text: Array, count: int) -> Array:
-        """The next tokens, as `sampler` would choose them; fewer if it fails.
+        """Drafts `count` tokens with a copy of `sampler`; fewer on failure.
 
-        While these are checked it writes on, as if they were right.
+        While they are verified, it keeps drafting on the assumption that they are accepted.
         """
         begin, end = len(text), len(text) + count
         if not np.array_equal(self._text[:begin], text):
             self._text, self._sampler = text, sampler.copy()
-        await self._write(end)
-        self._tasks.spawn(self._write(end + count + 1))
+        await self._extend(end)
+        self._tasks.spawn(self._extend(end + count + 1))
         return self._text[begin:end]
 
-    async def _write(self, end: int) -> None:
-        """Goes on until the text has so many tokens."""
+    async def _extend(self, end: int) -> None:
+        """Extends the drafted text to `end` tokens."""
         while True:
-            async with self._turn:
+            async with self._lock:
                 text, sampler = self._text, self._sampler
                 if len(text) >= end or not self._is_wanted:
                     return
-                found = await self._read(text, GUESS_S, Writing(sampler, end - len(text)))
+                found = await self._read(text, DRAFT_S, Writing(sampler, end - len(text)))
                 if found is None:
                     return
-                if text is self._text:  # and not another one by now
+                if text is self._text:  # unless it was replaced meanwhile
                     self._text = np.append(text, sampler.choose(found))
 
     async def _catch_up(self, text: Array) -> None:
-        async with self._turn:
+        async with self._lock:
             await self._read(text, TOKEN_GIVE_UP_S)
 
     async def _read(
         self, text: Array, limit_s: float, writing: Writing | None = None
     ) -> Array | None:
-        """See `TextSession.read`; None: it failed."""
-        if self._reader is None:
+        """Like `TextSession.read`, but returns None on failure."""
+        if self._session is None:
             return None
         try:
             async with asyncio.timeout(limit_s):
-                return await self._reader.read(
-                    self._end_of(text), WORDS, ahead=False, writing=writing
+                return await self._session.read(
+                    self._tail(text), _TOP_LOGITS, ahead=False, writing=writing
                 )
         except (P2PNetError, TimeoutError) as error:
             self._failed(str(error) or f"it took longer than {limit_s:g} s")
             return None
 
-    def _end_of(self, text: Array) -> Array:
-        """What it can read of a text; this begins at the same place for many tokens."""
+    def _tail(self, text: Array) -> Array:
+        """The text's tail that fits the context. Its start rarely moves, to keep the KV cache."""
         half = max(1, self._context // 2)
         return text[max(0, -((self._context - len(text)) // half)) * half :]
 
@@ -178,14 +178,14 @@ class SmallModel:
             self._failed(str(error))
             return
         if passes is not None:
-            if self._reader is None:
+            if self._session is None:
                 self._context = passes.graph.context_tokens
-                self._reader = TextSession(passes, together=True)
+                self._session = TextSession(passes, together=True)
             self._load_at = loop_time() + LEASE_S_MAX / 2
 
     def _failed(self, why: str) -> None:
-        """Texts go on without its guesses, until it is loaded again."""
-        self._reader, self._load_at = None, loop_time() + FAILED_S
+        """Disables drafting until the model is loaded again."""
+        self._session, self._load_at = None, loop_time() + FAILED_S
         if why != self._problem and self._is_wanted:
             self._problem = why
-            logger.warning("texts are written without guesses of %s: %s", self._name, why)
+            logger.warning("generating without the draft model %s: %s", self._name, why)

@@ -1,7 +1,7 @@
-"""Has a language model continue texts, token by token.
+"""Text generation on the client: prefill of the prompt, then decoding token by token.
 
-The prompt is sent first, then each token alone: hosts keep what they need of the earlier ones
-(`text_sessions.py`).
+Hosts keep a KV cache for each session (`sessions.py`), which is reused for prompts with a common
+prefix.
 """
 
 from __future__ import annotations
@@ -42,19 +42,19 @@ if TYPE_CHECKING:
     from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
     from p2pnet.features.language.generation.draft_model import SmallModel
 
-IDLE_MAX = 16  # sessions that are kept for texts that begin alike
-WORDS = 1024  # the likeliest, among which texts that are written together choose
+IDLE_MAX = 16  # idle sessions kept for prefix caching
+BATCHED_TOP_K = 1024  # the top-k that limits sampling under continuous batching
 BEGINNING = "\n"  # used if the prompt is empty
-ANSWER = 0.25  # of a model's context is kept free for the next answer of a long conversation
-_FIRST_TURNS = 8  # that are tried at once when a conversation is shortened
+REPLY_SHARE = 0.25  # the fraction of the context kept free for the reply when truncating a chat
+_FIRST_TURNS = 8  # the first step of the search when truncating a chat
 STOP, LENGTH = "stop", "length"
 
 
 @dataclass(frozen=True, slots=True)
 class Chance:
-    """A token with the logarithm of its probability, and the likeliest ones at its place.
+    """A token with its logprob, and the top logprobs at its position.
 
-    A text's first token has no probability (None), as it follows nothing.
+    The logprob of a text's first token is None.
     """
 
     token: int
@@ -64,14 +64,14 @@ class Chance:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A piece of an answer.
+    """A streamed piece of a reply.
 
     Attributes:
-        text: often empty: a token can be part of a character, or of a stop text.
-        tokens: how many tokens the answer has so far.
-        end: of the last piece: "stop" if the answer is complete, "length" if it was cut off.
-        stop: the stop text that ended it, if one did.
-        chance: of the token, if asked for; in the last piece that of the one that ended the answer.
+        text: often empty, as a token can be part of a character or of a stop sequence.
+        tokens: the number of tokens generated so far.
+        end: in the last piece, the finish reason: "stop", or "length" if the reply was cut off.
+        stop: the stop sequence that ended the reply, if any.
+        chance: the token's logprob, if requested; in the last piece, that of the end token.
     """
 
     text: str
@@ -82,12 +82,12 @@ class Piece:
 
 
 class Writer:
-    """Continues texts with one network.
+    """Generates text, logprobs and embeddings with one network.
 
     Args:
-        together: hosts may compute the tokens of several texts in one batch. That serves many at
-            a time, but where torch computes, last bits depend on it, and so sometimes the text.
-        small: guesses the next tokens, of which then several are checked at once.
+        together: allow continuous batching on the hosts. That raises throughput, but where torch
+            computes, the last bits depend on the batch, and so occasionally does the text.
+        small: the draft model for speculative decoding.
 
     Raises:
         UsageError: the network is not a language model.
@@ -105,19 +105,20 @@ class Writer:
         self.context = context_of(passes.graph)
         self._passes = passes
         self._together = together
-        self._small = small
+        self._draft_model = small
         graph = passes.graph
         cached = sum(map(graph.cache_bytes, graph.vnodes())) or 1
-        # As if one host had all VNodes.
-        self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached  # as so many tokens
-        # A cache may have room for twice its tokens.
-        self._room = SessionRoom(
+        # The KV cache budget assumes that one host has all VNodes.
+        # recurrent state, in tokens
+        self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached
+        # A cache may have allocated twice its length.
+        self._budget = SessionRoom(
             self._fixed + self.context + SESSION_BYTES_MAX // cached,
             self._fixed + self.context // 2,
         )
-        self._vocabulary: Vocabulary | None = None  # once an answer has a form
-        self._idle: list[TextSession] = []  # the last one that was used is the last
-        self._embedding: list[TextSession] = []  # idle, too; hosts keep no more for further texts
+        self._vocabulary: Vocabulary | None = None  # built at the first grammar
+        self._idle: list[TextSession] = []  # the most recently used last
+        self._embedding: list[TextSession] = []  # idle sessions, reused so that hosts keep no more
 
     async def write(
         self,
@@ -129,45 +130,45 @@ class Writer:
         endless: bool = False,
         chances: int | None = None,
     ) -> AsyncGenerator[Piece, None]:
-        """Yields an answer to a prompt, a piece for each token; the last piece says why it ended.
+        """Yields a piece for each generated token; the last piece has the finish reason.
 
         Args:
-            begins: the answer is a reply in a conversation.
-            continues: the prompt has the beginning of that reply.
-            endless: once the text is longer than the model's context, go on with the last half.
-            chances: say how likely each token was, and so many likeliest ones.
+            begins: the output is a chat reply.
+            continues: the prompt contains the start of that reply.
+            endless: when the text exceeds the context, continue with its last half.
+            chances: report each token's logprob, and this many top logprobs.
 
         Raises:
-            TooLongError: the prompt is longer than the model's context.
-            UsageError: the network refuses it.
-            UnreachableError: the network did not answer in time.
+            TooLongError: the prompt exceeds the model's context.
+            UsageError: the network refuses the prompt.
+            UnreachableError: the network did not reply in time.
         """
         guide = await self.check(sampling)
         window = np.array(prompt, np.int64)
         if not endless:
             self.check_length(prompt)
-        reader = self._reader_for(window)
+        session = self._session_for(window)
         try:
             decoder = self.tokenizer.decoder()
             if begins:
                 decoder = self.tokenizer.reply_decoder(prompt, continues=continues)
-            pieces = self._pieces(reader, window, sampling, guide, decoder, endless, chances)
+            pieces = self._pieces(session, window, sampling, guide, decoder, endless, chances)
             async with aclosing(pieces):
                 async for piece in pieces:
                     yield piece
         finally:
-            self._keep(reader)
+            self._keep(session)
 
     async def check(self, sampling: Sampling) -> Guide | None:
-        """Raises UsageError if no answer can be sampled like this; else compiles its grammar."""
+        """Validates sampling parameters, and compiles their grammar; raises UsageError."""
         sampling.check()
-        self._check_writes()
+        self._check_generates()
         return await asyncio.to_thread(self._guide, sampling.form) if sampling.form else None
 
     async def text(
         self, prompt: Sequence[int], sampling: Sampling, **how: bool
     ) -> AsyncGenerator[str, None]:
-        """The text of `write` alone."""
+        """Like `write`, but yields only the non-empty text."""
         async with aclosing(self.write(prompt, sampling, **how)) as pieces:
             async for piece in pieces:
                 if piece.text:
@@ -175,7 +176,7 @@ class Writer:
 
     async def _pieces(
         self,
-        reader: TextSession,
+        session: TextSession,
         window: Array,
         sampling: Sampling,
         guide: Guide | None,
@@ -183,36 +184,36 @@ class Writer:
         endless: bool,
         chances: int | None,
     ) -> AsyncGenerator[Piece, None]:
-        sampler, text = Sampler(sampling, window.tolist(), guide), _Stops(sampling.stops)
+        sampler, text = Sampler(sampling, window.tolist(), guide), _StopDetector(sampling.stops)
         end, number, chance = LENGTH, 0, None
-        # The hosts send all scores only where they count: a large vocabulary takes long on the way.
+        # Request all logits only if needed: a large vocabulary takes long to transfer.
         if not self._together or sampling.bias or guide:
             choice = ALL_LOGITS
         elif chances is None:
-            choice = TopLogits(best=_words(sampling))
-        elif sampling.repetition != 1.0:  # it changes logits, and not shares
+            choice = TopLogits(best=_effective_top_k(sampling))
+        elif sampling.repetition != 1.0:  # this penalty applies to logits, not logprobs
             choice = ALL_LOGITS
         else:
-            choice = TopLogits(likeliest=max(WORDS, sampling.top_k))
+            choice = TopLogits(likeliest=max(BATCHED_TOP_K, sampling.top_k))
         while number < sampling.tokens:
             if len(window) > self.context:
                 if not endless:
                     break
                 window = window[-max(1, self.context // 2) :]
-                reader.restart()
+                session.restart()
             if self._together:
-                await self._room.reserve(reader, self._fixed + len(window))
-            small, ahead = None, self._room.is_quiet
-            if ahead and self._small is not None and self._small.follow(window):
-                small = partial(self._small.guess, sampler)
+                await self._budget.reserve(session, self._fixed + len(window))
+            small, ahead = None, self._budget.is_quiet
+            if ahead and self._draft_model is not None and self._draft_model.follow(window):
+                small = partial(self._draft_model.guess, sampler)
             writing = None
-            if not (sampling.bias or guide or chances is not None):  # these need all scores here
+            if not (sampling.bias or guide or chances is not None):  # these need the logits here
                 writing = Writing(sampler, sampling.tokens - number, self.tokenizer.ends)
-            logits = await reader.read(window, choice, ahead=ahead, small=small, writing=writing)
+            logits = await session.read(window, choice, ahead=ahead, small=small, writing=writing)
             token = sampler.choose(logits)
             number += 1
             if chances is not None:
-                chance = _chance(log_softmax(logits), token, chances)
+                chance = _token_logprob(log_softmax(logits), token, chances)
             if token in self.tokenizer.ends:
                 end = STOP
                 break
@@ -231,58 +232,59 @@ class Writer:
         yield Piece(rest, number, end, chance, text.found)
 
     async def score(self, text: Sequence[int], count: int) -> list[Chance]:
-        """How likely each token of a text was after those before it, with `count` likeliest ones.
+        """The logprob of each token of a text, with the top `count` logprobs at its position.
 
         Raises:
-            TooLongError: the text is longer than the model's context.
-            UnreachableError: the network did not answer in time.
+            TooLongError: the text exceeds the model's context.
+            UnreachableError: the network did not reply in time.
         """
-        self._check_writes()
+        self._check_generates()
         self.check_length(text)
-        reader, found = (
-            TextSession(self._passes, self._together, self._room),
+        session, found = (
+            TextSession(self._passes, self._together, self._budget),
             [Chance(text[0], None)],
         )
-        await self._room.reserve(reader, len(text))
+        await self._budget.reserve(session, len(text))
         try:
-            async with aclosing(reader.score(np.array(text, np.int64), count)) as parts:
-                async for shares in parts:
-                    following = zip(shares, text[len(found) :], strict=False)
-                    found += [_chance(row, token, count) for row, token in following]
+            async with aclosing(session.score(np.array(text, np.int64), count)) as parts:
+                async for logprobs in parts:
+                    following = zip(logprobs, text[len(found) :], strict=False)
+                    found += [_token_logprob(row, token, count) for row, token in following]
         finally:
-            self._keep(reader)
+            self._keep(session)
         return found
 
     async def embed(self, text: Sequence[int]) -> Array:
-        """A text's place among others with a like meaning: float32 [values], of length 1.
+        """A text's normalized embedding, float32 [values].
 
         Raises:
-            UsageError: the model has none, or the text is too long.
-            UnreachableError: the network did not answer in time.
+            UsageError: the model has no embeddings, or the text is too long.
+            UnreachableError: the network did not reply in time.
         """
         pooling = self.tokenizer.pooling
         if (self.tokenizer.writes and not self._passes.graph.hidden) or not pooling:
-            raise UsageError(f"{self._passes.graph.name} writes text, and has no embeddings")
+            raise UsageError(f"{self._passes.graph.name} generates text and has no embeddings")
         self.check_length(text)
         tokens = np.array(text, np.int64)
-        reader = self._embedding.pop() if self._embedding else TextSession(self._passes, False)
-        await self._room.reserve(reader, len(tokens))
+        session = self._embedding.pop() if self._embedding else TextSession(self._passes, False)
+        await self._budget.reserve(session, len(tokens))
         try:
-            hidden = await reader.embed(tokens, last=pooling == LAST)
+            hidden = await session.embed(tokens, last=pooling == LAST)
             hidden = hidden[:1] if pooling == FIRST else hidden
         finally:
-            self._room.release(reader)
-            self._embedding = [*self._embedding, reader][-TEXTS_MAX:]
+            self._budget.release(session)
+            self._embedding = [*self._embedding, session][-TEXTS_MAX:]
         found: Array = hidden.mean(axis=0, dtype=np.float64)
         return (found / max(float(np.linalg.norm(found)), 1e-12)).astype(np.float32)
 
-    def _check_writes(self) -> None:
+    def _check_generates(self) -> None:
         if not self.tokenizer.writes:
             name = self._passes.graph.name
-            raise UsageError(f"{name} gives embeddings (/v1/embeddings), and writes no text")
+            raise UsageError(
+                f"{name} is an embedding model and cannot generate text: use /v1/embeddings"
+            )
 
     def _guide(self, form: str) -> Guide:
-        """What keeps an answer to its form."""
         from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
 
         if self._vocabulary is None:
@@ -294,20 +296,20 @@ class Writer:
         if len(text) > self.context:
             raise too_long(len(text), self.context)
 
-    def _keep(self, reader: TextSession) -> None:
-        """Its text has ended; the next one may begin alike."""
-        self._room.release(reader)
-        reader.end()
-        if self._small is not None:
-            self._small.rest()
-        if reader.tokens:
-            self._idle = [*self._idle, reader][-IDLE_MAX:]
+    def _keep(self, session: TextSession) -> None:
+        """Keeps a finished session, as the next prompt may share its prefix."""
+        self._budget.release(session)
+        session.end()
+        if self._draft_model is not None:
+            self._draft_model.rest()
+        if session.tokens:
+            self._idle = [*self._idle, session][-IDLE_MAX:]
 
-    def _reader_for(self, window: Array) -> TextSession:
-        """The idle session whose text begins most like this one, or a new one."""
-        found = max(self._idle, key=lambda it: it.shared(window), default=None)
+    def _session_for(self, window: Array) -> TextSession:
+        """The idle session with the longest common prefix, or a new one."""
+        found = max(self._idle, key=lambda idle: idle.shared(window), default=None)
         if found is None or not found.shared(window):
-            return TextSession(self._passes, self._together, self._room)
+            return TextSession(self._passes, self._together, self._budget)
         self._idle.remove(found)
         return found
 
@@ -319,15 +321,15 @@ def recent(
     tools: Sequence[Mapping[str, Any]] = (),
     settings: Mapping[str, Any] = {},
 ) -> list[Mapping[str, Any]]:
-    """A conversation without its oldest turns, so that an answer fits into the context, too.
+    """Drops a conversation's oldest turns, so that it and a reply fit into the context.
 
-    The first system messages stay, and the last turn, however long it is. The search goes back
-    from the end, so its cost depends on the context, and not on the conversation's length.
+    The leading system messages and the last turn always stay. The search starts from the end, so
+    its cost depends on the context length and not on the conversation's length.
     """
     system = leading_system_messages(messages)
     turns = [place for place in range(system, len(messages)) if messages[place]["role"] == "user"]
     begins = [*turns[:0:-1], system] if turns else [system]  # from the shortest to the longest
-    if turns and turns[0] > system:  # a greeting goes first
+    if turns and turns[0] > system:  # a greeting is dropped first
         begins.insert(-1, turns[0])
 
     def since(begin: int) -> list[Mapping[str, Any]]:
@@ -335,7 +337,9 @@ def recent(
 
     def overflows(begin: int) -> bool:
         try:
-            tokenizer.converse(since(begin), tools, settings, limit=int(context * (1 - ANSWER)))
+            tokenizer.converse(
+                since(begin), tools, settings, limit=int(context * (1 - REPLY_SHARE))
+            )
         except TooLongError:
             return True
         return False
@@ -350,7 +354,7 @@ def recent(
 
 
 def context_of(graph: CompiledGraph) -> int:
-    """The longest text of a language model, in tokens; raises UsageError for other networks."""
+    """A language model's context length in tokens; raises UsageError for other networks."""
     output = graph.tensor(graph.output).shape
     known = output[-1:] == (corpora.TOKENS,) or graph.tokenizer
     if not reads_tokens(graph) or len(output) != 2 or output[0] != graph.part_tokens or not known:
@@ -363,38 +367,42 @@ def context_of(graph: CompiledGraph) -> int:
         graph.at_length(1)
     except SpecError as error:
         raise UsageError(f"{graph.name} cannot be fed token by token: {error}") from None
-    if not graph.tokenizer and (node := looks_around(graph)):  # an imported one gives embeddings
+    if not graph.tokenizer and (node := looks_around(graph)):  # imported encoders are fine
         raise UsageError(
-            f"{graph.name} cannot continue a text, as {node} looks at all of it at once: use "
+            f"{graph.name} cannot generate text, as {node} also looks at later tokens: use "
             "causal attention, as F.scaled_dot_product_attention with is_causal=True"
         )
     return graph.context_tokens
 
 
-def _words(sampling: Sampling) -> int:
-    """Among how many of the likeliest words an answer's next one is chosen."""
+def _effective_top_k(sampling: Sampling) -> int:
+    """The effective top-k: how many logits sampling needs."""
     if sampling.presence or sampling.frequency or sampling.repetition != 1.0:
-        return max(WORDS, sampling.top_k)
-    return 1 if sampling.temperature == 0.0 else sampling.top_k or WORDS
+        return max(BATCHED_TOP_K, sampling.top_k)
+    return 1 if sampling.temperature == 0.0 else sampling.top_k or BATCHED_TOP_K
 
 
-def _chance(shares: Array, token: int, count: int) -> Chance:
-    """A token's, from the logarithms of all probabilities."""
-    first = np.argpartition(-shares, min(count, len(shares) - 1))[:count]
-    first = first[np.argsort(-shares[first], kind="stable")]
-    return Chance(token, float(shares[token]), tuple((int(it), float(shares[it])) for it in first))
+def _token_logprob(logprobs: Array, token: int, count: int) -> Chance:
+    """A token's logprob and the top `count`, from the logprobs of the vocabulary."""
+    first = np.argpartition(-logprobs, min(count, len(logprobs) - 1))[:count]
+    first = first[np.argsort(-logprobs[first], kind="stable")]
+    return Chance(
+        token,
+        float(logprobs[token]),
+        tuple((int(index), float(logprobs[index])) for index in first),
+    )
 
 
 @dataclass(slots=True)
-class _Stops:
-    """Looks for stop texts in an answer, and holds back what may be the beginning of one."""
+class _StopDetector:
+    """Detects stop sequences in streamed text, holding back what may be the start of one."""
 
     stops: Sequence[str]
     held: str = ""
     found: str = ""
 
     def feed(self, text: str) -> str:
-        """What can be shown now."""
+        """Returns the text that can be emitted now."""
         if not self.stops:
             return text
         text = self.held + text

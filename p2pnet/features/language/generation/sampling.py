@@ -1,6 +1,6 @@
-"""Chooses the next token from a model's logits. Pure.
+"""Samples the next token from a model's logits. Sans-I/O.
 
-The terms and their ranges are those of OpenAI's API.
+The parameters and their ranges are those of OpenAI's API.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ if TYPE_CHECKING:
 Array = np.ndarray[Any, np.dtype[Any]]
 
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
-SHOWN_MAX = 20  # likeliest tokens
+SHOWN_MAX = 20  # top logprobs
 STOPS_MAX = 16
-_LUCK_BYTES = 16  # of each of the two numbers of PCG64
+_RNG_BYTES = 16  # of PCG64's state, and of its increment
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sampling:
-    """How an answer is chosen.
+    """Sampling parameters.
 
     Attributes:
-        tokens: the most tokens to add.
-        temperature: 0: always the likeliest token; 1: the model's own probabilities.
-        top_k: choose among so many likeliest tokens; 0: among all.
-        top_p: choose among the likeliest tokens that together have this probability.
-        presence, frequency: subtracted from the logits of tokens that the answer has already,
-            once and for each time.
-        repetition: by which the logits of tokens are divided, or multiplied if they are below 0,
-            that the prompt or the answer has already (Keskar et al., "CTRL", 2019); 1: by nothing.
-        bias: added to the logits of tokens.
-        stops: texts at which the answer ends; they are not part of it.
-        form: the only form that the answer may have (see `forms`); "": any.
+        tokens: the maximum number of tokens to generate.
+        temperature: 0: greedy; 1: the model's own distribution.
+        top_k: sample among the k likeliest tokens; 0: among all.
+        top_p: nucleus sampling: among the likeliest tokens with this total probability.
+        presence, frequency: penalties subtracted from the logits of tokens already in the reply,
+            once and per occurrence.
+        repetition: the penalty for tokens in the prompt or reply (Keskar et al., "CTRL", 2019).
+            Positive logits are divided by it and negative ones multiplied; 1: none.
+        bias: the logit bias, by token.
+        stops: stop sequences, which are not part of the reply.
+        form: the grammar for constrained decoding (`constrained_decoding.py`); "": none.
     """
 
     tokens: int = 1_000_000
@@ -72,89 +72,96 @@ class Sampling:
                 f"{self.repetition}"
             )
         if len(self.stops) > STOPS_MAX or "" in self.stops:
-            raise UsageError(f"an answer has at most {STOPS_MAX} stop texts, none of them empty")
+            raise UsageError(f"give at most {STOPS_MAX} stop sequences, none of them empty")
 
 
 class Sampler:
-    """Chooses an answer's tokens one after another; the same logits and seed give the same.
+    """Samples one reply's tokens in turn. The same logits and seed give the same tokens.
 
     Args:
-        prompt: the tokens before the answer.
-        guide: knows the form that the answer must have.
+        prompt: the tokens before the reply, for the repetition penalty.
+        guide: applies the grammar.
     """
 
     def __init__(
         self, sampling: Sampling, prompt: Iterable[int] = (), guide: Guide | None = None
     ) -> None:
         self._sampling, self._guide = sampling, guide
-        self._luck = np.random.PCG64(sampling.seed)  # a token takes one of its numbers
-        self._rng = np.random.Generator(self._luck)
-        self._times: dict[int, int] = {}  # of tokens in the answer
+        self._bit_generator = np.random.PCG64(sampling.seed)  # one draw per token
+        self._rng = np.random.Generator(self._bit_generator)
+        self._counts: dict[int, int] = {}  # by token in the reply
         self._seen = {int(token) for token in prompt} if sampling.repetition != 1.0 else set()
 
     def copy(self) -> Sampler:
-        """One that goes on as this one would, but keeps to no form."""
+        """A copy in the same state, without the grammar."""
         twin = Sampler(self._sampling)
-        twin._luck.state = self._luck.state
-        twin._times, twin._seen = dict(self._times), set(self._seen)
+        twin._bit_generator.state = self._bit_generator.state
+        twin._counts, twin._seen = dict(self._counts), set(self._seen)
         return twin
 
     def told(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
-        """What a host needs to choose so many tokens in its place, but for a bias and a form."""
-        chosen, luck = self._sampling, self._luck.state["state"]
+        """Serializes the state, except bias and grammar, for a host that samples `tokens` tokens."""
+        params, luck = self._sampling, self._bit_generator.state["state"]
         return vnode_pb2.Writing(
-            tokens=tokens, ends=ends, temperature=chosen.temperature,
-            top_k=min(chosen.top_k, 2**31), top_p=chosen.top_p, presence=chosen.presence,
-            frequency=chosen.frequency, repetition=chosen.repetition,
-            luck=luck["state"].to_bytes(_LUCK_BYTES) + luck["inc"].to_bytes(_LUCK_BYTES),
-            seen=self._seen, times=self._times,
+            tokens=tokens, ends=ends, temperature=params.temperature,
+            top_k=min(params.top_k, 2**31), top_p=params.top_p, presence=params.presence,
+            frequency=params.frequency, repetition=params.repetition,
+            luck=luck["state"].to_bytes(_RNG_BYTES) + luck["inc"].to_bytes(_RNG_BYTES),
+            seen=self._seen, times=self._counts,
         )  # fmt: skip
 
     @staticmethod
-    def of(told: vnode_pb2.Writing, words: int) -> Sampler:
-        """The reverse of `told`, for a vocabulary of so many; raises UsageError."""
+    def of(proto: vnode_pb2.Writing, vocab_size: int) -> Sampler:
+        """Restores a sampler from `to_proto`; raises UsageError."""
         sampling = Sampling(
-            tokens=told.tokens, temperature=told.temperature, top_k=told.top_k, top_p=told.top_p,
-            presence=told.presence, frequency=told.frequency, repetition=told.repetition,
+            tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k, top_p=proto.top_p,
+            presence=proto.presence, frequency=proto.frequency, repetition=proto.repetition,
         )  # fmt: skip
         sampling.check()
-        if len(told.luck) != 2 * _LUCK_BYTES or not told.luck[-1] % 2:
-            raise UsageError("the random numbers for a text are not those of PCG64")
-        if max(map(len, (told.ends, told.seen))) > words or any(it >= words for it in told.times):
-            raise UsageError(f"a text has other tokens than the {words} of this model")
-        made = Sampler(sampling, told.seen)
-        state, inc = map(int.from_bytes, (told.luck[:_LUCK_BYTES], told.luck[_LUCK_BYTES:]))
-        made._luck.state = {**made._luck.state, "state": {"state": state, "inc": inc}}
-        made._times = dict(told.times)
-        return made
+        if len(proto.luck) != 2 * _RNG_BYTES or not proto.luck[-1] % 2:
+            raise UsageError("the sampler's random state is not a PCG64 state")
+        if max(map(len, (proto.ends, proto.seen))) > vocab_size or any(
+            token >= vocab_size for token in proto.times
+        ):
+            raise UsageError(
+                f"the sampler's state has tokens beyond the {vocab_size} of this model"
+            )
+        sampler = Sampler(sampling, proto.seen)
+        state, inc = map(int.from_bytes, (proto.luck[:_RNG_BYTES], proto.luck[_RNG_BYTES:]))
+        sampler._bit_generator.state = {
+            **sampler._bit_generator.state,
+            "state": {"state": state, "inc": inc},
+        }
+        sampler._counts = dict(proto.times)
+        return sampler
 
     def choose(self, logits: Array) -> int:
-        """The next token, for logits [tokens]; or the token [] that a host chose in its place."""
+        """Samples from logits. A scalar is a token that a host has sampled, and is only recorded."""
         if not logits.ndim:
-            self._luck.advance(1)
-            return self._noted(int(logits))
-        chosen = self._sampling
-        if chosen.bias or self._times or self._seen:
+            self._bit_generator.advance(1)
+            return self._record(int(logits))
+        params = self._sampling
+        if params.bias or self._counts or self._seen:
             logits = logits.copy()
-            seen = np.array([it for it in self._seen if it < len(logits)], np.int64)
-            factors = np.where(logits[seen] < 0, chosen.repetition, 1 / chosen.repetition)
+            seen = np.array([token for token in self._seen if token < len(logits)], np.int64)
+            factors = np.where(logits[seen] < 0, params.repetition, 1 / params.repetition)
             logits[seen] *= factors.astype(logits.dtype)
-            for token, added in chosen.bias.items():
+            for token, added in params.bias.items():
                 if 0 <= token < len(logits):
                     logits[token] += added
-            for token, times in self._times.items():
-                logits[token] -= chosen.presence + times * chosen.frequency
+            for token, times in self._counts.items():
+                logits[token] -= params.presence + times * params.frequency
         if self._guide:
             logits = self._guide.allowed(logits)
-        return self._noted(
-            sample_token(logits, self._rng, chosen.temperature, chosen.top_k, chosen.top_p)
+        return self._record(
+            sample_token(logits, self._rng, params.temperature, params.top_k, params.top_p)
         )
 
-    def _noted(self, token: int) -> int:
-        chosen = self._sampling
-        if chosen.presence or chosen.frequency:
-            self._times[token] = self._times.get(token, 0) + 1
-        if chosen.repetition != 1.0:
+    def _record(self, token: int) -> int:
+        params = self._sampling
+        if params.presence or params.frequency:
+            self._counts[token] = self._counts.get(token, 0) + 1
+        if params.repetition != 1.0:
             self._seen.add(token)
         if self._guide:
             self._guide.add(token)

@@ -1,11 +1,11 @@
-"""Guesses how a text goes on, so that hosts check several tokens in one journey. Pure.
+"""Speculative decoding: decides how many draft tokens hosts verify per round trip. Sans-I/O.
 
-Text repeats itself: code its names, an answer the words of the question. So a guess is what
-followed the last words when they stood in the text before (Saxena, "Prompt Lookup Decoding", 2023).
-Or a small model writes it (Leviathan et al., "Speculative Decoding", ICML 2023; `small_model.py`).
-Whether it is right is decided by the large model alone, as without a guess.
+Drafts come from prompt lookup, which copies what followed the last n-gram earlier in the text
+(Saxena, "Prompt Lookup Decoding", 2023), or from a draft model (Leviathan et al., "Speculative
+Decoding", ICML 2023; `draft_model.py`). The target model alone decides each token, so drafts do not
+change the output.
 
-A host that has the whole model needs no guess to save journeys: it writes several tokens itself.
+A host that has the whole model saves round trips without drafts, by sampling several tokens itself.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ import numpy as np
 Array = np.ndarray[Any, np.dtype[Any]]
 
 GUESS_MAX = 16  # tokens
-_LIKE_MIN, _LIKE_MAX = 3, 32  # so many last tokens must have stood there before; are compared
-_PAUSE = 24  # journeys, where guesses cost time
-_TRIED = 2  # tokens, to see whether they still do
-_WRITTEN_MAX = 256  # tokens that a host writes for one journey
-_WRITING_S = 0.1  # for which it does at least: so often a reader sees more of the text
-_BUSY = 4  # times as long as the rest of the journey takes, if that is longer
+_NGRAM_MIN, _NGRAM_MAX = 3, 32  # the n-gram lengths for prompt lookup
+_PROBE_INTERVAL = 24  # round trips between probes, while drafts do not pay off
+_PROBE_TOKENS = 2  # the draft tokens of such a probe
+_HOST_TOKENS_MAX = 256  # tokens that a host samples per round trip
+_HOST_S = 0.1  # the minimum time that it samples; the stream advances at this interval
+_LATENCY_FACTOR = 4  # or this multiple of the network latency, if that is longer
 
 
 class Guess(NamedTuple):
-    """Tokens that may follow; or how many a small model shall guess, or the host write."""
+    """Draft tokens; or else how many the draft model should draft, or the host should sample."""
 
     tokens: Array = np.empty(0, np.int64)
     small: int = 0
@@ -35,66 +35,68 @@ class Guess(NamedTuple):
 
 
 class Source:
-    """One that guesses: how often it is right, and how long its tokens take."""
+    """A source of drafts, with moving averages of its acceptance rate and its time per token."""
 
     def __init__(self) -> None:
-        self._right, self._checked = 3.0, 4.0  # tokens lately; after a wrong one nothing counts
-        self._token_s = 0.0  # to guess and check one more, lately; 0: not known yet
+        self._accepted, self._verified = 3.0, 4.0  # tokens after a rejection are not counted
+        self._token_s = 0.0  # to draft and verify one more token; 0: unknown
         self._pauses = 0
 
     def size(self, alone_s: float, gain: float = 1.0) -> tuple[int, float]:
-        """How many tokens to guess, and how many times faster that probably is than none.
+        """The best draft length, and its expected speedup over decoding one token in `alone_s`.
 
-        With a chance p for each token, n guessed ones give 1 + p + ... + p^n. None are guessed
-        that promise no more than the `gain` that there is without them.
+        At an acceptance rate p, n draft tokens yield 1 + p + ... + p^n tokens. A draft must beat
+        `gain`, the speedup that is available without it.
         """
-        right, token_s = self._right / self._checked, self._token_s or alone_s / 10
+        accepted, token_s = self._accepted / self._verified, self._token_s or alone_s / 10
         best, tokens = 0, 1.0
         for count in range(1, GUESS_MAX + 1):
-            tokens += right**count
+            tokens += accepted**count
             faster = tokens * alone_s / (alone_s + count * token_s)
             if faster > gain:
                 best, gain = count, faster
         if best:
             return best, gain
-        self._pauses = (self._pauses + 1) % _PAUSE
-        return (0 if self._pauses else _TRIED), gain
+        self._pauses = (self._pauses + 1) % _PROBE_INTERVAL
+        return (0 if self._pauses else _PROBE_TOKENS), gain
 
-    def judge(self, guessed: int, right: int, more_s: float) -> None:
-        """How many tokens of a guess were right, and how much longer it took than none."""
-        self._right = 0.8 * self._right + right
-        self._checked = 0.8 * self._checked + min(right + 1, guessed)
-        self._token_s += (max(more_s, 0.0) / guessed - self._token_s) / (4 if self._token_s else 1)
+    def judge(self, drafted: int, accepted: int, more_s: float) -> None:
+        """Records how many draft tokens were accepted, and the extra time that they took."""
+        self._accepted = 0.8 * self._accepted + accepted
+        self._verified = 0.8 * self._verified + min(accepted + 1, drafted)
+        self._token_s += (max(more_s, 0.0) / drafted - self._token_s) / (4 if self._token_s else 1)
 
 
 class Host(Source):
-    """One that has the whole model, and so is always right."""
+    """Sampling on a host with the whole model: a source whose tokens are always accepted."""
 
     def size(self, alone_s: float, gain: float = 1.0) -> tuple[int, float]:
-        """How many tokens it shall write after the first; now and then none, to time the line."""
+        """The tokens to sample after the first; occasionally none, to measure the latency."""
         token_s = min(self._token_s or alone_s, alone_s)
-        line_s = alone_s - token_s
-        count = min(_WRITTEN_MAX - 1, math.ceil(max(_WRITING_S, _BUSY * line_s) / token_s))
+        latency_s = alone_s - token_s
+        count = min(
+            _HOST_TOKENS_MAX - 1, math.ceil(max(_HOST_S, _LATENCY_FACTOR * latency_s) / token_s)
+        )
         gain = (1 + count) * alone_s / (alone_s + count * token_s)
-        self._pauses = (self._pauses + 1) % _PAUSE
+        self._pauses = (self._pauses + 1) % _PROBE_INTERVAL
         return (count if self._pauses else 0), gain
 
 
 class Guesser:
-    """Decides for one text after another who guesses, and how much."""
+    """Chooses the source and length of each draft, across the texts of a session."""
 
     def __init__(self) -> None:
-        self._alone_s = 0.0  # for a token without a guess, lately; 0: not known yet
-        self._repeated, self._small, self._host = Source(), Source(), Host()
-        self._last = self._repeated  # who guessed last
+        self._alone_s = 0.0  # the average time for a token without a draft; 0: unknown
+        self._lookup, self._small, self._host = Source(), Source(), Host()
+        self._last = self._lookup  # the source of the last draft
 
     def guess(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Guess:
-        """Guesses `room` tokens at most, unless a `small` model or the `host` can do better."""
+        """Drafts up to `room` tokens by lookup, unless the draft model or the host is faster."""
         if not self._alone_s:
             return Guess()
-        place = _place(text) if room else 0
+        place = _prompt_lookup(text) if room else 0
         written, least = self._host.size(self._alone_s) if host else (0, 1.0)
-        size, gain = self._repeated.size(self._alone_s, least) if place else (0, least)
+        size, gain = self._lookup.size(self._alone_s, least) if place else (0, least)
         if small:
             other, better = self._small.size(self._alone_s, least)
             if other and (not size or better > gain):
@@ -103,26 +105,26 @@ class Guesser:
         if not size:
             self._last = self._host
             return Guess(written=written)
-        self._last = self._repeated
-        # What is shorter than a guess goes on as it began: the text turns in circles.
+        self._last = self._lookup
+        # A continuation shorter than the draft is repeated, as the text is in a loop.
         return Guess(np.resize(text[place:], min(size, room)))
 
-    def judge(self, guessed: int, right: int, took_s: float) -> None:
-        """How many tokens of a guess were right, and how long they took, with their check."""
-        if guessed:
-            self._alone_s = min(self._alone_s, took_s)  # if longer, it had to wait
-            self._last.judge(guessed, right, took_s - self._alone_s)
+    def judge(self, drafted: int, accepted: int, took_s: float) -> None:
+        """Records how many draft tokens were accepted, and the time with their verification."""
+        if drafted:
+            self._alone_s = min(self._alone_s, took_s)  # a longer time included queueing
+            self._last.judge(drafted, accepted, took_s - self._alone_s)
         else:
             self._alone_s += (took_s - self._alone_s) / (4 if self._alone_s else 1)
 
 
-def _place(text: Array) -> int:
-    """Where a text went on from its last tokens before, as many as possible of them; 0: nowhere."""
-    places, like = np.arange(1, len(text)), 0
-    while like < _LIKE_MAX:
-        longer = places[places > like]
-        longer = longer[text[longer - 1 - like] == text[-1 - like]]
+def _prompt_lookup(text: Array) -> int:
+    """The index after the longest earlier match of the text's last tokens; 0: no match."""
+    places, matched = np.arange(1, len(text)), 0
+    while matched < _NGRAM_MAX:
+        longer = places[places > matched]
+        longer = longer[text[longer - 1 - matched] == text[-1 - matched]]
         if not len(longer):
             break
-        places, like = longer, like + 1
-    return int(places[-1]) if like >= _LIKE_MIN else 0
+        places, matched = longer, matched + 1
+    return int(places[-1]) if matched >= _NGRAM_MIN else 0

@@ -1,6 +1,6 @@
 """Decodes replies whose reasoning and tool calls are delimited by special tokens: gpt-oss, Gemma 4.
 
-They become what other models write and programs know: `<think>`, and `<tool_call>` with JSON.
+They are normalized to the format of other models: `<think>`, and `<tool_call>` with JSON.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from p2pnet.features.language.text.detokenizer import Decoder
 from p2pnet.features.language.text.reasoning import CLOSING, OPENING, THINK, with_reasoning_apart
 from p2pnet.features.language.text.tool_calls import TAGGED
 
-MESSAGE = "<|message|>"  # between a message's head and its text
+MESSAGE = "<|message|>"  # separates a message's header from its text
 _HEADS = ("<|start|>", "<|channel|>", "<|constrain|>")
 _ENDS = ("<|end|>", "<|call|>", "<|return|>")
 MARKS = (MESSAGE, *_HEADS, *_ENDS)
@@ -32,10 +32,10 @@ _BARE_KEY = re.compile(r"(?<=[{,])\s*([^\s{}\[\],:][^{}\[\],:]*):")
 def reply_decoder(
     plain: Decoder, marks: Mapping[int, str], prompt_end: str, *, continues: bool
 ) -> Decoder:
-    """A decoder for the reply to a prompt; its reasoning has both tags, whoever opened it.
+    """A decoder for a reply. Reasoning gets both tags, even if the prompt has opened it.
 
     Args:
-        plain: decodes texts, and leaves out special tokens.
+        plain: decodes text and skips special tokens.
         marks: see `marks_of`.
         continues: the prompt ends inside the reply's text.
     """
@@ -47,8 +47,8 @@ def reply_decoder(
 
 
 def past_reasoning(prompt: str, marks: Mapping[int, str], *, has_tools: bool) -> str:
-    """A prompt after which the answer itself begins, for a grammar that starts at once."""
-    if MESSAGE in marks.values():  # a call has another header than an answer
+    """Extends a prompt past the reasoning, so that a grammar can apply from the first token."""
+    if MESSAGE in marks.values():  # a tool call's header differs from an answer's
         return prompt if has_tools else prompt + _FINAL
     if prompt.rstrip().endswith(_GEMMA_THINK):
         return prompt + _CHANNEL_END
@@ -68,36 +68,35 @@ class _Prefixed:
 
 
 class Channels:
-    """Decodes the harmony format of gpt-oss; see `reply_decoder`.
+    """Decodes gpt-oss's harmony format; see `reply_decoder`.
 
-    `in_text`: the prompt has ended in a message's text, and not in its head.
+    Args:
+        in_text: the prompt ends in a message's text rather than in its header.
     """
 
     def __init__(self, plain: Decoder, marks: Mapping[int, str], *, in_text: bool) -> None:
         self._plain, self._marks = plain, marks
-        self._head: str | None = None if in_text else ""  # None: in a text
-        self._marked = False  # one was there
-        self._after = ""  # what ends the message's text
+        self._head: str | None = None if in_text else ""  # the header so far; None inside a text
+        self._marked = False  # whether any delimiter token has appeared
+        self._after = ""  # emitted at the end of the message's text
 
     def feed(self, token: int) -> str:
-        """See `Decoder`."""
         mark, text = self._marks.get(token, ""), self._plain.feed(token)
         if mark:
-            return self._divide(mark)
+            return self._delimiter(mark)
         if self._head is None:
             return text
         self._head += text
-        # An answer that must have a form has no marks.
+        # A reply under constrained decoding has no delimiters.
         if self._marked or " to=".startswith(self._head[:4]):
             return ""
         return self.finish()
 
     def finish(self) -> str:
-        """See `Decoder`."""
         head, self._head = self._head, None
         return ("" if self._marked else head or "") + self._plain.finish()
 
-    def _divide(self, mark: str) -> str:
+    def _delimiter(self, mark: str) -> str:
         self._marked = True
         if mark != MESSAGE:
             after, self._after = self._after, ""
@@ -106,7 +105,7 @@ class Channels:
         head, self._head = self._head or "", None
         if called := _CALLS.search(head):
             self._after = f"}}{TAGGED.after}"
-            return _call_head(called[1])
+            return _call_prefix(called[1])
         if "analysis" in head:
             self._after = CLOSING
             return OPENING
@@ -114,18 +113,18 @@ class Channels:
 
 
 class GemmaChannels:
-    """Decodes the replies of Gemma 4; see `reply_decoder`.
+    """Decodes Gemma 4's replies; see `reply_decoder`.
 
-    `reasons`: the prompt has opened the channel for reasoning.
+    Args:
+        reasons: the prompt has opened the reasoning channel.
     """
 
     def __init__(self, plain: Decoder, marks: Mapping[int, str], *, reasons: bool) -> None:
         self._plain, self._marks, self._reasons = plain, marks, reasons
-        self._in_label = False  # the line that names a channel
-        self._call: list[str] | None = None  # so far; every second part is a string
+        self._in_label = False  # inside the line that names a channel
+        self._call: list[str] | None = None  # the call so far; odd items are strings
 
     def feed(self, token: int) -> str:
-        """See `Decoder`."""
         mark, text = self._marks.get(token, ""), self._plain.feed(token)
         if self._call is not None:
             if mark == _CALL_END:
@@ -148,19 +147,18 @@ class GemmaChannels:
         return text
 
     def finish(self) -> str:
-        """See `Decoder`."""
         return self._end_call("") + self._plain.finish()
 
     def _end_call(self, end: str) -> str:
         parts, self._call = self._call or [""], None
         if not (call := _GEMMA_CALL.match(parts[0])):
             return '"'.join(parts)
-        return _call_head(call[1]) + _gemma_json([call[2], *parts[1:]]) + end
+        return _call_prefix(call[1]) + _gemma_json([call[2], *parts[1:]]) + end
 
 
 def _gemma_json(parts: Sequence[str]) -> str:
-    """Arguments as JSON, from Gemma's `{key:<|"|>text<|"|>}` divided at its quotes."""
-    if len(parts) == 1 and parts[0].startswith('{"'):  # as a grammar has them written
+    """Converts arguments to JSON from Gemma's `{key:<|"|>text<|"|>}`, split at its quotes."""
+    if len(parts) == 1 and parts[0].startswith('{"'):  # already JSON, from constrained decoding
         return parts[0]
     return "".join(
         json.dumps(part, ensure_ascii=False)
@@ -170,12 +168,12 @@ def _gemma_json(parts: Sequence[str]) -> str:
     )
 
 
-def _call_head(name: str) -> str:
+def _call_prefix(name: str) -> str:
     return f'{TAGGED.before}{{"name": {json.dumps(name)}, "arguments": '
 
 
 def for_template(message: Mapping[str, Any], marks: Mapping[int, str]) -> Mapping[str, Any]:
-    """An earlier message with its reasoning where the templates of these models look for it."""
+    """Moves an earlier message's reasoning to where these models' templates expect it."""
     message = with_reasoning_apart(message)
     reasoning = message.get("reasoning_content")
     if MESSAGE in marks.values() and reasoning and message.get("tool_calls"):
@@ -184,7 +182,7 @@ def for_template(message: Mapping[str, Any], marks: Mapping[int, str]) -> Mappin
 
 
 def marks_of(words: Mapping[int, str]) -> Mapping[int, str]:
-    """The added tokens that divide replies into channels; empty for other models."""
+    """The added tokens that delimit channels, by id; empty for models without channels."""
     for sign, marks in ((MESSAGE, MARKS), (_CHANNEL_END, GEMMA_MARKS)):
         if sign in words.values():
             return {number: word for number, word in words.items() if word in marks}

@@ -1,7 +1,7 @@
-"""Chat templates: programs in jinja that write a conversation as its model was trained to read it.
+"""Chat templates: Jinja programs that render a conversation in a model's training format.
 
-They come with the models, from strangers, so they run in a sandbox. What they find there is what
-transformers gives them.
+They come with models and are untrusted, so they run in a sandbox. It offers the same variables and
+functions as transformers.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from p2pnet.features.language.text.tool_calls import TOLD, format_of
 Message = Mapping[str, Any]
 
 DEFAULT, TOOL_USE = "default", "tool_use"
-_BEGIN, _END = "\ufdd0", "\ufdd1"  # no characters of any text
+_BEGIN, _END = "\ufdd0", "\ufdd1"  # Unicode noncharacters
 _MARKED = re.compile(f"{_BEGIN}(.*?){_END}", re.DOTALL)
-_CUT = "\ufdd2"  # where a message that is continued ends
+_CUT = "\ufdd2"  # marks the end of a message to continue
 _QUESTION = ({"role": "user", "content": "question"},)
-_ANSWER = "answer"  # stands for what a model says
+_ANSWER = "answer"  # a placeholder reply for probing
 
 
 class Template:
     """One chat template.
 
     Args:
-        words: the model's special tokens, such as `bos_token`, which templates know by these names.
+        words: the model's special tokens by template variable, such as `bos_token`.
 
     Raises:
-        SpecError: it cannot be read.
+        SpecError: the template is invalid.
     """
 
     def __init__(self, source: str, words: Mapping[str, str]) -> None:
@@ -57,7 +57,7 @@ class Template:
             self._variables = meta.find_undeclared_variables(_SANDBOX.parse(source))
             self.takes_tools = "tools" in self._variables
             self.calls = format_of(source) if self.takes_tools else TOLD
-        except Exception as error:  # a stranger's program
+        except Exception as error:  # untrusted code can raise anything
             raise SpecError(f"the chat template cannot be used: {error}") from None
 
     def write(
@@ -66,36 +66,42 @@ class Template:
         tools: Sequence[Message] = (),
         settings: Mapping[str, Any] = {},
         *,
-        asks: bool = True,
+        generation_prompt: bool = True,
     ) -> str:
-        """A conversation as text, rearranged if need be; `asks`: the model is to answer.
+        """Renders a conversation, first rearranging its roles if the template needs that.
 
         Args:
-            settings: what this template knows besides, such as `enable_thinking`.
+            settings: additional template variables, such as `enable_thinking`.
+            generation_prompt: end with the header of the assistant's reply.
 
         Raises:
-            UsageError: the template refuses the conversation.
+            UsageError: the template rejects the conversation.
         """
-        if tools and self._needs_whole_tools:
-            tools = [_whole(tool) for tool in tools]
-        return self._render(rearranged(messages, self._renders), tools, settings, asks=asks)
+        if tools and self._needs_complete_tools:
+            tools = [_complete_tool(tool) for tool in tools]
+        return self._render(
+            rearranged(messages, self._renders),
+            tools,
+            settings,
+            generation_prompt=generation_prompt,
+        )
 
     def write_unfinished(
         self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
     ) -> str:
-        """As `write`, but the text ends inside the last message, which the model is to continue."""
+        """Like `write`, but ends inside the last message, which the model is to continue."""
         last = {**messages[-1], "content": messages[-1]["content"] + _CUT}
-        text = self.write([*messages[:-1], last], tools, settings, asks=False)
+        text = self.write([*messages[:-1], last], tools, settings, generation_prompt=False)
         if _CUT not in text:
             raise UsageError("the model's template cannot continue this message: leave it out")
         return text.rpartition(_CUT)[0]
 
     def accepts(self, name: str, value: Any) -> bool:
-        """Whether the template reads this setting, and does not refuse this value."""
+        """Whether the template reads this variable and accepts this value."""
         return name in self._variables and self._try(_QUESTION, (), {name: value}) is not None
 
     def _renders(self, order: Order) -> bool:
-        """See `rearranged`."""
+        """Whether all messages of a conversation with these roles appear in the output."""
         if order not in self._orders:
             messages, words = probe(order)
             tools = [PROBE_TOOL] if CALL in order or TWO_CALLS in order else []
@@ -104,7 +110,7 @@ class Template:
         return self._orders[order]
 
     @cached_property
-    def _needs_whole_tools(self) -> bool:
+    def _needs_complete_tools(self) -> bool:
         bare = {"type": "function", "function": {"name": "probe"}}
         return self._try(_QUESTION, [bare], {}) is None
 
@@ -112,7 +118,7 @@ class Template:
         self, messages: Sequence[Message], tools: Sequence[Message], settings: Mapping[str, Any]
     ) -> str | None:
         try:
-            return self._render(messages, tools, settings, asks=True)
+            return self._render(messages, tools, settings, generation_prompt=True)
         except UsageError:
             return None
 
@@ -122,29 +128,31 @@ class Template:
         tools: Sequence[Message],
         settings: Mapping[str, Any],
         *,
-        asks: bool,
+        generation_prompt: bool,
     ) -> str:
         try:
             given = {"messages": messages, "tools": list(tools) or None, "documents": None}
             return self._program.render(
-                {**settings, **self._words, **given, "add_generation_prompt": asks}
+                {**settings, **self._words, **given, "add_generation_prompt": generation_prompt}
             )
-        except Exception as error:  # a stranger's program
-            raise UsageError(f"the model cannot take this conversation: {error}") from None
+        except Exception as error:  # untrusted code can raise anything
+            raise UsageError(
+                f"the model's chat template rejects this conversation: {error}"
+            ) from None
 
     @cached_property
     def behind_answers(self) -> str:
-        """What follows an answer that is complete; "" if the template does not say."""
-        talk = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
+        """The text that the template puts after a complete reply; "" if unknown."""
+        conversation = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
         try:
-            _, found, rest = self.write(talk, asks=False).rpartition(_ANSWER)
+            _, found, rest = self.write(conversation, generation_prompt=False).rpartition(_ANSWER)
         except UsageError:
             return ""
         return rest.lstrip() if found else ""
 
 
-def _whole(tool: Message) -> Message:
-    """A tool with the fields that are optional for clients, but not for all templates."""
+def _complete_tool(tool: Message) -> Message:
+    """Fills in a tool's fields that are optional in the API but that some templates require."""
     if not isinstance(function := tool.get("function"), Mapping):
         return tool
     empty = {"description": "", "parameters": {"type": "object", "properties": {}}}
@@ -153,38 +161,42 @@ def _whole(tool: Message) -> Message:
 
 
 def marked(value: Any, words: re.Pattern[str]) -> Any:
-    """What somebody says, with marks around special words, which are text there."""
+    """Marks special tokens in untrusted content, so that they are tokenized as plain text."""
     if isinstance(value, str):
         return words.sub(f"{_BEGIN}\\g<0>{_END}", value.replace(_BEGIN, "").replace(_END, ""))
     if isinstance(value, Mapping):
-        return {key: marked(it, words) for key, it in value.items()}
-    return [marked(it, words) for it in value] if isinstance(value, list | tuple) else value
+        return {key: marked(item, words) for key, item in value.items()}
+    return [marked(item, words) for item in value] if isinstance(value, list | tuple) else value
 
 
 def parts_of(text: str) -> list[str]:
-    """Divides a text at its marks: the second part was marked, the fourth, and so on."""
+    """Splits a text at its marks; the parts at odd indices were marked."""
     return _MARKED.split(text)
 
 
 def templates_of(given: Any, words: Mapping[str, str]) -> dict[str, Template]:
-    """The templates of a model by name, from one or several as its files have them.
+    """A model's templates by name, from a string or list as in tokenizer_config.json.
 
     Raises:
-        SpecError: one cannot be read, or none is the default.
+        SpecError: one is invalid, or there is no default.
     """
     if isinstance(given, str):
         given = {DEFAULT: given}
     elif isinstance(given, list):
-        given = {it.get("name"): it.get("template") for it in given if isinstance(it, dict)}
+        given = {
+            entry.get("name"): entry.get("template") for entry in given if isinstance(entry, dict)
+        }
     if not given:
         return {}
     if not isinstance(given, dict) or not isinstance(given.get(DEFAULT), str):
         raise SpecError("the model has chat templates, but none that is named default")
-    return {name: Template(it, words) for name, it in given.items() if isinstance(it, str)}
+    return {
+        name: Template(source, words) for name, source in given.items() if isinstance(source, str)
+    }
 
 
 class _Generation(Extension):
-    """`{% generation %}` marks what the model said, for training on nothing else."""
+    """Accepts `{% generation %}`, with which templates mark assistant text for loss masking."""
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)

@@ -1,12 +1,12 @@
-"""Conversations and texts in files, as samples for a language model that learns the answers.
+"""Reads conversations and texts from files as samples for supervised fine-tuning.
 
-Each line of a JSONL file, or row of a Parquet file, has one of these:
+Each line of a JSONL file, or row of a Parquet file, has one of these forms:
 
     {"messages": [{"role": "user", "content": "…"}, {"role": "assistant", "content": "…"}]}
     {"prompt": "…", "completion": "…"}
     {"text": "…"}
 
-The model learns what assistants say and completions, and all of a text.
+The loss covers assistant messages, completions and whole texts; everything else is masked.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ Array = np.ndarray[Any, np.dtype[Any]]
 Message = Mapping[str, Any]
 
 LINES = (".jsonl", ".ndjson", ".json")
-IGNORED = -100  # what a loss leaves out, as in torch
+IGNORED = -100  # the target that a loss ignores, as in torch
 BYTES_MAX = 4 << 30
-# What else people call a prompt and its completion.
+# Column names for a prompt and its completion.
 _PAIRS = (
     ("prompt", "completion"), ("prompt", "response"), ("instruction", "output"),
     ("instruction", "response"), ("question", "answer"),
@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 
 class Pair(NamedTuple):
-    """A text that is given, and how the model is to continue it."""
+    """A prompt and its completion."""
 
     prompt: str
     completion: str
@@ -52,7 +52,7 @@ class Pair(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Talk:
-    """A conversation; the model learns assistants' messages from number `begin` on."""
+    """A conversation. The model is trained on the assistant's messages from index `begin` on."""
 
     messages: tuple[Message, ...]
     begin: int = 0
@@ -62,7 +62,7 @@ Record = Talk | Pair | str
 
 
 class Talks:
-    """What is in files, by lines; raises UsageError if it is something else."""
+    """The records of some files; raises UsageError for an invalid one."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self.name = str(paths[0]) if len(paths) == 1 else counted(len(paths), "file")
@@ -75,48 +75,48 @@ class Talks:
             raise UsageError(f"{self.name} is empty: it needs lines with {_KEYS}")
 
     def samples(self, tokenizer: Tokenizer, length: int) -> tuple[Array, Array]:
-        """Tokens, and for each the next one or IGNORED; both int64 [n, length].
+        """Input tokens and next-token targets (IGNORED where masked), both int64 [n, length].
 
         Raises:
-            UsageError: the model does not know conversations, or nothing is left to learn.
+            UsageError: the model has no chat template, or there is nothing to train on.
         """
-        style, rows, texts, cut = _Style(tokenizer), [], [], 0
+        encoder, rows, texts, cut = _RecordEncoder(tokenizer), [], [], 0
         for where, record in self.records:
             if isinstance(record, str):
                 texts.append(record)
                 continue
             try:
-                found = list(style.tokens(record))
+                found = list(encoder.tokens(record))
             except UsageError as error:
                 raise UsageError(f"{where}: {error}") from None
             cut += any(len(tokens) > length + 1 for tokens, _ in found)
-            rows += [row for tokens, learnt in found for row in _windows(tokens, learnt, length)]
+            rows += [row for tokens, mask in found for row in _windows(tokens, mask, length)]
         if texts:
-            rows += self._continued(texts, style, length)
+            rows += self._packed_texts(texts, encoder, length)
         if not rows:
-            raise UsageError(f"{self.name} has no answers to learn from")
-        talks = len(self.records) - len(texts)
-        if talks:
+            raise UsageError(f"{self.name} has no replies to train on")
+        conversations = len(self.records) - len(texts)
+        if conversations:
             log.warning(
-                "%s: the model learns the answers in %s%s", self.name,
-                counted(talks, "conversation"),
+                "%s: training on the replies in %s%s", self.name,
+                counted(conversations, "conversation"),
                 f"; {cut} are longer than its {length} tokens, and are cut" if cut else "",
             )  # fmt: skip
         x, y = (np.stack([row[place] for row in rows]) for place in (0, 1))
         return x, y
 
-    def _continued(self, texts: Sequence[str], style: _Style, length: int) -> Any:
-        """Texts one after the other, in pieces as long as the network's input."""
-        tokens = np.concatenate([style.text(it) for it in texts])
-        log.warning("%s: the model learns all of %s", self.name, counted(len(texts), "text"))
+    def _packed_texts(self, texts: Sequence[str], encoder: _RecordEncoder, length: int) -> Any:
+        """Concatenates the texts and cuts them into sequences of `length` tokens."""
+        tokens = np.concatenate([encoder.text(text) for text in texts])
+        log.warning("%s: training on all tokens of %s", self.name, counted(len(texts), "text"))
         return zip(*corpora.samples(tokens, length), strict=True)
 
 
-def _windows(tokens: list[int], learnt: list[bool], length: int) -> Iterator[tuple[Array, Array]]:
-    """Samples of a conversation; what has nothing to learn is left out."""
+def _windows(tokens: list[int], mask: list[bool], length: int) -> Iterator[tuple[Array, Array]]:
+    """Cuts a conversation into samples, skipping those that are entirely masked."""
     for begin in range(0, len(tokens) - 1, length):
         given = np.array(tokens[begin : begin + length + 1], np.int64)
-        marks = np.array(learnt[begin : begin + length + 1])
+        marks = np.array(mask[begin : begin + length + 1])
         if not marks[1:].any():
             continue
         x, y = np.zeros(length, np.int64), np.full(length, IGNORED, np.int64)
@@ -125,47 +125,51 @@ def _windows(tokens: list[int], learnt: list[bool], length: int) -> Iterator[tup
         yield x, y
 
 
-class _Style:
-    """How a model's conversations are written in tokens."""
+class _RecordEncoder:
+    """Tokenizes records with a model's chat template and end tokens."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         self._tokenizer = tokenizer
 
     def text(self, text: str) -> list[int]:
-        """A text of its own, with its end."""
+        """Tokenizes a standalone text, with an end token."""
         ends = sorted(self._tokenizer.ends)[:1] or self._tokenizer.encode("\n")
         return [*self._tokenizer.encode(text), *ends]
 
     def tokens(self, record: Talk | Pair) -> Iterator[tuple[list[int], list[bool]]]:
-        """The tokens of a record, and which of them the model learns."""
+        """Yields a record's token sequences, each with its loss mask."""
         if isinstance(record, Pair):
             prompt = self._tokenizer.encode(record.prompt)
-            answer = [*self._further(record.completion), *sorted(self._tokenizer.ends)[:1]]
+            answer = [*self._continuation(record.completion), *sorted(self._tokenizer.ends)[:1]]
             yield prompt + answer, [False] * len(prompt) + [True] * len(answer)
             return
         whole: list[int] = []
-        learnt: list[bool] = []
-        places = [at for at, it in enumerate(record.messages) if at >= record.begin and _says(it)]
+        mask: list[bool] = []
+        places = [
+            index
+            for index, message in enumerate(record.messages)
+            if index >= record.begin and _is_reply(message)
+        ]
         for place in reversed(places):
             before = self._tokenizer.converse(record.messages[:place])
             answer = self._answer(str(record.messages[place]["content"]))
             begin, end = len(before), len(before) + len(answer)
-            if whole[:end] == before + answer:  # a part of the conversation that ends later
-                learnt[begin:end] = [True] * len(answer)
+            if whole[:end] == before + answer:  # a prefix of the longer sequence
+                mask[begin:end] = [True] * len(answer)
                 continue
-            if whole:  # the template writes earlier answers otherwise
-                yield whole, learnt
+            if whole:  # the template renders earlier replies differently
+                yield whole, mask
             whole = before + answer
-            learnt = [False] * len(before) + [True] * len(answer)
+            mask = [False] * len(before) + [True] * len(answer)
         if whole:
-            yield whole, learnt
+            yield whole, mask
 
     def _answer(self, text: str) -> list[int]:
         strips, end = self._ending
-        return [*self._further(text.strip() if strips else text), *end]
+        return [*self._continuation(text.strip() if strips else text), *end]
 
-    def _further(self, text: str) -> list[int]:
-        """The tokens of a text that continues another."""
+    def _continuation(self, text: str) -> list[int]:
+        """Tokenizes a text that continues another."""
         first, tokens = self._tokenizer.encode("\n"), self._tokenizer.encode(f"\n{text}")
         if tokens[: len(first)] == first:
             return tokens[len(first) :]
@@ -173,19 +177,21 @@ class _Style:
 
     @cached_property
     def _ending(self) -> tuple[bool, list[int]]:
-        """Whether the template leaves out space around answers, and the token behind them."""
+        """Whether the template strips whitespace from replies, and the token that ends them."""
         asked = [{"role": "user", "content": "question"}]
-        talk = [*asked, {"role": "assistant", "content": " answer "}, *asked]
-        before, whole = (self._tokenizer.converse(it) for it in (asked, talk))
-        rest, plain = whole[len(before) :], self._further(" answer ")
+        conversation = [*asked, {"role": "assistant", "content": " answer "}, *asked]
+        before, whole = (self._tokenizer.converse(messages) for messages in (asked, conversation))
+        rest, plain = whole[len(before) :], self._continuation(" answer ")
         strips = rest[: len(plain)] != plain
-        behind = rest[len(self._further("answer") if strips else plain) :]
-        ends = [it for it in behind if it in self._tokenizer.ends] or sorted(self._tokenizer.ends)
+        behind = rest[len(self._continuation("answer") if strips else plain) :]
+        ends = [token for token in behind if token in self._tokenizer.ends] or sorted(
+            self._tokenizer.ends
+        )
         return strips, ends[:1]
 
 
-def _says(message: Message) -> bool:
-    """Whether the model learns a message: it is an assistant's, and has words."""
+def _is_reply(message: Message) -> bool:
+    """Whether a message is trained on: a non-empty one from the assistant."""
     content = message.get("content")
     return message.get("role") == "assistant" and isinstance(content, str) and bool(content.strip())
 
@@ -194,7 +200,7 @@ def _says(message: Message) -> bool:
 
 
 def _rows(path: Path) -> Iterator[tuple[int, Any]]:
-    """The records of a file, with the numbers of their lines."""
+    """Yields a file's records with their line numbers."""
     if path.suffix.lower() == ".parquet":
         try:
             from pyarrow import parquet
@@ -206,7 +212,7 @@ def _rows(path: Path) -> Iterator[tuple[int, Any]]:
         return
     try:
         if path.stat().st_size > BYTES_MAX:
-            raise UsageError(f"{path} has over {BYTES_MAX >> 30} GiB: divide it")
+            raise UsageError(f"{path} has over {BYTES_MAX >> 30} GiB: split it")
         text = decode_text(path.read_bytes())
     except FileNotFoundError:
         raise UsageError(f"there is no file {path}") from None
@@ -214,7 +220,7 @@ def _rows(path: Path) -> Iterator[tuple[int, Any]]:
         raise UsageError(f"{path} cannot be read: {error.strerror or error}") from None
     except MalformedError as error:
         raise UsageError(f"{path} cannot be read: {error}") from None
-    if text.lstrip().startswith("["):  # one list of all
+    if text.lstrip().startswith("["):  # a single JSON array
         yield from enumerate(_parsed(path, 1, text), start=1)
         return
     for number, line in enumerate(_lines(text), start=1):
@@ -223,7 +229,7 @@ def _rows(path: Path) -> Iterator[tuple[int, Any]]:
 
 
 def _lines(text: str) -> list[str]:
-    """Not by `splitlines`: a text in JSON may have other separators."""
+    """Splits at newlines only; `splitlines` also splits at characters that JSON strings allow."""
     return text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
 
 
@@ -235,15 +241,15 @@ def _parsed(path: Path, line: int, text: str) -> Any:
 
 
 def is_talks(path: Path) -> bool:
-    """Whether a file has conversations or texts, and no table of numbers."""
+    """Whether a file holds conversations or texts rather than a numeric table."""
     if path.suffix.lower() != ".parquet":
         return path.suffix.lower() in LINES
     try:
         from pyarrow import ArrowException, parquet
 
-        names = [it.lower() for it in parquet.read_schema(path).names]
+        names = [name.lower() for name in parquet.read_schema(path).names]
     except (ImportError, OSError, ArrowException):
-        return False  # whoever reads it says so
+        return False  # the table reader reports the error
     return _kind_of(names) not in ("", "text") or ("text" in names and "label" not in names)
 
 
@@ -251,12 +257,12 @@ def _kind_of(names: Sequence[str]) -> str:
     for key in ("messages", "conversations"):
         if key in names:
             return key
-    pair = next((it for it in _PAIRS if it[0] in names and it[1] in names), None)
+    pair = next((keys for keys in _PAIRS if keys[0] in names and keys[1] in names), None)
     return " ".join(pair) if pair else "text" * ("text" in names)
 
 
 def _record(where: str, row: Any) -> Record:
-    """What a line has; raises UsageError for anything else."""
+    """Parses one row; raises UsageError if it has none of the known forms."""
     keys = {str(key).lower(): value for key, value in row.items()} if isinstance(row, dict) else {}
     match _kind_of(list(keys)).split():
         case ["text"]:
@@ -286,11 +292,11 @@ def _messages(where: str, given: Any) -> tuple[Message, ...]:
     if not isinstance(given, list) or not given:
         raise UsageError(f"{where}: messages must be a list with role and content of each")
     found = []
-    for it in given:
-        role = (it.get("role") or it.get("from")) if isinstance(it, dict) else None
+    for message in given:
+        role = (message.get("role") or message.get("from")) if isinstance(message, dict) else None
         if not isinstance(role, str):
-            raise UsageError(f"{where}: a message needs role and content, not {repr(it)[:60]}")
-        rest = {key: value for key, value in it.items() if key not in ("from", "value")}
-        content = it.get("content", it.get("value"))
+            raise UsageError(f"{where}: a message needs role and content, not {repr(message)[:60]}")
+        rest = {key: value for key, value in message.items() if key not in ("from", "value")}
+        content = message.get("content", message.get("value"))
         found.append(rest | {"role": _ROLES.get(role, role), "content": content})
     return tuple(found)

@@ -1,4 +1,4 @@
-"""Turns the tokens of a `tokenizers.Tokenizer` into bytes and text, one token at a time."""
+"""Incremental detokenization: turns a `tokenizers.Tokenizer`'s tokens into bytes and text."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, Protocol
 
-_BYTE = re.compile("<0x([0-9A-Fa-f]{2})>")  # a token for a byte that is in no other
-_SPACE = "\u2581"  # in the tokens of SentencePiece
+_BYTE = re.compile("<0x([0-9A-Fa-f]{2})>")  # a byte-fallback token
+_SPACE = "\u2581"  # SentencePiece's space
 _SPELLINGS = {"ByteLevel", "Sequence", "Replace", "ByteFallback", "Fuse", "Strip", "Metaspace"}
 
 
 class Decoder(Protocol):
-    """Decodes tokens one by one; an incomplete character is kept until the rest arrives."""
+    """Decodes tokens one by one, buffering an incomplete UTF-8 character."""
 
     def feed(self, token: int) -> str:
         """The text that this token completes."""
 
     def finish(self) -> str:
-        """The rest."""
+        """Flushes the buffered rest."""
 
 
 class Spelling:
-    """The bytes of a model's tokens.
+    """Maps a model's tokens to bytes; the methods are those of `Tokenizer`.
 
     Args:
-        added: the tokens that were added to its vocabulary, by their numbers.
-        hidden: those of them that are no text.
+        added: the added tokens, by id.
+        hidden: the ids of those that produce no text.
     """
 
     def __init__(self, model: Any, added: Mapping[int, str], hidden: frozenset[int]) -> None:
@@ -38,40 +38,37 @@ class Spelling:
 
     @property
     def unsupported(self) -> list[str]:
-        """The types of the model's decoders that cannot be followed here."""
+        """The types of the tokenizer's decoder steps that are not implemented here."""
         return sorted({step["type"] for step in self._steps} - _SPELLINGS)
 
     def spell(self, token: int) -> bytes:
-        """See `Tokenizer`."""
         word: str | None = self._added.get(token) or self._model.id_to_token(token)
-        if word is None:  # some models have scores for more tokens than there are
+        if word is None:  # some models pad their logits beyond the vocabulary
             return b""
         if token in self._added:
             return word.encode()
         if self._steps and self._steps[0]["type"] == "ByteLevel":
-            letters = _letters()
+            letters = _byte_alphabet()
             known = all(letter in letters for letter in word)
             return bytes(letters[letter] for letter in word) if known else word.encode()
         byte = _BYTE.fullmatch(word)
         return bytes([int(byte[1], 16)]) if byte else word.replace(_SPACE, " ").encode()
 
     def words(self) -> list[bytes]:
-        """See `Tokenizer`."""
         numbers = range(1 + max(self._model.get_vocab().values(), default=0))
         return [b"" if number in self._hidden else self.spell(number) for number in numbers]
 
     def decoder(self, *, begins: bool = False) -> Decoder:
-        """See `Tokenizer`."""
-        led = any(
+        strips_space = any(
             step["type"] == "Strip" or step.get("prepend_scheme") in ("first", "always")
             for step in self._steps
         )
-        return _Stream(self, self._hidden, begins and led)
+        return _Stream(self, self._hidden, begins and strips_space)
 
 
 class _Stream:
-    def __init__(self, spelling: Spelling, hidden: frozenset[int], led: bool) -> None:
-        self._spelling, self._hidden, self._led = spelling, hidden, led
+    def __init__(self, spelling: Spelling, hidden: frozenset[int], strips_space: bool) -> None:
+        self._spelling, self._hidden, self._led = spelling, hidden, strips_space
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def feed(self, token: int) -> str:
@@ -87,7 +84,7 @@ class _Stream:
 
 
 def _steps(decoder: Any) -> list[dict[str, Any]]:
-    """How tokens become text."""
+    """The configs of a tokenizer's decoder steps."""
     if decoder is None:
         return []
     state = json.loads(decoder.__getstate__())
@@ -96,8 +93,8 @@ def _steps(decoder: Any) -> list[dict[str, Any]]:
 
 
 @cache
-def _letters() -> dict[str, int]:
-    """The bytes for which letters stand in the tokens of GPT-2 and its kin."""
+def _byte_alphabet() -> dict[str, int]:
+    """GPT-2's byte-level alphabet: the byte for which each character stands."""
     shown = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = (byte for byte in range(256) if byte not in shown)
     return {chr(byte): byte for byte in shown} | {

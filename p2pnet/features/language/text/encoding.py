@@ -1,4 +1,4 @@
-"""Tokenizes with the `tokenizers` library from any thread, at a cost that a limit bounds."""
+"""Thread-safe tokenization with the `tokenizers` library, whose cost a token limit bounds."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 
 from p2pnet.errors import TooLongError
 
-# The library needs about 250 bytes of memory for each character of a text.
+# The library needs about 250 bytes of memory per character.
 CHUNK_CHARACTERS = 1 << 16
 SEGMENT_CHARACTERS = 1 << 18
-_BOUNDARY_TOKENS = 256  # that cutting a text in two may add; more than any token has characters
-_SHORT_CHARACTERS = 4096  # are tokenized in milliseconds
+_BOUNDARY_TOKENS = 256  # the most that a split can add; more than a token's length
+_SHORT_CHARACTERS = 4096  # tokenized within milliseconds
 
 
 def too_long(tokens: int | str, context: int) -> TooLongError:
-    """The error for a text that does not fit. Clients recognize the words in the middle."""
+    """The error for a text that exceeds the context. API clients match its middle part."""
     return TooLongError(
         f"the text has {tokens} tokens, but this model's maximum context length is "
         f"{context} tokens: shorten it"
@@ -24,7 +24,7 @@ def too_long(tokens: int | str, context: int) -> TooLongError:
 
 
 def within(tokens: list[int], limit: int | None) -> list[int]:
-    """The same tokens; raises TooLongError if there are more than `limit`."""
+    """Returns `tokens`; raises TooLongError if there are more than `limit`."""
     if limit is not None and len(tokens) > limit:
         raise too_long(len(tokens), limit)
     return tokens
@@ -33,20 +33,20 @@ def within(tokens: list[int], limit: int | None) -> list[int]:
 class Encoder:
     """Encodes with a `tokenizers.Tokenizer`.
 
-    Methods with a `limit` raise TooLongError for more tokens, without tokenizing much more.
+    Methods with a `limit` raise TooLongError for a longer text, without tokenizing much beyond it.
     """
 
     def __init__(self, model: Any) -> None:
         self._model = model
-        self._lock = threading.Lock()  # the library's options are state of the model
+        self._lock = threading.Lock()  # the library keeps options as mutable state
 
     def text(self, text: str, limit: int | None) -> list[int]:
-        """The tokens of a text, with those that the model adds around it."""
+        """Tokenizes a text, adding the model's special tokens around it."""
         self._check_size(text, limit)
         return within(self._encode(text, add_special=True).ids, limit)
 
     def prompt(self, parts: Sequence[str], limit: int | None) -> list[int]:
-        """The tokens of a rendered conversation. In every second part special tokens are text."""
+        """Tokenizes a rendered conversation. In parts at odd indices, special tokens are text."""
         self._check_size("".join(parts), limit)
         tokens: list[int] = self._encode(parts[0]).ids
         for number, part in enumerate(parts[1:]):
@@ -56,7 +56,7 @@ class Encoder:
         return within(tokens, limit)
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
-        """A text in pieces of at most `longest` tokens, each encoded as a text of its own."""
+        """Splits a text into pieces of at most `longest` tokens, each with special tokens."""
         found: list[list[int]] = []
         for begin in range(0, len(text) or 1, SEGMENT_CHARACTERS):
             segment = text[begin : begin + SEGMENT_CHARACTERS]
@@ -65,7 +65,7 @@ class Encoder:
         return found
 
     def _check_size(self, text: str, limit: int | None) -> None:
-        """Counts a long text's tokens chunk by chunk, and stops once they are surely too many."""
+        """Counts a long text's tokens in chunks, and raises once they certainly exceed `limit`."""
         if limit is None or len(text) <= CHUNK_CHARACTERS:
             return
         at_least = 0
@@ -76,10 +76,10 @@ class Encoder:
                 raise too_long(f"more than {limit}", limit)
 
     def _continuation(self, text: str, *, as_text: bool) -> list[int]:
-        """The tokens of a text that continues another."""
+        """Tokenizes a text that continues another."""
         if not text:
             return []
-        # After a line break, no tokenizer puts a space in front.
+        # No tokenizer prepends a space after a newline.
         first, tokens = (self._encode(part, as_text=as_text).ids for part in ("\n", f"\n{text}"))
         if tokens[: len(first)] != first:
             return list(self._encode(text, as_text=as_text).ids)
@@ -88,7 +88,7 @@ class Encoder:
     def _encode(
         self, text: str, *, add_special: bool = False, as_text: bool = False, truncation: int = 0
     ) -> Any:
-        text = text.encode("utf-8", "replace").decode()  # no tokenizer takes lone surrogates
+        text = text.encode("utf-8", "replace").decode()  # tokenizers reject lone surrogates
         model = self._model
         with self._lock:
             usual = model.encode_special_tokens

@@ -11,13 +11,13 @@ from typing import Any
 from p2pnet.features.language.text.tool_calls import TAG, CallPart, CallReader, before_partial
 
 THINK, THINK_END = "<think>", "</think>"
-OPENING, CLOSING = f"{THINK}\n", f"\n{THINK_END}\n\n"  # with the white space that models write
+OPENING, CLOSING = f"{THINK}\n", f"\n{THINK_END}\n\n"  # with the usual whitespace
 _INLINE = re.compile(rf"\s*{THINK}\n?(.*?)\n?(?:{THINK_END}\s*|\Z)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
 class Reasoning:
-    """A piece of what a model thinks before it answers."""
+    """A piece of the reasoning that precedes a model's answer."""
 
     text: str
 
@@ -32,27 +32,27 @@ class _Phase(Enum):
 
 
 class ReplyReader:
-    """Divides a reply into reasoning, text and tool calls while it is written.
+    """Splits a streamed reply into reasoning, text and tool calls.
 
-    A call inside the reasoning is only a draft, unless the model never closes its reasoning.
+    A tool call inside the reasoning is not executed, unless the model never closes its reasoning.
 
     Args:
-        calls: finds the calls in the answer; None if there are no tools.
-        separate: reasoning becomes `Reasoning`; otherwise it stays text, with its tags.
+        calls: the parser for tool calls; None if there are no tools.
+        separate: return reasoning as `Reasoning`, instead of as text with its tags.
     """
 
     def __init__(self, calls: CallReader | None, *, separate: bool) -> None:
         self._calls, self._separate = calls, separate
         self._phase, self._text = _Phase.START, ""
-        self._strips = False  # white space that follows a tag is dropped
+        self._strips = False  # whether to drop whitespace, after a tag
 
     def feed(self, text: str) -> list[Part]:
-        """What the reply's next piece completes."""
+        """Takes the next piece of the reply; returns the parts that are now known."""
         self._text += text
         return self._advance(ended=False)
 
     def finish(self) -> list[Part]:
-        """The rest: the reply has ended."""
+        """Returns the remaining parts at the end of the reply."""
         return [*self._advance(ended=True), *(self._calls.finish() if self._calls else ())]
 
     def _advance(self, *, ended: bool) -> list[Part]:
@@ -72,7 +72,7 @@ class ReplyReader:
         return found
 
     def _reasoning(self, ended: bool) -> str:
-        """Takes from the text what is known to be reasoning."""
+        """Removes and returns the buffered text that is certainly reasoning."""
         text, closed, rest = self._text.partition(THINK_END)
         if not closed:
             text = text.partition(TAG)[0] if self._calls else text
@@ -90,7 +90,7 @@ class ReplyReader:
 
 
 def with_reasoning_apart(message: Mapping[str, Any]) -> Mapping[str, Any]:
-    """An assistant's message with the reasoning in its content moved to `reasoning_content`."""
+    """Moves the reasoning in an assistant message's content to `reasoning_content`."""
     content = message.get("content")
     inline = _INLINE.match(content) if isinstance(content, str) else None
     if not inline or message.get("role") != "assistant":

@@ -1,7 +1,7 @@
-"""Rearranges a conversation into an order of roles that its chat template can render. Pure.
+"""Rearranges a conversation into an order of roles that its chat template can render. Sans-I/O.
 
 Templates raise an error for some orders, and silently drop messages of others. Neither is declared,
-so each template is probed with a tiny conversation of the order in question.
+so each template is probed with a tiny conversation in the order in question.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 Message = Mapping[str, Any]
 Order = tuple[str, ...]
 
-CALL, TWO_CALLS = "call", "two calls"  # in an order: an assistant's message with tool calls
+CALL, TWO_CALLS = "call", "two calls"  # roles for assistant messages with tool calls
 PROBE_TOOL: Message = {
     "type": "function",
     "function": {
@@ -58,7 +58,7 @@ def probe(order: Order) -> tuple[list[Message], list[str]]:
 
 
 def rearranged(messages: Sequence[Message], renders: Callable[[Order], bool]) -> Sequence[Message]:
-    """The conversation, changed only as far as the template needs it.
+    """Changes the conversation only as far as the template requires.
 
     Args:
         renders: whether the template renders all messages of a conversation in this order.
@@ -84,14 +84,14 @@ def rearranged(messages: Sequence[Message], renders: Callable[[Order], bool]) ->
 
 
 def leading_system_messages(messages: Sequence[Message]) -> int:
-    """How many system messages a conversation begins with."""
+    """The number of system messages at the start of a conversation."""
     return len(list(takewhile(lambda message: message.get("role") == "system", messages)))
 
 
 def _with_system_placed(
     messages: Sequence[Message], renders: Callable[[Order], bool]
 ) -> list[Message]:
-    """Merges the first system messages, and makes later ones the user's, where that is needed.
+    """Merges leading system messages and turns later ones into user messages, where required.
 
     Moving a late one to the front would change the prompt's prefix, and so discard the KV cache.
     """
@@ -113,7 +113,7 @@ def _with_system_placed(
 
 
 def _one_call_a_turn(messages: Sequence[Message]) -> Iterator[Message]:
-    """Parallel calls as turns of their own, each followed by its result."""
+    """Splits parallel tool calls into separate turns, each followed by its result."""
     place = 0
     while place < len(messages):
         message, place = messages[place], place + 1

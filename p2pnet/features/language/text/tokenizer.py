@@ -1,12 +1,13 @@
-"""Turns texts and conversations into a model's tokens, and tokens into text."""
+"""Tokenizers: convert texts and conversations to a model's tokens, and tokens to text."""
 
 from __future__ import annotations
 
 import logging
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from p2pnet.data import corpora
 from p2pnet.errors import SpecError, UsageError
@@ -25,69 +26,72 @@ logger = logging.getLogger(__name__)
 MEAN, LAST, FIRST = "mean", "last", "first"
 _POOLINGS = {
     "pooling_mode_mean_tokens": MEAN,
-    "pooling_mode_mean_sqrt_len_tokens": MEAN,  # the same once its length is 1
+    "pooling_mode_mean_sqrt_len_tokens": MEAN,  # the same after normalization
     "pooling_mode_lasttoken": LAST,
     "pooling_mode_cls_token": FIRST,
-    # as sentence-transformers 5 writes them
+    # the names in sentence-transformers 5
     "mean": MEAN,
     "mean_sqrt_len_tokens": MEAN,
     "lasttoken": LAST,
     "cls": FIRST,
 }
 _RULES = ("single_word", "lstrip", "rstrip", "normalized")
-_ADVISED = {  # of generation_config.json
+_SAMPLING_KEYS = {  # generation_config.json's keys and `Sampling`'s fields
     "temperature": "temperature", "top_p": "top_p", "top_k": "top_k",
     "repetition_penalty": "repetition",
 }  # fmt: skip
-_NOT_DONE = (
+_UNSUPPORTED_KEYS = (
     "min_p", "no_repeat_ngram_size", "bad_words_ids", "suppress_tokens", "begin_suppress_tokens",
     "sequence_bias", "penalty_alpha", "forced_eos_token_id",
 )  # fmt: skip
 GENERATION = "generation_config.json"
-GUESSER = "p2pnet_guesser"  # in that
-_TAGS = (THINK, THINK_END, TAG, TAG_END)  # are read from replies, even if they are special tokens
+GUESSER = "p2pnet_guesser"  # the draft model's key in that file
+_TAGS = (THINK, THINK_END, TAG, TAG_END)  # decoded as text even if they are special tokens
 _PROMPT_END_TOKENS = 32  # enough to see whether the prompt has opened a tag
 
 
-class Tokenizer(Protocol):
-    """What a language model's texts are made of.
+class Tokenizer(ABC):
+    """A language model's tokenizer, with its chat template and generation config.
 
     Attributes:
-        ends: the tokens with which an answer ends.
-        writes: whether the model writes texts, and does not only give their embeddings.
-        converses: whether it knows conversations, and does not only continue texts.
-        advice: how its makers would have it answer, by the names of `Sampling`: temperature, top_p,
-            top_k and repetition.
-        guesser: the name of a small network that guesses for it, or "".
-        pooling: how a text's embedding comes from those of its tokens: their mean, or the first or
-            last one; "": in a way that is unknown here.
-        marks: the special tokens that divide its replies into channels, by their numbers.
+        writes: whether the model generates text, rather than only embeddings.
+        advice: its default temperature, top_p, top_k and repetition, as fields of `Sampling`.
+        guesser: the name of its draft model's network, or "".
+        pooling: how token embeddings are pooled: MEAN, FIRST or LAST; "" if unsupported.
+        marks: the special tokens that delimit channels in its replies, by id.
     """
 
-    writes: bool
-    advice: Mapping[str, float]
-    guesser: str
-    pooling: str
-    marks: Mapping[int, str]
+    writes = True
+    advice: Mapping[str, float] = {}
+    guesser = ""
+    pooling = MEAN
+    marks: Mapping[int, str] = {}
+
+    @cached_property
+    def ends(self) -> frozenset[int]:
+        """The end-of-generation tokens."""
+        return frozenset()
 
     @property
-    def ends(self) -> frozenset[int]: ...
-
-    @property
-    def converses(self) -> bool: ...
+    def converses(self) -> bool:
+        """Whether the model has a chat template."""
+        return False
 
     @property
     def calls(self) -> CallFormat:
-        """How the model calls tools."""
+        """The model's format for tool calls."""
+        return TAGGED
 
+    @abstractmethod
     def encode(self, text: str, limit: int | None = None) -> list[int]:
-        """The tokens of a text that the model is to continue.
+        """Tokenizes a prompt.
 
-        Raises TooLongError for more than `limit`, without tokenizing a huge text to its end.
+        Raises TooLongError for more than `limit` tokens, without tokenizing all of a huge text.
         """
 
+    @abstractmethod
     def pieces(self, text: str, longest: int) -> list[list[int]]:
-        """The same in pieces of at most so many tokens, each as if it were a text of its own."""
+        """Splits a text into pieces of at most `longest` tokens, each encoded as its own text."""
 
     def converse(
         self,
@@ -99,100 +103,71 @@ class Tokenizer(Protocol):
         continues: bool = False,
         constrained: bool = False,
     ) -> list[int]:
-        """The tokens of a conversation that the model is to answer.
+        """Applies the chat template, and tokenizes the resulting prompt.
 
         Args:
-            settings: what its template knows besides.
+            settings: additional template variables.
             limit: see `encode`.
-            continues: the model is to go on with the last message.
-            constrained: a grammar decides the reply from its first token on.
+            continues: the model continues the last message instead of replying.
+            constrained: a grammar constrains the reply from its first token on.
 
         Raises:
-            UsageError: the model cannot converse, or not with these messages.
+            UsageError: the model has no chat template, or it rejects these messages.
         """
+        raise _no_template()
 
     def accepts(self, setting: str, value: Any) -> bool:
         """Whether the chat template can use this setting."""
+        return False
 
+    @abstractmethod
     def spell(self, token: int) -> bytes:
-        """The bytes that a token adds to a text, in UTF-8; often a part of a character."""
+        """A token's UTF-8 bytes, which may be part of a character."""
 
+    @abstractmethod
     def words(self) -> list[bytes]:
-        """All tokens as `spell` has them; b"" for those that are no text."""
+        """The bytes of all tokens, by id; b"" for those that produce no text."""
 
+    @abstractmethod
     def decoder(self, *, begins: bool = False) -> Decoder:
-        """A decoder for what comes after other tokens.
+        """An incremental decoder for tokens that continue a text.
 
-        `begins`: for a text of its own, without the space that some tokenizers put in front.
+        With `begins` they start a text instead, so a space that the tokenizer prepends is dropped.
         """
 
     def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
         """A decoder for the reply to a conversation, with reasoning and tool calls in tags."""
+        raise _no_template()
 
 
-class Bytes:
-    """The tokens of a model that reads bytes of UTF-8."""
-
-    ends: frozenset[int] = frozenset()
-    writes = True
-    converses = False
-    advice: Mapping[str, float] = {}
-    guesser = ""
-    pooling = MEAN
-    calls = TAGGED
-    marks: Mapping[int, str] = {}
+class Bytes(Tokenizer):
+    """The tokenizer of a byte-level model, whose tokens are UTF-8 bytes."""
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
-        """See `Tokenizer`."""
         return within(corpora.encode(text).tolist(), limit)
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
-        """See `Tokenizer`."""
         tokens = self.encode(text)
         return [tokens[begin : begin + longest] for begin in range(0, len(tokens), longest)]
 
-    def converse(
-        self,
-        messages: Sequence[Mapping[str, Any]],
-        tools: Sequence[Mapping[str, Any]] = (),
-        settings: Mapping[str, Any] = {},
-        *,
-        limit: int | None = None,
-        continues: bool = False,
-        constrained: bool = False,
-    ) -> list[int]:
-        """See `Tokenizer`."""
-        raise _speechless()
-
-    def accepts(self, setting: str, value: Any) -> bool:
-        """See `Tokenizer`."""
-        return False
-
     def spell(self, token: int) -> bytes:
-        """See `Tokenizer`."""
         return bytes([token])
 
     def words(self) -> list[bytes]:
-        """See `Tokenizer`."""
         return [bytes([token]) for token in range(corpora.TOKENS)]
 
     def decoder(self, *, begins: bool = False) -> Decoder:
-        """See `Tokenizer`."""
         return corpora.Decoder()
 
-    def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
-        """See `Tokenizer`."""
-        raise _speechless()
 
-
-class Published:
-    """The tokenizer of a published model.
+class Published(Tokenizer):
+    """The tokenizer of an imported model.
 
     Args:
-        files: of its checkpoint, by name.
+        files: the checkpoint's text files, by name.
 
     Raises:
-        SpecError: there is none, or it is damaged.
+        SpecError: the tokenizer is missing or corrupt.
     """
 
     def __init__(self, files: Mapping[str, str]) -> None:
@@ -205,7 +180,7 @@ class Published:
             )
         try:
             self._model: Any = Model.from_str(files["tokenizer.json"])
-        except Exception as error:  # the library has no other type
+        except Exception as error:  # the library raises plain Exception
             raise SpecError(f"tokenizer.json cannot be read: {error}") from None
         self._model.no_truncation()
         self._model.no_padding()
@@ -232,39 +207,39 @@ class Published:
         self._special = re.compile("|".join(map(re.escape, words))) if words else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in ENCODERS
-        self.advice = _advice(self._settings[GENERATION])
+        self.advice = _sampling_defaults(self._settings[GENERATION])
         self.guesser = str(self._settings[GENERATION].get(GUESSER, ""))
 
     def check(self) -> None:
-        """Raises SpecError for what is not supported, before a network is made of the model."""
+        """Raises SpecError if something is unsupported; called before a model is imported."""
         _ = self._templates
         strange = self._spelling.unsupported
         if strange and self.writes:
             raise SpecError(
                 f"tokenizer.json has a decoder of the type {strange[0]}, which is not supported: "
-                "that of Llama, Mistral, Qwen, SmolLM and GPT-2 are"
+                "those of Llama, Mistral, Qwen, SmolLM and GPT-2 are"
             )
         if not self.pooling:
             raise SpecError(
                 f"{POOLING} has the pooling {pooling_of(self._settings[POOLING])}: supported are "
                 "mean, cls and lasttoken. To use the model for texts only, delete that file"
             )
-        advised = self._settings[GENERATION]
-        if ignored := [f"{it}={advised[it]}" for it in _NOT_DONE if advised.get(it)]:
+        generation = self._settings[GENERATION]
+        if ignored := [
+            f"{key}={generation[key]}" for key in _UNSUPPORTED_KEYS if generation.get(key)
+        ]:
             logger.warning(
-                "the model's makers advise %s, which p2pnet does not do: answers may differ from "
+                "the model's generation config sets %s, which p2pnet ignores: replies may differ from "
                 "those of transformers",
                 " and ".join(ignored),
             )
 
     @property
     def converses(self) -> bool:
-        """See `Tokenizer`."""
         return bool(self._templates)
 
     @property
     def calls(self) -> CallFormat:
-        """See `Tokenizer`."""
         from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE
 
         template = self._templates.get(TOOL_USE) or self._templates.get(DEFAULT)
@@ -272,15 +247,12 @@ class Published:
 
     @cached_property
     def ends(self) -> frozenset[int]:
-        """See `Tokenizer`."""
         return frozenset(self._ends())
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
-        """See `Tokenizer`."""
         return self._encoder.text(text, limit) or self._begin()
 
     def pieces(self, text: str, longest: int) -> list[list[int]]:
-        """See `Tokenizer`."""
         return [piece or self._begin() for piece in self._encoder.pieces(text, longest)]
 
     def converse(
@@ -293,14 +265,17 @@ class Published:
         continues: bool = False,
         constrained: bool = False,
     ) -> list[int]:
-        """See `Tokenizer`."""
         from p2pnet.features.language.text.chat_templates import DEFAULT, TOOL_USE, marked, parts_of
 
         if not self.writes:
-            raise UsageError("the model gives embeddings (/v1/embeddings), and writes no text")
+            raise UsageError(
+                "this is an embedding model and cannot generate text: use /v1/embeddings"
+            )
         if not self.converses:
-            raise _speechless()
-        calls = bool(tools) or any(it.get("tool_calls") or it["role"] == "tool" for it in messages)
+            raise _no_template()
+        calls = bool(tools) or any(
+            message.get("tool_calls") or message["role"] == "tool" for message in messages
+        )
         template = self._templates.get(TOOL_USE) if calls else None
         if template is None:
             template = self._templates[DEFAULT]
@@ -310,8 +285,8 @@ class Published:
             messages = [channels.for_template(message, self.marks) for message in messages]
         if self._special is not None:
             messages = [
-                it if it.get("role") == "assistant" else marked(it, self._special)
-                for it in messages
+                message if message.get("role") == "assistant" else marked(message, self._special)
+                for message in messages
             ]
             tools = marked(list(tools), self._special)
         text = (template.write_unfinished if continues else template.write)(
@@ -322,65 +297,59 @@ class Published:
         return self._encoder.prompt(parts_of(text), limit)
 
     def accepts(self, setting: str, value: Any) -> bool:
-        """See `Tokenizer`."""
         return any(template.accepts(setting, value) for template in self._templates.values())
 
     def spell(self, token: int) -> bytes:
-        """See `Tokenizer`."""
         return self._spelling.spell(token)
 
     def words(self) -> list[bytes]:
-        """See `Tokenizer`."""
         return self._spelling.words()
 
     def decoder(self, *, begins: bool = False) -> Decoder:
-        """See `Tokenizer`."""
         return self._spelling.decoder(begins=begins)
 
     def reply_decoder(self, prompt: Sequence[int], *, continues: bool = False) -> Decoder:
-        """See `Tokenizer`."""
         end = b"".join(map(self.spell, prompt[-_PROMPT_END_TOKENS:])).decode(errors="replace")
         plain = self.decoder(begins=not continues)
         return channels.reply_decoder(plain, self.marks, end, continues=continues)
 
     def _add_tokens(self) -> None:
-        """Those that only tokenizer_config.json has, or has with other rules, which then count."""
+        """Applies tokenizer_config.json's added tokens, which override tokenizer.json's."""
         from tokenizers import AddedToken
 
         settings = self._settings["tokenizer_config.json"]
         self._model.encode_special_tokens = settings.get("split_special_tokens") is True
         given = settings.get("added_tokens_decoder") or {}
         known = self._model.get_added_tokens_decoder().values()
-        special = {token.content for token in known if token.special}  # and stays so
+        special = {token.content for token in known if token.special}  # these stay special
         try:
-            rows = [it for _, it in sorted(given.items(), key=lambda it: int(it[0]))]
+            rows = [given[id] for id in sorted(given, key=int)]
             tokens = [
                 AddedToken(
-                    it["content"],
-                    special=it["content"] in special or it.get("special") is True,
-                    **{rule: bool(it[rule]) for rule in _RULES if rule in it},
+                    row["content"],
+                    special=row["content"] in special or row.get("special") is True,
+                    **{rule: bool(row[rule]) for rule in _RULES if rule in row},
                 )
-                for it in rows
+                for row in rows
             ]
         except (AttributeError, KeyError, TypeError, ValueError):
             raise SpecError("tokenizer_config.json has damaged added_tokens_decoder") from None
         self._model.add_tokens(tokens)
 
     def _begin(self) -> list[int]:
-        """What an empty text begins with."""
+        """The tokens for an empty text."""
         first = self._settings["config.json"].get("bos_token_id")
         return [first] if isinstance(first, int) else [min(self.ends, default=0)]
 
     def _ends(self) -> Iterable[int]:
-        """The ends that the files name, and that of an answer by the chat template.
+        """The EOS tokens in the configs, and the token that the chat template ends replies with.
 
-        Many instructed models still name only the end of a text, as the model did from which they
-        were made.
+        Many instruction-tuned models still list only their base model's end-of-text token.
         """
         for name in (GENERATION, "config.json"):
             found = self._settings[name].get("eos_token_id")
             if found is not None:
-                yield from (int(it) for it in (found if isinstance(found, list) else [found]))
+                yield from (int(token) for token in (found if isinstance(found, list) else [found]))
                 break
         words = {self._words.get("eos_token")}
         if self.converses:
@@ -390,7 +359,7 @@ class Published:
 
     @cached_property
     def _words(self) -> dict[str, str]:
-        """The special tokens, by the names that templates have for them."""
+        """The special tokens, by their variable names in chat templates."""
         kinds = ("bos", "eos", "unk", "sep", "pad", "cls", "mask")
         found = {
             f"{kind}_token": _word(self._settings["tokenizer_config.json"].get(f"{kind}_token"))
@@ -401,30 +370,34 @@ class Published:
 
     @cached_property
     def _templates(self) -> dict[str, Template]:
-        """The chat templates by name, with a default one; empty if the model has none."""
+        """The chat templates by name, including a default; empty if the model has none."""
         from p2pnet.features.language.text.chat_templates import templates_of
 
         given = self._settings["tokenizer_config.json"].get("chat_template")
         return templates_of(self._file or given, self._words)
 
 
-def _advice(given: Mapping[str, Any]) -> Mapping[str, float]:
-    """How a model's makers would have it answer, by the names of `Sampling`."""
-    found = {to: given[it] for it, to in _ADVISED.items() if type(given.get(it)) in (int, float)}
+def _sampling_defaults(given: Mapping[str, Any]) -> Mapping[str, float]:
+    """A generation config's default sampling parameters, as fields of `Sampling`."""
+    found = {
+        field: given[key]
+        for key, field in _SAMPLING_KEYS.items()
+        if type(given.get(key)) in (int, float)
+    }
     return found | ({"temperature": 0.0} if given.get("do_sample") is False else {})
 
 
 def pooling_of(settings: Mapping[str, Any]) -> str:
-    """What a model's `1_Pooling/config.json` does, by its names; "mean" without one."""
+    """The pooling mode named in `1_Pooling/config.json`; "mean" if there is none."""
     given = settings.get("pooling_mode")
     if given is None:  # before sentence-transformers 5.3
         given = [name for name, on in settings.items() if "mode" in name and on is True] or MEAN
     return given if isinstance(given, str) else " and ".join(map(str, given))
 
 
-def _speechless() -> UsageError:
+def _no_template() -> UsageError:
     return UsageError(
-        "the model has no chat template, so it cannot converse: have it continue a text instead "
+        "the model has no chat template, so it cannot chat: use text completion instead "
         "(`p2pnet generate`, /v1/completions)"
     )
 

@@ -29,49 +29,51 @@ _OBJECT_KEYS = {
 
 def form_of_answers(
     tools: Sequence[Mapping[str, Any]],
-    written: CallFormat,
+    call_format: CallFormat,
     *,
     schema: Schema | None = None,
     must: bool = False,
     many: bool = True,
 ) -> str:
-    """The form of answers that may call these tools, with arguments as their schemas have them.
+    """The grammar of replies that may call these tools, with arguments that match their schemas.
 
     Args:
-        schema: what an answer without calls must be.
-        must: each answer has a call.
-        many: an answer may have several.
+        schema: the JSON schema of a reply without calls.
+        must: every reply calls a tool.
+        many: a reply may have several calls.
     """
     rules = ["call: " + " | ".join(f"call_{number}" for number in range(len(tools)))]
     for number, tool in enumerate(tools):
         function = tool["function"]
         parameters = function.get("parameters") or {"type": "object"}
-        rules += _call(f"call_{number}", function["name"], parameters, written)
-    if written is HARMONY:
+        rules += _call(f"call_{number}", function["name"], parameters, call_format)
+    if call_format is HARMONY:
         return "\n".join([*_harmony_answer(schema, must), *rules, _TEXT])
-    before, between, after = map(_literal, (written.before, written.between, written.after))
-    more = f"({between} call){{0,{CALLS_MAX - 1}}}" if many and written.several else ""
+    before, between, after = map(
+        _literal, (call_format.before, call_format.between, call_format.after)
+    )
+    more = f"({between} call){{0,{CALLS_MAX - 1}}}" if many and call_format.several else ""
     rules.append(f"calls: {before} call {more} {after}")
     if must:
         start = ["start: calls"]
     elif schema is not None:
         start = ["start: calls | other", f"other: {embedded(schema)}"]
-    elif written is GEMMA:
+    elif call_format is GEMMA:
         start = ["start: TEXT ((<|channel> | <channel|> | call) TEXT)*"]
-    elif written.before == TAGGED.before:  # anywhere in a text
+    elif call_format.before == TAGGED.before:  # calls may appear anywhere in the text
         start = [
             "start: called* TEXT",
             f'called: begin "\\n" call {after}',
             f"begin[lazy]: TEXT {_literal(TAG)}",
         ]
-    else:  # a text begins in another way
+    else:  # a plain reply must not start like JSON
         start = ["start: calls | OTHER", r"OTHER: /([^{\[](.|\n)*)?/"]
     return "\n".join([*start, *rules, _TEXT])
 
 
-def _call(rule: str, name: str, parameters: Schema, written: CallFormat) -> list[str]:
-    """The rules for a call of one tool."""
-    if written is HARMONY:
+def _call(rule: str, name: str, parameters: Schema, call_format: CallFormat) -> list[str]:
+    """The grammar rules for calling one tool."""
+    if call_format is HARMONY:
         recipient = f" to=functions.{name}"
         header = (
             f"(<|channel|> {_literal('commentary' + recipient)}"
@@ -79,35 +81,35 @@ def _call(rule: str, name: str, parameters: Schema, written: CallFormat) -> list
             ' (" json" | " "? <|constrain|> "json")?'
         )
         return [f"{rule}: {header} <|message|> {embedded(parameters)}"]
-    if written is GEMMA:  # its decoder also reads JSON, for which schemas can be enforced
+    if call_format is GEMMA:  # its decoder also reads JSON, for which schemas can be enforced
         header = _literal(f"call:{name}")
         return [f"{rule}: <|tool_call> {header} {embedded(parameters)} <tool_call|>"]
-    if written is XML and (rules := _xml_call(rule, name, parameters)):
+    if call_format is XML and (rules := _xml_call(rule, name, parameters)):
         return rules
-    arguments = _moved(parameters, f"/properties/{written.arguments}")
+    arguments = _relocate(parameters, f"/properties/{call_format.arguments}")
     call = {
         "type": "object",
-        "properties": {"name": {"const": name}, written.arguments: arguments},
-        "required": ["name", written.arguments],
+        "properties": {"name": {"const": name}, call_format.arguments: arguments},
+        "required": ["name", call_format.arguments],
         "additionalProperties": False,
     }
     return [f"{rule}: {embedded(call)}"]
 
 
-def _moved(schema: Any, pointer: str) -> Any:
-    """A schema whose references still hold once it stands at this place in another."""
+def _relocate(schema: Any, pointer: str) -> Any:
+    """Rewrites a schema's references for its new location within another schema."""
     if isinstance(schema, list):
-        return [_moved(part, pointer) for part in schema]
+        return [_relocate(part, pointer) for part in schema]
     if not isinstance(schema, Mapping):
         return schema
-    moved = {key: _moved(part, pointer) for key, part in schema.items()}
+    moved = {key: _relocate(part, pointer) for key, part in schema.items()}
     if isinstance(reference := moved.get("$ref"), str) and reference.startswith("#"):
         moved["$ref"] = f"#{pointer}{reference[1:]}"
     return moved
 
 
 def _harmony_answer(schema: Schema | None, must: bool) -> list[str]:
-    """The messages of gpt-oss. Its reasoning would spoil an answer that must be JSON."""
+    """The rules for gpt-oss's messages. A JSON reply must not be preceded by reasoning."""
     final = '<|channel|> "final" <|message|>'
     if schema is not None and not must:
         return [f"start: call | {final} {embedded(schema)}"]
@@ -119,7 +121,7 @@ def _harmony_answer(schema: Schema | None, must: bool) -> list[str]:
 
 
 def _xml_call(rule: str, name: str, parameters: Schema) -> list[str]:
-    """The rules for a call in XML; none if only a call in JSON can be held to this schema."""
+    """The rules for an XML call; empty if the schema can be enforced only on a JSON call."""
     properties, required = parameters.get("properties", {}), parameters.get("required", [])
     if not isinstance(properties, Mapping) or not isinstance(required, list):
         return []
@@ -142,13 +144,13 @@ def _xml_call(rule: str, name: str, parameters: Schema) -> list[str]:
 
 
 def _xml_value(rule: str, schema: Any, root: Schema) -> str:
-    """The rule for a parameter's value with its closing tag; "" if there can be none."""
+    """The rule for a parameter's value and closing tag; "" if it cannot be expressed."""
     parts = xml_tool_calls.alternatives(schema, root)
     strings = [part for part in parts if "string" in xml_tool_calls.types_of(part)]
     end = _literal(f"\n{xml_tool_calls.PARAMETER_END}")
     if not strings:
         if '"$ref"' in json.dumps(schema):
-            schema = _moved({**schema, "$defs": {"tool": root}}, "/$defs/tool")
+            schema = _relocate({**schema, "$defs": {"tool": root}}, "/$defs/tool")
         return f"{rule}: {embedded(schema)} {end}"
     others = {kind for part in parts for kind in xml_tool_calls.types_of(part)} - {"string"}
     if others - {"null"} or any(key in part for part in strings for key in _STRING_RULES):

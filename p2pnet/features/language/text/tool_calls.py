@@ -1,6 +1,6 @@
-"""How models call tools: the formats that their templates teach, read while an answer is written.
+"""The tool-call formats of chat templates, and a streaming parser for them.
 
-What stands in a call's place and is none stays in the answer.
+Text that looks like the start of a call but is not one stays in the reply.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from p2pnet.features.language.text import xml_tool_calls
 
 Message = Mapping[str, Any]
 
-CALLS_MAX = 32  # in one answer; later ones are not made
-_TAUGHT = """You can call functions. These are there:
+CALLS_MAX = 32  # per reply; further calls are dropped
+_TOOLS_PROMPT = """You can call functions. These are there:
 <tools>
 {tools}
 </tools>
@@ -29,8 +29,8 @@ To call one, answer with its name and arguments:
 If no function helps, answer in words."""
 
 TAG, TAG_END = "<tool_call>", "</tool_call>"
-_MARKS = ("<|python_tag|>", "[TOOL_CALLS]")  # before calls without tags; often no text at all
-_ALONE = re.compile(r"\s*(?:<\|python_tag\|>|\[TOOL_CALLS\])?\s*(?=[\[{])")
+_MARKS = ("<|python_tag|>", "[TOOL_CALLS]")  # precede untagged calls; often decode to nothing
+_UNTAGGED = re.compile(r"\s*(?:<\|python_tag\|>|\[TOOL_CALLS\])?\s*(?=[\[{])")
 _HEAD = re.compile(
     r'\{\s*"name"\s*:\s*("(?:[^"\\]|\\.)*")\s*,\s*"(?:arguments|parameters)"\s*:\s*(?=\{)'
 )
@@ -42,12 +42,12 @@ _XML_NEXT = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class CallFormat:
-    """How one family of models writes calls, and what stands around them.
+    """How a model family formats tool calls, with the text before, between and after them.
 
     Attributes:
-        arguments: the key that has them.
-        several: the model knows when it has called enough.
-        syntax: of one call.
+        arguments: the JSON key of the arguments.
+        several: whether the model can make parallel calls and stop by itself.
+        syntax: the syntax of one call.
     """
 
     before: str
@@ -59,17 +59,17 @@ class CallFormat:
 
 
 TAGGED = CallFormat(f"{TAG}\n", f"\n{TAG_END}\n{TAG}\n", f"\n{TAG_END}")  # Hermes, Qwen, SmolLM
-TOLD = replace(TAGGED, several=False)  # models whose template has no place for tools
+TOLD = replace(TAGGED, several=False)  # models whose template does not support tools
 LISTED = CallFormat("[", ", ", "]")  # Mistral
 BARE = CallFormat("", "; ", "", "parameters")  # Llama 3
 XML = replace(TAGGED, syntax="xml")  # Qwen 3.5 and later, Qwen3-Coder
-# These two use special tokens; their decoders (`channels.py`) turn calls into tagged ones.
+# These two use special tokens; their decoders (`channels.py`) convert calls to TAGGED.
 HARMONY = CallFormat("", "", "", several=False, syntax="harmony")  # gpt-oss
 GEMMA = CallFormat("", "", "", syntax="gemma")  # Gemma 4
 
 
 def format_of(template: str) -> CallFormat:
-    """The format that a chat template teaches."""
+    """Detects the format from a chat template's source."""
     signs = {
         "[TOOL_CALLS]": LISTED, xml_tool_calls.PARAMETER: XML, "<|channel|>": HARMONY,
         "<|tool_call>": GEMMA,
@@ -83,34 +83,36 @@ def format_of(template: str) -> CallFormat:
 
 
 def with_tools(messages: Sequence[Message], tools: Sequence[Message]) -> Sequence[Message]:
-    """A conversation in which tools are texts, for a template that has no place for them.
+    """Renders tools, calls and results as plain text, for a template without tool support.
 
-    As with Hermes, the system says what there is and how to call it.
+    As with Hermes, the system prompt lists the tools and explains how to call them.
     """
     found: list[dict[str, Any]] = []
-    for it in messages:
-        role, content = it["role"], it.get("content") or ""
-        if calls := it.get("tool_calls"):
-            made = [json.dumps(_called(call["function"]), ensure_ascii=False) for call in calls]
+    for message in messages:
+        role, content = message["role"], message.get("content") or ""
+        if calls := message.get("tool_calls"):
+            made = [
+                json.dumps(_call_object(call["function"]), ensure_ascii=False) for call in calls
+            ]
             written = TAGGED.before + TAGGED.between.join(made) + TAGGED.after
             content = f"{content}\n{written}".lstrip()
         elif role == "tool":
             role, content = "user", f"<tool_response>\n{content}\n</tool_response>"
-            if found and found[-1]["role"] == "user":  # in many templates both take turns
+            if found and found[-1]["role"] == "user":  # many templates require alternating roles
                 found[-1]["content"] += f"\n{content}"
                 continue
         found.append({"role": role, "content": content})
     if tools:
-        listed = "\n".join(json.dumps(it["function"], ensure_ascii=False) for it in tools)
-        taught = _TAUGHT.format(tools=listed)
+        listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
+        prompt = _TOOLS_PROMPT.format(tools=listed)
         if found and found[0]["role"] == "system":
-            found[0]["content"] += f"\n\n{taught}"
+            found[0]["content"] += f"\n\n{prompt}"
         else:
-            found.insert(0, {"role": "system", "content": taught})
+            found.insert(0, {"role": "system", "content": prompt})
     return found
 
 
-def _called(function: Message) -> dict[str, Any]:
+def _call_object(function: Message) -> dict[str, Any]:
     arguments = function.get("arguments") or {}
     if isinstance(arguments, str):
         with suppress(ValueError, RecursionError):
@@ -119,7 +121,7 @@ def _called(function: Message) -> dict[str, Any]:
 
 
 def before_partial(text: str, *marks: str) -> str:
-    """A text without an end that may turn out to be the beginning of one of these marks."""
+    """Cuts off a text's end if it could be the start of one of these markers."""
     for size in range(min(max(map(len, marks)) - 1, len(text)), 0, -1):
         if any(mark.startswith(text[-size:]) for mark in marks):
             return text[:-size]
@@ -128,7 +130,7 @@ def before_partial(text: str, *marks: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CallPart:
-    """A part of a call: its name comes first and once, then its arguments, as JSON."""
+    """A streamed part of a tool call: first its name, then pieces of its JSON arguments."""
 
     index: int
     id: str
@@ -137,58 +139,58 @@ class CallPart:
 
 
 class CallReader:
-    """Divides an answer into texts and calls while it is written.
+    """Splits a streamed reply into text and tool calls.
 
     Args:
-        offered: the schemas of the tools' parameters, by the tools' names. Without tags, only what
-            calls one of them is a call.
-        most: further calls are left out.
+        offered: the parameter schemas by tool name. Untagged JSON counts as a call only if it names
+            one of these tools.
+        most: the maximum number of calls; further ones are dropped.
     """
 
     def __init__(self, offered: Mapping[str, xml_tool_calls.Schema], most: int = CALLS_MAX) -> None:
         self._offered, self._most = offered, most
-        self._text, self._ended = "", False  # what is not understood yet
+        self._text, self._ended = "", False  # the text that is not parsed yet
         self._found: list[str | CallPart] = []
         self._calls = 0
         self._steps = self._read()
 
     def feed(self, text: str) -> list[str | CallPart]:
-        """What the answer's next piece completes."""
+        """Takes the next piece of the reply; returns the parts that are now known."""
         self._text += text
-        return self._go_on()
+        return self._resume()
 
     def finish(self) -> list[str | CallPart]:
-        """The rest: the answer has ended."""
+        """Returns the remaining parts at the end of the reply."""
         self._ended = True
-        return self._go_on()
+        return self._resume()
 
-    def _go_on(self) -> list[str | CallPart]:
+    def _resume(self) -> list[str | CallPart]:
         next(self._steps, None)
         found, self._found = self._found, []
-        return [it for it in found if isinstance(it, str) or it.index < self._most]
+        return [part for part in found if isinstance(part, str) or part.index < self._most]
 
-    # These generators wait for more text where they yield.
+    # These generators yield when they need more text.
 
     def _read(self) -> Iterator[None]:
         while not self._ended and _may_begin_with_mark(self._text):
             yield
-        if begin := _ALONE.match(self._text):
+        if begin := _UNTAGGED.match(self._text):
             yield from self._read_calls(begin.end(), tagged=False)
         while True:
             before, tag, _ = self._text.partition(TAG)
             shown = before.rstrip()
             if tag:
-                self._show(len(shown))
+                self._emit_text(len(shown))
                 yield from self._read_calls(len(before) - len(shown) + len(tag), tagged=True)
                 continue
             if self._ended:
-                self._show(len(self._text))
+                self._emit_text(len(self._text))
                 return
-            self._show(len(before_partial(before, TAG).rstrip()))
+            self._emit_text(len(before_partial(before, TAG).rstrip()))
             yield
 
     def _read_calls(self, begin: int, *, tagged: bool) -> Iterator[None]:
-        """Reads calls from `begin` on. If there is none, what stands before it is text."""
+        """Parses calls from `begin` on. If there is none, the text before `begin` is emitted."""
         called, place = False, begin
         while True:
             while (rest := self._text[place:].lstrip(" \t\r\n,;[]")) != TAG_END:
@@ -205,7 +207,7 @@ class CallReader:
                 if called:
                     self._text = rest.removeprefix(TAG_END) if tagged else rest
                 else:
-                    self._show(begin)
+                    self._emit_text(begin)
                 return
             called, id = True, os.urandom(5).hex()[:9]
             self._found.append(CallPart(self._calls, id, name, arguments))
@@ -217,9 +219,9 @@ class CallReader:
             self._calls += 1
 
     def _read_head(self, place: int) -> Generator[None, None, tuple[str, str, int]]:
-        """The name of a call that begins at `place`, and where that ends.
+        """Parses the start of a call at `place`; returns its name, its arguments and the end.
 
-        The arguments follow, unless the keys have another order: then they are there, too.
+        The arguments are "" and follow, unless the keys come in another order.
         """
         nesting, known = _Nesting(), place
         while self._text.startswith("{", place):
@@ -246,13 +248,13 @@ class CallReader:
                 yield
 
     def _read_xml_head(self, place: int) -> Generator[None, None, tuple[str, str, int]]:
-        """As `_read_head`."""
+        """Like `_read_head`, for XML."""
         while (head := _XML_HEAD.match(self._text, place)) and not head[2] and not self._ended:
             yield
         return (head[1].strip(), "", head.end()) if head and head[2] else ("", "", place)
 
     def _read_xml_arguments(self, id: str, parameters: xml_tool_calls.Schema) -> Iterator[None]:
-        """Turns parameters into JSON, which stays incomplete if the call is cut off."""
+        """Converts XML parameters to JSON, which stays incomplete if the call is truncated."""
         separator = ""
         self._add_arguments(id, "{")
         while True:
@@ -270,7 +272,7 @@ class CallReader:
             separator = ", "
 
     def _read_xml_value(self, id: str, types: set[str]) -> Iterator[None]:
-        """Strings, which can be whole files, are passed on while they are written."""
+        """Converts one value. Strings are streamed, since they can be whole files."""
         end, streams = xml_tool_calls.PARAMETER_END, types == {"string"}
         self._add_arguments(id, '"' if streams else "")
         while end not in self._text:
@@ -290,20 +292,20 @@ class CallReader:
         if text:
             self._found.append(CallPart(self._calls, id, arguments=text))
 
-    def _show(self, size: int) -> None:
+    def _emit_text(self, size: int) -> None:
         if size:
             self._found.append(self._text[:size])
             self._text = self._text[size:]
 
 
 class _Nesting:
-    """Follows JSON, piece by piece."""
+    """Tracks the bracket depth of streamed JSON."""
 
     def __init__(self) -> None:
         self._depth, self._quoted, self._escaped = 0, False, False
 
     def end(self, text: str, depth: int = 0) -> int:
-        """The place after the bracket with which only `depth` are open; 0: it is not there."""
+        """The index after the bracket that brings the depth down to `depth`; 0 if there is none."""
         for place, letter in enumerate(text, 1):
             if self._quoted:
                 self._quoted = self._escaped or letter != '"'
@@ -320,13 +322,13 @@ class _Nesting:
 
 
 def _may_begin_with_mark(text: str) -> bool:
-    """Whether what follows may still make the text one that consists of calls."""
+    """Whether the text could still turn out to be a marker for untagged calls."""
     text = text.strip()
-    return any(it.startswith(text) or text == it for it in _MARKS)
+    return any(marker.startswith(text) or text == marker for marker in _MARKS)
 
 
 def _call(text: str) -> tuple[str, str]:
-    """The name and arguments of an object that is a call; "" for others."""
+    """The name and arguments of a call as a JSON object; both "" if it is not a call."""
     try:
         given = json.loads(text)
     except (ValueError, RecursionError):

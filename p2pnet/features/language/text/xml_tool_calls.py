@@ -1,4 +1,4 @@
-"""The values in tool calls as Qwen 3.5 and later write them.
+"""Parameter values in the XML tool calls of Qwen 3.5 and later.
 
     <function=weather>
     <parameter=city>
@@ -6,7 +6,7 @@
     </parameter>
     </function>
 
-Strings have no quotes, so only a tool's schema tells the string `12` from the number.
+Strings have no quotes, so only the tool's schema distinguishes the string `12` from the number.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _ALTERNATIVES_MAX = 256  # references may form a cycle
 
 
 def alternatives(schema: Any, root: Schema) -> list[Schema]:
-    """The schemas of which a value has one, with references into `root` resolved."""
+    """Flattens anyOf and oneOf to a list of schemas, resolving references into `root`."""
     found: list[Schema] = []
     pending = [schema]
     for _ in range(_ALTERNATIVES_MAX):
@@ -50,7 +50,7 @@ def alternatives(schema: Any, root: Schema) -> list[Schema]:
 
 
 def constants_of(schema: Schema) -> list[Any] | None:
-    """The only values that a schema allows; None if it does not list them."""
+    """A schema's `const` or `enum` values; None if it has neither."""
     listed = [schema["const"]] if "const" in schema else schema.get("enum")
     return listed if isinstance(listed, list) else None
 
@@ -65,14 +65,14 @@ def types_of(schema: Schema) -> set[str]:
 
 
 def parameter_types(parameters: Schema, name: str) -> set[str]:
-    """The JSON types that a tool's parameter may have; all, if its schema does not say."""
+    """The JSON types that a tool's parameter may have; all if its schema gives none."""
     properties = parameters.get("properties")
     schema = properties.get(name) if isinstance(properties, Mapping) else None
     return {kind for part in alternatives(schema, parameters) for kind in types_of(part)}
 
 
 def as_json(text: str, types: set[str]) -> str:
-    """A parameter's value as JSON: a string, unless it reads as another of these types."""
+    """Converts a value to JSON: to a string, unless it parses as another of these types."""
     literal = _PYTHON_LITERALS.get(text.strip(), text)
     try:
         value = json.loads(literal)
