@@ -20,8 +20,10 @@ T = TypeVar("T")
 TABLE: Mapping[str, Mapping[str, str]] = {
     # What a node does for its peers.
     "node role": {},
-    # Layer types, and faster implementations of them.
-    "layer type": {},
+    # Layer types that the core lacks, and quantized layers.
+    "layer type": {"language": "p2pnet.features.language.layers.layer_types:LAYERS"},
+    # How a host runs the sessions of a sequence model.
+    "decoder": {"language": "p2pnet.features.language.inference.decoder:LanguageDecoder"},
     # How a network is trained, if not step by step.
     "training strategy": {},
     "client training strategy": {"rounds": "p2pnet.features.diloco.client_strategy:RoundsStrategy"},
