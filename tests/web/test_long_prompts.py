@@ -16,7 +16,7 @@ from test_agents import reciting, request_for
 from test_openai import run, said, server
 
 from p2pnet.errors import TooLongError
-from p2pnet.features.language.generation.generator import ANSWER, recent
+from p2pnet.features.language.generation.generator import REPLY_SHARE, recent
 from p2pnet.features.language.text import encoding
 from p2pnet.features.language.text.chat_templates import Template
 from p2pnet.features.language.text.encoding import CHUNK_CHARACTERS, Encoder
@@ -74,7 +74,7 @@ def test_truncation_keeps_as_many_turns_as_fit(greeting: list[dict[str, str]]) -
     candidates = [messages, *([system, *rest[begin:]] for begin in range(0, len(rest), 2))]
     sizes = [len(tokenizer.converse(candidate)) for candidate in candidates]
     for context in range(10, 2200, 53):
-        fitting = compress(candidates, (size <= context * (1 - ANSWER) for size in sizes))
+        fitting = compress(candidates, (size <= context * (1 - REPLY_SHARE) for size in sizes))
         assert recent(messages, tokenizer, context) == next(fitting, candidates[-1])
 
 
