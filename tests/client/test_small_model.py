@@ -80,7 +80,7 @@ async def test_a_text_goes_on_without_it(caplog: pytest.LogCaptureFixture) -> No
     small.broken = True
     assert await told(large, guesser, 2) == STORY
     assert [it.getMessage() for it in caplog.records] == [
-        "texts are written without guesses of small: its host is gone"
+        "generating without the draft model small: its host is gone"
     ]
 
     async def refused() -> Any:
@@ -89,7 +89,7 @@ async def test_a_text_goes_on_without_it(caplog: pytest.LogCaptureFixture) -> No
     caplog.clear()
     assert await told(large, SmallModel("small", refused), 2) == STORY
     assert [it.getMessage() for it in caplog.records] == [
-        "texts are written without guesses of small: this peer has no memory to serve it"
+        "generating without the draft model small: this peer has no memory to serve it"
     ]
 
 
@@ -109,5 +109,5 @@ async def test_its_tokenizer_must_be_the_same(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(draft_model, "tokenizer_of", tokenizer_of)
     _, graph = await find_guesser(Session(), "small", model.tokenizer)  # type: ignore[arg-type]
     assert graph.name == "lm"
-    with pytest.raises(UsageError, match="small cannot guess for this model, as its tokenizer"):
+    with pytest.raises(UsageError, match="small cannot be this model's draft model"):
         await find_guesser(Session(), "small", Bytes())  # type: ignore[arg-type]

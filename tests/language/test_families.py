@@ -446,7 +446,7 @@ def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
         ({**LLAMA, "model_type": "llama", "hidden_size": None}, "no hidden_size"),
         (
             {**LLAMA, "model_type": "llama", "rope_scaling": {"type": "other"}},
-            "positions of the type 'other'",
+            "RoPE of the type 'other'",
         ),
         (
             {**LLAMA, "model_type": "phi3", "rope_scaling": {"type": "su", "short_factor": [1]}},
@@ -466,7 +466,7 @@ def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:
         ),
         (
             {**LLAMA, "model_type": "qwen3", "architectures": ["Qwen3ForSequenceClassification"]},
-            "writes no text",
+            "does not generate text",
         ),
     ],
 )

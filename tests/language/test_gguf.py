@@ -280,7 +280,7 @@ def test_a_model_in_parts(tmp_path: Path) -> None:
         wanted = model(TOKENS).logits.numpy()
     np.testing.assert_allclose(outputs(runner(second), TOKENS), wanted, atol=1e-4)
     third.rename(tmp_path / "other.gguf")
-    with pytest.raises(UsageError, match=f"{third.name} is not beside it"):
+    with pytest.raises(UsageError, match=f"{third.name} is missing beside it"):
         open_checkpoint(one)
     one.rename(tmp_path / "renamed.gguf")
     with pytest.raises(UsageError, match="is one of 3 parts"):
@@ -372,7 +372,7 @@ def test_the_tokenizers_of_encoders(kind: str) -> None:
 @pytest.mark.parametrize("pre", [None, "default", "unheard-of"])
 def test_an_unknown_way_to_split_texts_is_refused(pre: str | None) -> None:
     given = fields(KINDS["GPT-2"](), model="gpt2", pre=pre)
-    with pytest.raises(SpecError, match="splits texts"):
+    with pytest.raises(SpecError, match="pre-tokenizer"):
         tokenizer_files(given.get, embeds=False)
 
 
@@ -381,7 +381,7 @@ def test_how_llama_3_came_to_longer_texts(tmp_path: Path) -> None:
     share = ((8192 / waves - 1) / 3).clip(0, 1)
     found = llama3_scaling(1 / ((1 - share) / 8 + share), 500_000.0, 64)
     assert (found["rope_type"], round(found["factor"], 6)) == ("llama3", 8)
-    with pytest.raises(SpecError, match="in a way that it does not describe"):
+    with pytest.raises(SpecError, match="of a kind that it does not describe"):
         llama3_scaling(np.linspace(1, 8, 32), 500_000.0, 64)
 
 

@@ -129,4 +129,4 @@ def test_no_tensor_of_the_text_model_is_ignored(
     harmless = ("model.layers.0.self_attn.rotary_emb.inv_freq", "mtp.fc.weight", "v_head.weight")
     rewrite(tmp_path, tensors | {name: torch.ones(2) for name in harmless}, config)
     runner(tmp_path)
-    assert "left out, such as v_head.weight" in caplog.text
+    assert "ignored, such as v_head.weight" in caplog.text

@@ -139,7 +139,7 @@ def test_a_model_that_knows_no_conversations_says_so(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
         Talks([written(tmp_path / "a.jsonl", TALK)]).samples(Bytes(), 8)
     quiet = written(tmp_path / "b.jsonl", {"messages": [said("user", "hi")]})
-    with pytest.raises(UsageError, match="no answers to learn from"):
+    with pytest.raises(UsageError, match="no replies to train on"):
         Talks([quiet]).samples(Chatty(), 8)
 
 

@@ -344,7 +344,7 @@ def test_an_answer_in_a_form() -> None:
             assert await text(structured_outputs={"regex": "[A-F]{3}"}) == "AAA"
             assert await text(grammar='root ::= "He" [xy]') == "Hex"
             wrong: list[tuple[dict[str, Any], str]] = [
-                ({"guided_regex": "(", }, "the form of the answer cannot be used"),
+                ({"guided_regex": "(", }, "grammar or schema cannot be used"),
                 ({"guided_regex": "a", "guided_choice": ["b"]}, "only one form"),
                 ({"json_schema": {"type": "nonsense"}}, "Invalid type: nonsense"),
             ]  # fmt: skip
@@ -557,7 +557,7 @@ def test_a_models_makers_say_how_its_embeddings_are_made() -> None:
     assert embedded("pooling_mode_lasttoken") == np.eye(32)[3].tolist()
     assert embedded("pooling_mode_cls_token") == np.eye(32)[5].tolist()
     assert embedded("pooling_mode_mean_tokens")[2:6] == pytest.approx([0, *[3**-0.5] * 3])
-    with pytest.raises(UsageError, match="lm writes text, and has no embeddings"):
+    with pytest.raises(UsageError, match="lm generates text and has no embeddings"):
         embedded("pooling_mode_max_tokens")
 
 

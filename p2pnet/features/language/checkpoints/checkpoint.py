@@ -38,7 +38,7 @@ class Checkpoint(Protocol):
         """A tensor's shape, or None if it does not exist. Raises SpecError."""
 
     def read(self, tensor: str, part: int | None = None, columns: range | None = None) -> Array:
-        """Reads a tensor as float32: all of it, one index of its first dimension, or some columns."""
+        """Reads a tensor as float32: all of it, one index of dimension 0, or some columns."""
 
     def kept_as(self, tensor: str, kind: str) -> str:
         """The format to store a matrix in, if the network's is `weights` and the layer's `kind`."""

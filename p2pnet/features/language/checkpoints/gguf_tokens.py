@@ -208,7 +208,7 @@ def _scores(of: Value) -> Sequence[float]:
 
 
 def _sentence_pieces(of: Value, words: Sequence[str], types: Sequence[int]) -> tuple[Any, bool]:
-    """A SentencePiece BPE tokenizer like Llama 2's. Merges follow from scores, except in Gemma 4."""
+    """SentencePiece BPE like Llama 2's. Merges follow from scores, except in Gemma 4."""
     from tokenizers import Tokenizer, decoders, models, normalizers
 
     if of("model") == "gemma4":

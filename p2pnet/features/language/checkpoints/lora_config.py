@@ -91,7 +91,7 @@ class LoraConfig:
         return float(alpha / (math.sqrt(rank) if self._typed("use_rslora", bool) else rank))
 
     def _for_layer(self, key: str, patterns: str, layer: str) -> Any:
-        """The value of the first pattern that matches the end of the layer's name, else of `key`."""
+        """The value of the first pattern that matches the name's end, else of `key`."""
         for pattern, value in (self._typed(patterns, dict) or {}).items():
             if _match(patterns, rf"(.*\.)?({pattern})", layer):
                 return value
@@ -116,7 +116,7 @@ class LoraConfig:
         return bool(number and int(number[1]) in (blocks if isinstance(blocks, list) else [blocks]))
 
     def _matches(self, key: str, layer: str) -> bool:
-        """Whether the layer matches the setting, a regular expression or a list of name suffixes."""
+        """Whether the layer matches the setting, a regex or a list of name suffixes."""
         given = self._typed(key, str, list) or []
         if isinstance(given, str):
             return _match(key, given, layer)

@@ -95,7 +95,7 @@ def _check_embedding(path: Path) -> None:
         kind for kind in kinds if kind not in ("Transformer", "Pooling", "Normalize")
     ]:
         raise SpecError(
-            f"the embeddings of this model go through a layer of the type {unsupported[0]}, which is "
+            f"this model's embeddings go through a layer of the type {unsupported[0]}, which is "
             "not supported: use a model without it"
         )
     prompts = parse_object(_PROMPTS, usual or "{}")

@@ -97,7 +97,7 @@ def _is_combined(schema: Any) -> bool:
 
 
 class Vocabulary:
-    """A model's tokens in llguidance's format. Building it takes a second for a large vocabulary."""
+    """A model's tokens in llguidance's format. A large vocabulary takes a second to build."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
         words = tokenizer.words()

@@ -105,7 +105,7 @@ class SmallModel:
         self._tasks = TaskSet("draft model")
 
     def follow(self, text: Array) -> bool:
-        """Whether it can draft for this text now. If not, it loads or prefills in the background."""
+        """Whether it can draft for this text. If not, it loads or prefills in the background."""
         self._is_wanted = True
         if self._preparing is not None and not self._preparing.done():
             return False

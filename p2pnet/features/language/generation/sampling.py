@@ -100,7 +100,7 @@ class Sampler:
         return twin
 
     def told(self, tokens: int, ends: Collection[int] = ()) -> vnode_pb2.Writing:
-        """Serializes the state, except bias and grammar, for a host that samples `tokens` tokens."""
+        """Serializes the state, except bias and grammar, for a host to sample `tokens` tokens."""
         params, luck = self._sampling, self._bit_generator.state["state"]
         return vnode_pb2.Writing(
             tokens=tokens, ends=ends, temperature=params.temperature,
@@ -114,8 +114,9 @@ class Sampler:
     def of(proto: vnode_pb2.Writing, vocab_size: int) -> Sampler:
         """Restores a sampler from `to_proto`; raises UsageError."""
         sampling = Sampling(
-            tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k, top_p=proto.top_p,
-            presence=proto.presence, frequency=proto.frequency, repetition=proto.repetition,
+            tokens=proto.tokens, temperature=proto.temperature, top_k=proto.top_k,
+            top_p=proto.top_p, presence=proto.presence, frequency=proto.frequency,
+            repetition=proto.repetition,
         )  # fmt: skip
         sampling.check()
         if len(proto.luck) != 2 * _RNG_BYTES or not proto.luck[-1] % 2:
@@ -136,7 +137,7 @@ class Sampler:
         return sampler
 
     def choose(self, logits: Array) -> int:
-        """Samples from logits. A scalar is a token that a host has sampled, and is only recorded."""
+        """Samples from logits. A scalar is a token that a host sampled, and is only recorded."""
         if not logits.ndim:
             self._bit_generator.advance(1)
             return self._record(int(logits))

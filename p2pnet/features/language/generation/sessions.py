@@ -70,7 +70,7 @@ class SessionRoom:
             await self._changed.wait()
 
     async def evicted(self, text: object) -> bool:
-        """Handles a sequence's eviction: waits until it fits, and returns whether it had to wait."""
+        """After an eviction, waits until the sequence fits; returns whether it had to wait."""
         if text not in self._taken or self.is_quiet:
             return False
         self._crowded_until = loop_time() + CROWDED_S
@@ -243,7 +243,7 @@ class TextSession:
         return Patience(f"a reply from network {self._graph.name}", TOKEN_GIVE_UP_S)
 
     async def _back_off(self, error: NotReached) -> None:
-        """Backs off after an eviction, or long texts on a full host would evict each other forever."""
+        """Waits after an eviction, or texts on a full host would evict each other forever."""
         if self._room is not None and await self._room.evicted(self):
             self._evictions = None
         elif self._evictions is None:

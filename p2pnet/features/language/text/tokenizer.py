@@ -229,8 +229,8 @@ class Published(Tokenizer):
             f"{key}={generation[key]}" for key in _UNSUPPORTED_KEYS if generation.get(key)
         ]:
             logger.warning(
-                "the model's generation config sets %s, which p2pnet ignores: replies may differ from "
-                "those of transformers",
+                "the model's generation config sets %s, which p2pnet ignores: replies may "
+                "differ from those of transformers",
                 " and ".join(ignored),
             )
 
