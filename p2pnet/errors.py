@@ -1,8 +1,8 @@
-"""Every error that p2pnet raises on purpose::
+"""The errors that p2pnet raises deliberately::
 
     P2PNetError
     ├── UsageError            the user's request is invalid; the message says what to do
-    │   ├── BatchError        a network cannot take a training batch
+    │   ├── BatchError        a network cannot accept a training batch
     │   ├── SpecError         an invalid network spec
     │   ├── TooLongError      a text is longer than a model's context
     │   └── NotFoundError     no such network, VNode or peer
@@ -13,7 +13,7 @@
         ├── MalformedError    bytes that no honest peer sends
         │   └── NewerError    written by a newer p2pnet, here or on a peer; also a LocalError
         ├── ForgedError       an invalid signature, digest or grant
-        ├── RefusedError      the peer refused the request, and said why
+        ├── RefusedError      the peer refused the request, with a reason
         │   └── VersionError  no protocol version in common with the peer
         ├── RolledBackError   committed states are lost, so the network rolled back
         └── UnreachableError  no connection, or no answer before the timeout
@@ -34,7 +34,7 @@ class UsageError(P2PNetError):
 
 
 class BatchError(UsageError):
-    """A network cannot take a training batch; its step was not computed and never will be."""
+    """A network cannot accept a training batch; its step was not computed and never will be."""
 
 
 class SpecError(UsageError):
@@ -46,11 +46,11 @@ class TooLongError(UsageError):
 
 
 class NotFoundError(UsageError):
-    """No such network, VNode or peer: check its name. What is new is found after seconds."""
+    """No such network, VNode or peer: check the name. New ones take seconds to become visible."""
 
 
 class LocalError(P2PNetError):
-    """This node failed. `p2pnet doctor` may say why."""
+    """This node failed. `p2pnet doctor` may show the cause."""
 
 
 class ResourceError(LocalError):
@@ -70,7 +70,7 @@ class MalformedError(RemoteError):
 
 
 class NewerError(MalformedError, LocalError):
-    """A newer p2pnet has written this file or message: update this one. Nothing is changed."""
+    """A newer p2pnet wrote this file or message: update this installation. Nothing was changed."""
 
     def __init__(self, what: str) -> None:
         super().__init__(f"{what} was written by a newer p2pnet: update this one to read it")
@@ -81,9 +81,9 @@ class ForgedError(RemoteError):
 
 
 class RefusedError(RemoteError):
-    """The peer refused the request, and said why.
+    """The peer refused the request, with a reason.
 
-    `code` is a `RefusalCode` value of the protocol, or 0; `epoch` and `host` are
+    `code` is a `RefusalCode` value of the protocol, or 0; `epoch` (the term) and `host` are
     the newest that the peer knows, or 0 and "".
     """
 
@@ -110,11 +110,11 @@ class RolledBackError(RemoteError):
 
 
 class UnreachableError(RemoteError):
-    """No connection, or no answer before the timeout: try again, or ask `p2pnet doctor`."""
+    """No connection, or no answer before the timeout: try again, or run `p2pnet doctor`."""
 
 
 def root_of(error: BaseException) -> BaseException:
-    """The error of a group to show to the user: the first P2PNetError, else the first of all."""
+    """Picks the error to show from an exception group: the first P2PNetError, else the first."""
     if isinstance(error, BaseExceptionGroup):
         ours = error.subgroup(P2PNetError)
         error = error if ours is None else ours

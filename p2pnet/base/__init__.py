@@ -1,1 +1,1 @@
-"""The lowest package: clocks, keys, the data dir, and the interface and driver of cores."""
+"""Shared basics: clocks, keys, the data dir, and the interface and driver of sans-I/O cores."""

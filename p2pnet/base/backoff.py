@@ -1,7 +1,7 @@
-"""Retries with exponential backoff: `Backoff` for one operation, `Tries` for many peers.
+"""Exponential backoff with jitter: `Backoff` for one operation, `Tries` for many peers.
 
-`Tries` never gives up: a bootstrap peer that is not a member now may belong to a separated
-part of the swarm, and through it the two parts merge again.
+`Tries` never gives up: a bootstrap peer that is not a member now may be on the other side of a
+network partition, and reaching it heals the partition.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from dataclasses import dataclass
 RETRY_MIN_S = 0.5
 RETRY_MAX_S = 300.0
 ALONE_MAX_S = 30.0  # instead of RETRY_MAX_S while no other member is connected
-REACHED_MIN_S = 30.0  # for a peer that answers but is not a member (it may only route)
-WATCH_S = 30.0  # between checks of peers that need no try
+REACHED_MIN_S = 30.0  # for a peer that replies but is not a member (it may only route)
+WATCH_S = 30.0  # between checks of peers that need no attempt
 AT_ONCE = 16
 
 
 @dataclass(slots=True)
-class _Try:
+class _Attempt:
     at: float
     wait_s: float
     running: bool = False
 
 
 class Tries:
-    """Schedules tries of peers by name: in random order, a few at once, each with a backoff."""
+    """Schedules attempts to reach peers: in random order, a few at a time, each with a backoff."""
 
     def __init__(
         self,
@@ -40,54 +40,62 @@ class Tries:
         self._rng = rng
         self._at_once = at_once
         self._retry_min_s = retry_min_s
-        self._tries = {name: _Try(now, retry_min_s) for name in rng.sample(names, len(names))}
+        self._attempts = {
+            name: _Attempt(now, retry_min_s) for name in rng.sample(names, len(names))
+        }
         self._running = 0
-        self._first = dict.fromkeys(self._tries)
+        self._untried = dict.fromkeys(self._attempts)
 
     @property
     def all_tried(self) -> bool:
-        """Whether every peer was tried or needed no try."""
-        return not self._first
+        """Whether every peer has had an attempt or needed none."""
+        return not self._untried
 
     def keep(self, names: Iterable[str], now: float) -> None:
-        """Replaces the peers. New ones are tried at once."""
-        known = self._tries
-        going = {name: one for name, one in known.items() if one.running}
-        self._tries = going | {n: known.get(n) or _Try(now, self._retry_min_s) for n in names}
+        """Replaces the set of peers. New ones are due immediately."""
+        known = self._attempts
+        in_progress = {name: attempt for name, attempt in known.items() if attempt.running}
+        self._attempts = in_progress | {
+            n: known.get(n) or _Attempt(now, self._retry_min_s) for n in names
+        }
 
     def due(self, now: float, needless: Callable[[str], bool]) -> list[str]:
-        """The peers to try now, without those that are `needless`. Call `ended` after each try."""
+        """The peers to try now, skipping `needless` ones. Call `ended` after each attempt."""
         names: list[str] = []
-        waiting = [(name, one) for name, one in self._tries.items() if not one.running]
+        waiting = [
+            (name, attempt) for name, attempt in self._attempts.items() if not attempt.running
+        ]
         waiting.sort(key=lambda item: item[1].at)  # stable: keeps the random order among equals
-        for name, one in waiting:
-            if one.at > now:
+        for name, attempt in waiting:
+            if attempt.at > now:
                 break
             if needless(name):
-                self._first.pop(name, None)
-                one.wait_s = self._retry_min_s
-                one.at = now + self._jittered(WATCH_S)
+                self._untried.pop(name, None)
+                attempt.wait_s = self._retry_min_s
+                attempt.at = now + self._jittered(WATCH_S)
             elif self._running < self._at_once:
-                one.running = True
+                attempt.running = True
                 self._running += 1
                 names.append(name)
         return names
 
     def ended(self, name: str, now: float, *, reached: bool, alone: bool) -> None:
-        """Records the end of a try, and schedules the next one."""
-        one = self._tries[name]
-        one.running = False
+        """Records the end of an attempt, and schedules the next one."""
+        attempt = self._attempts[name]
+        attempt.running = False
         self._running -= 1
-        self._first.pop(name, None)
-        wait_s = max(one.wait_s, REACHED_MIN_S) if reached else one.wait_s
-        one.at = now + self._jittered(wait_s)
-        one.wait_s = min(2 * one.wait_s, ALONE_MAX_S if alone else RETRY_MAX_S)
+        self._untried.pop(name, None)
+        wait_s = max(attempt.wait_s, REACHED_MIN_S) if reached else attempt.wait_s
+        attempt.at = now + self._jittered(wait_s)
+        attempt.wait_s = min(2 * attempt.wait_s, ALONE_MAX_S if alone else RETRY_MAX_S)
 
     def deadline(self) -> float | None:
-        """When the next peer is due; None: not before a running try ends."""
+        """When the next peer is due; None if not before a running attempt ends."""
         if self._running >= self._at_once:
             return None
-        return min((one.at for one in self._tries.values() if not one.running), default=None)
+        return min(
+            (attempt.at for attempt in self._attempts.values() if not attempt.running), default=None
+        )
 
     def _jittered(self, wait_s: float) -> float:
         return wait_s * self._rng.uniform(0.75, 1.25)
@@ -99,11 +107,11 @@ GOOD_S = 60.0  # a run of this length resets the backoff
 
 
 class Backoff:
-    """Waiting times that double, and start over after a long run.
+    """Exponential backoff that resets after a long successful run.
 
     Args:
-        rng: for jitter, so that nodes that lost the same peer do not all return at the same
-            time; None: no jitter.
+        rng: adds jitter, so that nodes that lost the same peer do not all retry together; None
+            disables it.
     """
 
     def __init__(
@@ -120,7 +128,7 @@ class Backoff:
         self.failures = 0
 
     def failed(self, ran_s: float = 0.0) -> float:
-        """Seconds to wait after a try that ran for `ran_s` before it failed."""
+        """Records a failure after running for `ran_s` seconds; returns the seconds to wait."""
         if ran_s >= GOOD_S:
             self._next_s = self._first_s
             self.failures = 0

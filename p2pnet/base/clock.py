@@ -13,7 +13,7 @@ _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", None)  # Linux; elsewhere the monoto
 
 
 class Clocks:
-    """The machine's."""
+    """The machine's real clocks."""
 
     def now(self) -> float:
         """See `now`."""
@@ -24,22 +24,22 @@ class Clocks:
         return time.time_ns() // 1_000_000
 
 
-clocks = Clocks()  # the simulator puts others here
+clocks = Clocks()  # the simulator replaces this with virtual clocks
 
 
 def now() -> float:
-    """Seconds since a fixed point in the past; never goes back."""
+    """Monotonic time in seconds."""
     return clocks.now()
 
 
 def wall_ms() -> int:
-    """Milliseconds since 1970. Only for `issued_at` and display, because it may jump."""
+    """Unix time in milliseconds. Only for timestamps and display, because it may jump."""
     return clocks.wall_ms()
 
 
-APART_KEPT = 256  # peers for which a clock too far ahead is reported
+SKEWED_PEERS_MAX = 256  # the most peers whose clock skew is reported
 
-# (peer id, seconds by which its timestamps are ahead of our clock)
+# Called with a peer id and the seconds by which its timestamps are ahead of our clock.
 Apart = Callable[[str, float], None]
 
 
@@ -57,7 +57,7 @@ class Causality:
         self._wall_ms = wall_ms
         self._clock = HybridClock()
         self._lock = threading.Lock()
-        self._apart: dict[str, None] = {}
+        self._skewed: dict[str, None] = {}
 
     def stamp(self) -> tuple[Timestamp, int]:
         """The next timestamp, and the time of our own wall clock in ms."""
@@ -70,24 +70,28 @@ class Causality:
         return str(self.stamp()[0])
 
     def incoming(self, text: object, peer_id: str) -> None:
-        """Advances past the timestamp of an incoming message.
+        """Advances the clock past the timestamp of an incoming message.
 
-        Ignores invalid timestamps, and those too far ahead; for the latter it calls `on_apart`,
+        Invalid timestamps are ignored. So are those too far ahead, for which `on_apart` is called
         once per peer.
         """
         if not isinstance(text, str):
             return
         try:
-            heard = parse_timestamp(text)
+            received = parse_timestamp(text)
         except MalformedError:
             return
-        if self.follow(heard) or peer_id in self._apart or len(self._apart) >= APART_KEPT:
+        if (
+            self.follow(received)
+            or peer_id in self._skewed
+            or len(self._skewed) >= SKEWED_PEERS_MAX
+        ):
             return
-        self._apart[peer_id] = None
-        self.on_apart(peer_id, (heard.wall_ms - self._wall_ms()) / 1000)
+        self._skewed[peer_id] = None
+        self.on_apart(peer_id, (received.wall_ms - self._wall_ms()) / 1000)
 
-    def follow(self, heard: Timestamp) -> bool:
-        """Advances past a timestamp; False if it is too far ahead."""
+    def follow(self, received: Timestamp) -> bool:
+        """Advances the clock past a timestamp; returns False if that is too far ahead."""
         wall_ms = self._wall_ms()
         with self._lock:
-            return self._clock.merge(heard, wall_ms)
+            return self._clock.merge(received, wall_ms)

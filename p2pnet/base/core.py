@@ -1,11 +1,10 @@
-"""The interface of cores, `Core` and `Tick`; and `keep_latest` for bounded tables.
+"""The interface of sans-I/O cores (`Core`, `Tick`), and `keep_latest` for bounded tables.
 
-A core is a plain object: no `await`, socket, clock, thread or global random.
-Events go in with the time, effects come out; a shell executes the effects and
-feeds their results back as events. So the same core runs in a node and by the
-thousand in a simulator. Each core has its own events and effects, which are frozen
-slotted dataclasses. Sets are never iterated, so that a run depends only on its
-events and its `random.Random`.
+A core is a plain state machine: it uses no `await`, socket, clock, thread or global random state.
+It takes events with the current time and returns effects; a shell executes the effects and feeds
+their results back as events. So the same core runs in a node and, thousands of times over, in the
+simulator. Each core defines its own events and effects as frozen, slotted dataclasses. Cores never
+iterate over sets, so a run depends only on its events and its `random.Random`.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ class Tick:
 
 
 class Core(Protocol[EventT, EffectT]):
-    """The interface that a driver uses. `now` is in seconds and never goes back."""
+    """A sans-I/O state machine, as a driver sees it. `now` is monotonic, in seconds."""
 
     def handle(self, event: EventT, now: float) -> Sequence[EffectT]:
-        """Handles one event; returns what to do."""
+        """Handles one event; returns the effects to execute."""
 
     def deadline(self) -> float | None:
-        """When the core needs the next `Tick`; None: not before another event."""
+        """When the core needs its next `Tick`; None if not before another event."""
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""

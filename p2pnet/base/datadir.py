@@ -1,4 +1,4 @@
-"""A node's data dir: private, locked by one node at a time, with the path of its control socket.
+"""A node's data dir, which is private and locked by one node at a time; and atomic file writes.
 
 identity       the node's Ed25519 key, mode 0600
 owner          the key that signs submitted networks, mode 0600
@@ -6,24 +6,24 @@ tls/           the gRPC certificate and its key
 lock           held while a node runs
 control.path   the path of the control socket
 dashboard.url  the address of the node's dashboard, while it serves one
-peers          known members, as their own signed adverts, to rejoin through
-ports          the free ports that the node picked, to take them again
+peers          known members, as signed member records, for rejoining
+ports          the free ports that the node picked, to reuse them
 join.json      the flags that `join` remembers from its last run
-records        the DHT's records, ranks of expired ones, and provider hints
+records        the DHT's records, tombstones of expired ones, and provider hints
 blobs/         states of VNodes, by digest
 blob_owners    which networks and datasets these belong to
 events.jsonl   events; older ones are in events.jsonl.1
-keeper/        votes and entries of networks' logs
-datasets/      training data that this node keeps for others; its parts are blobs
-guards/        whose those states are that not everybody may have
-hosts          what this node has seen of hosts' results when it checked them
-hosting/       the newest claim known of each network, one file per network
-services/      the lists of services, and of what authorities revoked, that this node has seen
-today          what this machine has done for others since midnight
-runs/          where this user's own runs of training began, until they are done
-tickets/       what owners of networks let this user do for a time
+keeper/        this node's log replicas: votes and entries of networks' logs
+datasets/      training data that this node holds for others; its shards are blobs
+guards/        which networks the access-restricted states belong to
+hosts          the outcomes of this node's verification of hosts' results
+hosting/       the newest known claim of each network, one file per network
+services/      the service lists and revocation lists that this node has seen
+today          this machine's contribution since midnight
+runs/          the starting points of this user's unfinished training runs
+tickets/       temporary permissions that networks' owners granted to this user
 governor       the private key of a service's governor, mode 0600, if the user is one
-charter        the id of the charter that verbs mean which name none
+charter        the id of the default charter for commands
 """
 
 from __future__ import annotations
@@ -53,22 +53,22 @@ def default_data_dir() -> Path:
     """`$P2PNET_DATA_DIR`, or ~/.p2pnet.
 
     Raises:
-        UsageError: neither that variable is set nor is there a home directory.
+        UsageError: the variable is not set, and there is no home directory.
     """
     if given := os.environ.get("P2PNET_DATA_DIR"):
         return Path(given)
     try:
         return Path.home() / ".p2pnet"
-    except RuntimeError:  # in some containers, a user has none
+    except RuntimeError:  # in some containers the user has no home directory
         raise UsageError("this user has no home directory: choose one with --data-dir") from None
 
 
 def lock_file(file: int, directory: Path) -> None:
-    """Locks an open file for this process, at once; closes it if that fails.
+    """Takes an exclusive lock on an open file without blocking; closes the file on failure.
 
     Raises:
-        BlockingIOError: another process has locked it.
-        ResourceError: the file system has no locks, as some network file systems.
+        BlockingIOError: another process holds the lock.
+        ResourceError: the file system does not support locks, like some network file systems.
     """
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -168,19 +168,21 @@ class DataDir:
             raise UsageError(
                 closed_to_us(self.path)
                 or f"no node is running in {self.path}: start one with `p2pnet join`, or choose "
-                "another with --data-dir; most verbs also work with --bootstrap FILE or MULTIADDR"
+                "another with --data-dir; most commands also work with --bootstrap FILE or "
+                "MULTIADDR"
             ) from None
 
 
 def closed_to_us(directory: Path) -> str:
-    """Why this user cannot use a data dir that belongs to another, and what to do; "" if they can.
+    """Explains why this user cannot use another user's data dir and how to fix it; else "".
 
-    As after `sudo p2pnet join`, which leaves files of root in the user's home directory.
+    This happens after `sudo p2pnet join`, which leaves root's files in the user's home directory.
     """
     try:
         found = [directory, *sorted(directory.glob("*")), *sorted(directory.glob("tls/*"))]
         for path in found:
-            needed = os.R_OK | (os.W_OK | os.X_OK if path.is_dir() else 0)  # files are replaced
+            # files are replaced, not modified
+            needed = os.R_OK | (os.W_OK | os.X_OK if path.is_dir() else 0)
             owner = path.stat().st_uid
             if owner != os.geteuid() and not os.access(path, needed):
                 here = shlex.quote(str(directory))
@@ -189,7 +191,7 @@ def closed_to_us(directory: Path) -> str:
                     f"over with `sudo chown -R {_user(os.geteuid())} {here}`, or choose another "
                     "data dir with --data-dir"
                 )
-    except OSError:  # not even that may be seen, or it has gone
+    except OSError:  # the entry cannot be inspected, or no longer exists
         pass
     return ""
 
@@ -220,23 +222,23 @@ def read_whole(path: Path, size_bytes_max: int) -> bytes | None:
 
 
 def read_ports(path: Path) -> dict[str, str]:
-    """The free ports that were picked in an earlier run, by what they are for.
+    """The ports that an earlier run picked, by purpose.
 
-    Empty if the file is damaged: then new ones are picked. Raises ResourceError as `read_whole`.
+    Empty if the file is damaged, so that new ones are picked. Raises like `read_whole`.
     """
     try:
         known = json.loads(read_whole(path, _PORTS_BYTES_MAX) or b"{}")
     except (ValueError, RecursionError):
         return {}
-    if not isinstance(known, dict) or not all(isinstance(it, str) for it in known.values()):
+    if not isinstance(known, dict) or not all(isinstance(port, str) for port in known.values()):
         return {}
     return known
 
 
 def finished_files(folder: Path) -> list[Path]:
-    """What is in a folder of records, in order of name; nothing where there is no folder.
+    """The files in a folder, sorted by name; empty if the folder does not exist.
 
-    Removes what was being written when the node died: nobody was told that it is kept.
+    Deletes temporary files left by a crash. Their writes were never acknowledged.
     """
     if not folder.is_dir():
         return []
@@ -256,14 +258,14 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-SEALED = b"p2pnet\0"  # how files with a kind and a version begin: see `p2pnet.base.versioned_files`
+SEALED = b"p2pnet\0"  # the magic bytes of `p2pnet.base.versioned_files`
 _VERSION_AT = len(SEALED) + 4
 
 
 def is_newer(old: bytes, new: bytes = b"") -> bool:
-    """Whether a file that begins with `old` has a later format than `new`.
+    """Whether a file that starts with `old` has a newer format than one that starts with `new`.
 
-    Files without a version, such as keys, become sealed ones if their format ever changes.
+    Unversioned files, such as keys, will become versioned ones if their format ever changes.
     """
     if not old.startswith(SEALED) or not new.startswith(SEALED):
         return old.startswith(SEALED)
@@ -271,11 +273,11 @@ def is_newer(old: bytes, new: bytes = b"") -> bool:
 
 
 def write_whole(path: Path, data: bytes) -> None:
-    """Replaces a file atomically, also in case of a crash.
+    """Replaces a file atomically and durably.
 
     Raises:
-        ResourceError: it cannot be written, for example because the disk is full; or a newer
-            p2pnet has written what is there.
+        ResourceError: the write failed, for example because the disk is full; or the existing
+            file was written by a newer p2pnet.
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
@@ -295,24 +297,24 @@ def write_whole(path: Path, data: bytes) -> None:
 
 
 def create_whole(path: Path, data: bytes, mode: int) -> bool:
-    """Creates a file in a folder that is there; returns False if somebody else has. Raises OSError.
+    """Creates a file atomically in an existing folder; returns False if the file already exists.
 
-    It appears whole, and either is on disk when this returns.
+    In either case the file is on disk when this returns. Raises OSError.
     """
     created = True
-    with _draft(path, data) as draft:
-        os.chmod(draft, mode)
+    with _temporary_file(path, data) as staged:
+        os.chmod(staged, mode)
         try:
-            os.link(draft, path)  # unlike a rename, never replaces an existing file
+            os.link(staged, path)  # unlike a rename, never replaces an existing file
         except FileExistsError:
-            # NFS may have linked it and lost the answer: then both names are the same file.
-            created = os.path.samefile(draft, path)
+            # NFS may have created the link and lost the reply: then both names are the same file.
+            created = os.path.samefile(staged, path)
     sync_folder(path.parent)
     return created
 
 
 def create_private(path: Path, data: bytes) -> None:
-    """Like `create_whole`, for a key. Without hard links, a lock on the folder decides races."""
+    """Like `create_whole`, for a key. Without hard links, a lock on the folder prevents races."""
     try:
         create_whole(path, data, 0o600)
     except OSError as error:
@@ -320,17 +322,17 @@ def create_private(path: Path, data: bytes) -> None:
             raise
         folder = os.open(path.parent, os.O_RDONLY)
         try:
-            with _draft(path, data) as draft:
+            with _temporary_file(path, data) as staged:
                 fcntl.flock(folder, fcntl.LOCK_EX)
                 if not path.exists():
-                    os.rename(draft, path)
+                    os.rename(staged, path)
             os.fsync(folder)
         finally:
             os.close(folder)
 
 
 @contextlib.contextmanager
-def _draft(path: Path, data: bytes) -> Iterator[Path]:
+def _temporary_file(path: Path, data: bytes) -> Iterator[Path]:
     """A temporary file beside `path` with this content, on disk and with mode 0600."""
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
@@ -344,7 +346,7 @@ def _draft(path: Path, data: bytes) -> Iterator[Path]:
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Like `write_whole`, in a folder that it creates, which only its user can read."""
+    """Like `write_whole`, but first creates the folder, readable only by this user."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Many deadlines by key, of which the next is found without looking at all of them."""
+"""A priority queue of deadlines by key: a binary heap with lazy deletion."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ _STALE_MIN = 64
 
 
 class Deadlines(Generic[K]):
-    """One time for each key. Those at the same time are due in the order in which they were set."""
+    """One deadline per key. Equal deadlines are due in the order in which they were set."""
 
     def __init__(self) -> None:
         self._at: dict[K, tuple[float, int]] = {}
-        self._heap: list[tuple[float, int, K]] = []  # and entries that no longer count
+        self._heap: list[tuple[float, int, K]] = []  # also contains stale entries
         self._number = 0
 
     def __len__(self) -> int:
         return len(self._at)
 
     def set(self, key: K, at: float) -> None:
-        """Sets or changes a key's time."""
+        """Sets or changes a key's deadline."""
         self._number += 1
         self._at[key] = (at, self._number)
         heappush(self._heap, (at, self._number, key))
@@ -32,16 +32,16 @@ class Deadlines(Generic[K]):
             heapify(self._heap)
 
     def discard(self, key: K) -> None:
-        """Removes a key, if it is there."""
+        """Removes a key if it is present."""
         self._at.pop(key, None)
 
     def get(self, key: K) -> float | None:
-        """A key's time."""
+        """A key's deadline, or None."""
         found = self._at.get(key)
         return None if found is None else found[0]
 
     def next_at(self) -> float | None:
-        """The earliest time."""
+        """The earliest deadline, or None."""
         while self._heap:
             at, number, key = self._heap[0]
             if self._at.get(key) == (at, number):
@@ -50,7 +50,7 @@ class Deadlines(Generic[K]):
         return None
 
     def due(self, now: float) -> list[K]:
-        """Removes and returns the keys whose time has come, earliest first."""
+        """Removes and returns the keys whose deadlines have passed, earliest first."""
         keys: list[K] = []
         while (at := self.next_at()) is not None and at <= now:
             key = heappop(self._heap)[2]

@@ -1,8 +1,8 @@
-"""Runs a core on the asyncio loop: `Driver`, and the tasks and the timer that shells need.
+"""Runs a sans-I/O core on the asyncio loop: `Driver`, and the tasks and timer that shells need.
 
-A shell makes a `Driver` with its core and with the function that carries out an effect,
-feeds it events, and hands back what came of the effects as further events. The driver
-wakes the core with a `Tick` at its deadline.
+A shell creates a `Driver` from its core and a function that executes one effect. It feeds the
+driver events, including the results of effects. The driver sends the core a `Tick` at each of its
+deadlines.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class TaskSet:
     def __init__(self, what: str, on_error: Callable[[BaseException], None] | None = None) -> None:
         self._what = what
         self._on_error = on_error
-        self._tasks: dict[asyncio.Task[None], None] = {}  # in order, so that closing has one
+        # ordered, so that closing is deterministic
+        self._tasks: dict[asyncio.Task[None], None] = {}
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Starts a coroutine as a task."""
@@ -55,11 +56,10 @@ class TaskSet:
 
 
 class Alarm:
-    """One timer for many deadlines: a timer for each would cost more than what it guards.
+    """One timer for many deadlines, since a timer per deadline would cost more than the work.
 
-    Calls `ring` at the earliest deadline; `ring` returns the next one (infinity: none).
-    Deadlines need not be cancelled: `ring` is then called without a reason. Use it only on its
-    event loop.
+    Calls `ring` at the earliest deadline; `ring` returns the next one, or infinity. Deadlines need
+    not be cancelled, at the price of spurious calls. Use it only on its event loop.
     """
 
     def __init__(self, ring: Callable[[], float]) -> None:
@@ -72,7 +72,7 @@ class Alarm:
         if when < self._at:
             self.stop()
             self._at = when
-            self._timer = asyncio.get_running_loop().call_at(when, self._rung)
+            self._timer = asyncio.get_running_loop().call_at(when, self._on_timer)
 
     def stop(self) -> None:
         """Cancels the timer until another deadline is added."""
@@ -80,7 +80,7 @@ class Alarm:
             self._timer.cancel()
         self._at, self._timer = math.inf, None
 
-    def _rung(self) -> None:
+    def _on_timer(self) -> None:
         self._at, self._timer = math.inf, None
         self.by(self._ring())
 
@@ -94,17 +94,17 @@ EventT = TypeVar("EventT")
 EffectT = TypeVar("EffectT")
 AnswerT = TypeVar("AnswerT")
 
-TICK_MIN_S = 0.001  # a core whose deadline has passed does not keep the loop busy
+TICK_MIN_S = 0.001  # keeps a core with a past deadline from spinning the loop
 
 
 class Driver(Generic[EventT, EffectT, AnswerT]):
-    """Feeds a core with events, has its effects carried out, and keeps its deadlines.
+    """Feeds events to a core, executes its effects, and sends it ticks at its deadlines.
 
     Args:
-        carry_out: carries out one effect, at once; what takes longer, it spawns. It may
+        carry_out: executes one effect without blocking, spawning a task for slow work. It may
             feed further events.
         now: the core's clock, in seconds; by default the running loop's.
-        handled: called after each event whose effects are carried out.
+        handled: called after the effects of each event have been executed.
     """
 
     def __init__(
@@ -124,7 +124,7 @@ class Driver(Generic[EventT, EffectT, AnswerT]):
         self._closed = False
 
     def feed(self, event: EventT | Tick) -> None:
-        """Hands the core an event and has its effects carried out; nothing after `close`."""
+        """Passes an event to the core and executes the effects. Does nothing after `close`."""
         if self._closed:
             return
         try:
@@ -135,9 +135,9 @@ class Driver(Generic[EventT, EffectT, AnswerT]):
             self._alarm.by(self._next())
 
     async def ask(self, make: Callable[[int], EventT]) -> AnswerT:
-        """Feeds an event that carries a number, and waits for the `answer` to that number.
+        """Feeds the event that `make` builds from a new request id, and awaits that id's `answer`.
 
-        Raises what `answer` was given, and CancelledError where the driver is closed.
+        Raises the exception passed to `answer`, or CancelledError if the driver is closed.
         """
         number = next(self._numbers)
         answer: asyncio.Future[AnswerT] = asyncio.get_running_loop().create_future()
@@ -151,7 +151,7 @@ class Driver(Generic[EventT, EffectT, AnswerT]):
             del self._answers[number]
 
     def answer(self, number: int, result: AnswerT | Exception) -> None:
-        """Answers an `ask`. Nothing happens where its caller has left."""
+        """Completes an `ask`. Does nothing if its caller was cancelled."""
         answer = self._answers.get(number)
         if answer is None or answer.done():
             return
@@ -162,11 +162,11 @@ class Driver(Generic[EventT, EffectT, AnswerT]):
 
     @property
     def asking(self) -> int:
-        """How many wait for an answer."""
+        """The number of pending `ask` calls."""
         return len(self._answers)
 
     def close(self) -> None:
-        """Stops the timer and cancels those who wait."""
+        """Stops the timer and cancels the pending `ask` calls."""
         self._closed = True
         self._alarm.stop()
         for answer in self._answers.values():

@@ -16,7 +16,7 @@ V = TypeVar("V")
 
 
 class FairTable(Generic[K, V]):
-    """Items by key, latest last, each charged to a source."""
+    """Items by key in insertion order, each charged to a source."""
 
     def __init__(self, items_max: int) -> None:
         self._items_max = items_max
@@ -44,10 +44,10 @@ class FairTable(Generic[K, V]):
         return len(self._of.get(source, ()))
 
     def put(self, key: K, value: V, source: str) -> K | None:
-        """Stores an item as the latest; returns the key of the evicted item, if any.
+        """Stores an item as the newest; returns the key of the evicted item, if any.
 
-        An existing item stays charged to its first source: otherwise a peer could forward another's
-        items to bring them into its own share, and then evict them.
+        An existing item stays charged to its first source. Otherwise a peer could forward others'
+        items to move them into its own share, and then have them evicted.
         """
         held = self._items.get(key)
         if held is not None:

@@ -1,6 +1,6 @@
-"""File systems without Unix permissions or hard links, such as exFAT and NTFS on external disks.
+"""Handles file systems without Unix permissions or hard links, such as exFAT and NTFS.
 
-Who may read their files is set for the whole disk when it is mounted; chmod changes nothing.
+On these, permissions are set for the whole disk when it is mounted, and chmod has no effect.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Mount:
 
     @property
     def name(self) -> str:
-        """Its type, for people."""
+        """The file system's type, for display."""
         return _NAMES.get(self.kind, self.kind)
 
     def private_remount(self) -> str:
@@ -53,7 +53,7 @@ class Mount:
 
 
 def mount_of(path: Path) -> Mount:
-    """The file system that has this path."""
+    """The file system that contains a path."""
     import psutil
 
     found, path = Mount("", "", "unknown"), path.resolve()
@@ -67,7 +67,7 @@ def mount_of(path: Path) -> Mount:
 
 
 def _format_of(device: str) -> str:
-    """The file system on a block device; "" if unknown. blkid needs root, and lsblk udev."""
+    """The file system type of a block device; "" if unknown. blkid needs root, lsblk needs udev."""
     for command in (["lsblk", "-no", "FSTYPE"], ["blkid", "-o", "value", "-s", "TYPE"]):
         with suppress(OSError, subprocess.SubprocessError):
             done = subprocess.run(
@@ -79,7 +79,7 @@ def _format_of(device: str) -> str:
 
 
 def keeps_permissions(directory: Path) -> bool:
-    """Whether files there have the mode that they are created with; True if it is not writable."""
+    """Whether new files in a directory keep their mode; True if the directory is not writable."""
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             return stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~0o600 == 0
@@ -88,13 +88,13 @@ def keeps_permissions(directory: Path) -> bool:
 
 
 def why_exposed(directory: Path) -> str:
-    """Why no key can be private in a directory, and what to do; "" if one can.
+    """Explains why a key cannot be private in a directory and how to fix it; else "".
 
-    Without permissions of its own, it is private if other users cannot enter it or one above it,
-    such as /media/USER, where desktops mount disks.
+    On a file system without permissions, a directory is still private if other users cannot enter
+    it or one of its parents, such as /media/USER, where desktops mount disks.
     """
     directory = directory.resolve()
-    if keeps_permissions(directory) or any(map(_bars_others, (directory, *directory.parents))):
+    if keeps_permissions(directory) or any(map(_excludes_others, (directory, *directory.parents))):
         return ""
     mount = mount_of(directory)
     fix = "choose a directory on another disk with --data-dir"
@@ -106,7 +106,7 @@ def why_exposed(directory: Path) -> str:
     )
 
 
-def _bars_others(directory: Path) -> bool:
+def _excludes_others(directory: Path) -> bool:
     status = directory.stat()
     group_enters = status.st_mode & stat.S_IXGRP and status.st_gid != 0  # root enters anyway
     return not (status.st_mode & stat.S_IXOTH or group_enters)

@@ -1,14 +1,13 @@
-"""A hybrid logical clock: timestamps in causal order that stay close to wall time. Pure.
+"""A hybrid logical clock (HLC): timestamps in causal order, close to wall time. Sans-I/O.
 
-Kulkarni, Demirbas, Madappa, Avva, Leone: "Logical Physical Clocks", OPODIS 2014. A
-timestamp is the largest wall clock reading known, and a counter for events within it.
-Every call carries the sender's timestamp, and the receiver advances past it. So if one
-event can have caused another, its timestamp is smaller, however wrong the clocks are.
+Kulkarni, Demirbas, Madappa, Avva, Leone: "Logical Physical Clocks", OPODIS 2014. A timestamp is the
+largest known wall clock reading plus a counter. Every call carries the sender's timestamp, and the
+receiver advances past it. So if one event happened before another, its timestamp is smaller,
+whatever the clock skew.
 
-Timestamps more than `AHEAD_MS_MAX` ahead of our own clock are ignored, or a single peer
-with a clock in the year 2100 would push everybody's timestamps there. The order between
-that peer's events and ours is then unknown. Clocks may be wrong by an hour, so those of two
-honest nodes differ by at most two.
+Timestamps more than `AHEAD_MS_MAX` ahead of our own clock are ignored. Otherwise a single peer with
+a clock in the year 2100 would push all timestamps there. The order between that peer's events and
+ours is then unknown. A clock may be wrong by an hour, so two honest nodes differ by at most two.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ _is_timestamp = re.compile(r"[0-9a-f]{12}-[0-9a-f]{4}").fullmatch
 
 
 class Timestamp(NamedTuple):
-    """Unique within a node; between nodes, the peer id decides.
+    """An HLC timestamp, unique within a node. Between nodes, the peer id breaks ties.
 
-    `wall_ms` is since 1970, by the fastest known clock.
+    `wall_ms` is Unix time according to the fastest known clock.
     """
 
     wall_ms: int
@@ -68,9 +67,9 @@ class HybridClock:
             self._last = Timestamp(last.wall_ms + 1, 0)
         return self._last
 
-    def merge(self, heard: Timestamp, wall_ms: int) -> bool:
+    def merge(self, received: Timestamp, wall_ms: int) -> bool:
         """Advances past a received timestamp; False if it is too far ahead."""
-        if heard.wall_ms - wall_ms > AHEAD_MS_MAX:
+        if received.wall_ms - wall_ms > AHEAD_MS_MAX:
             return False
-        self._last = max(self._last, heard)
+        self._last = max(self._last, received)
         return True

@@ -117,7 +117,7 @@ def peer_id_from_bytes(multihash: bytes) -> str:
 
 
 def is_peer_id(text: str) -> bool:
-    """Whether it is one that stands for an Ed25519 key."""
+    """Whether the text is a peer id that contains an Ed25519 key."""
     try:
         public_key_of(text)
     except MalformedError:
@@ -179,7 +179,9 @@ def verify(domain: bytes, signed: pb.Signed) -> str:
     if len(signed.signature) != _SIGNATURE_BYTES:
         raise MalformedError(f"a signature has 64 bytes, not {len(signed.signature)}")
     peer_id = peer_id_of(signed.public_key)
-    if not _holds(signed.public_key, signed.signature, domain + b"\0" + signed.payload):
+    if not _is_valid_signature(
+        signed.public_key, signed.signature, domain + b"\0" + signed.payload
+    ):
         raise ForgedError(f"a statement has an invalid signature of {peer_id}")
     return peer_id
 
@@ -205,7 +207,7 @@ def _public(seed: bytes) -> bytes:
 
 
 @lru_cache(maxsize=8192)
-def _holds(public_key: bytes, signature: bytes, message: bytes) -> bool:
+def _is_valid_signature(public_key: bytes, signature: bytes, message: bytes) -> bool:
     # Cached, because the same record arrives many times: from several holders, and republished.
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
@@ -218,7 +220,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 
 
 def parse_message(kind: type[MessageT], data: bytes) -> MessageT:
-    """Parses a protobuf message that a peer sent; raises MalformedError if it is none."""
+    """Parses a protobuf message that a peer sent; raises MalformedError if it is invalid."""
     try:
         return kind.FromString(data)
     except DecodeError:

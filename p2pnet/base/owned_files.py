@@ -1,7 +1,7 @@
-"""What p2pnet has written into a data dir, told from everything else there, for `p2pnet purge`.
+"""Identifies the files that p2pnet has written into a data dir, for `p2pnet purge`.
 
-People choose their home or a project's folder as data dir, too. So a file is only ours if its whole
-path is one that p2pnet writes.
+Some users choose their home or a project folder as the data dir. So a file counts as ours only if
+its whole relative path is one that p2pnet writes.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from pathlib import Path
 from p2pnet.errors import ResourceError
 
 _ID = r"[0-9a-f]{32}"
-# A file's path in the data dir; see `datadir` and `gateway.datadir`. Temporary names are what a
-# killed node was writing.
+# Paths relative to the data dir; see `datadir` and `p2pnet.features.hivemind.datadir`. Names that
+# start with a dot are temporary files left by a killed node.
 _OURS = re.compile(
     r"identity|owner|governor|authority|lock|control\.(path|sock)|way\d+\.sock"
     r"|dashboard\.url|peers(\.json)?|ports|records|hosts|today|charter|blob_owners"
@@ -41,9 +41,9 @@ _IN_TEMPORARY = re.compile(r"p2pnet-\d+-[0-9a-f]{16}")
 
 
 def left_in(data_dir: Path) -> list[Path]:
-    """The files that p2pnet has written there, and sockets elsewhere that a killed node left.
+    """Lists p2pnet's files in a data dir, and sockets elsewhere that a killed node left behind.
 
-    None where there is no key of p2pnet: then the directory is something else.
+    Empty if the directory contains no p2pnet key, because then it is not a data dir.
     """
     keys = [data_dir / name for name in _KEYS if (data_dir / name).is_file()]
     if not any(key.stat().st_size == _KEY_BYTES for key in keys):
@@ -54,7 +54,7 @@ def left_in(data_dir: Path) -> list[Path]:
         paths += inside
         if name == "keeper":
             paths += [path for folder in inside for path in _entries(folder)]
-    found = [it for it in paths if _OURS.fullmatch(it.relative_to(data_dir).as_posix())]
+    found = [path for path in paths if _OURS.fullmatch(path.relative_to(data_dir).as_posix())]
     with suppress(OSError, ValueError):
         socket = Path((data_dir / "control.path").read_text())
         if _IN_TEMPORARY.fullmatch(socket.parent.name):
@@ -63,10 +63,10 @@ def left_in(data_dir: Path) -> list[Path]:
 
 
 def delete(data_dir: Path, files: list[Path]) -> None:
-    """Deletes these files, and the folders that are empty then.
+    """Deletes the files, and then the folders that have become empty.
 
     Raises:
-        ResourceError: one cannot be deleted.
+        ResourceError: a file cannot be deleted.
     """
     for path in files:
         try:
@@ -76,7 +76,7 @@ def delete(data_dir: Path, files: list[Path]) -> None:
     folders = dict.fromkeys(path.parent for path in files)
     ours = [data_dir / name for name in _FOLDERS]
     for folder in (*folders, *ours, data_dir):
-        with suppress(OSError):  # something else is in it, or it is a link of the user's
+        with suppress(OSError):  # it contains other files, or is the user's symlink
             folder.rmdir()
 
 

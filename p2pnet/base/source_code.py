@@ -1,7 +1,7 @@
-"""Keeps a long-running process on the p2pnet that it started with.
+"""Keeps a long-running process on the version of p2pnet that it started with.
 
-Many modules are imported only when they are first needed. If pip or `git pull` has replaced the
-files by then, new modules would run against old ones. So the process keeps a copy of the source.
+Many modules are imported lazily. If pip or `git pull` has replaced the files by then, new modules
+would run against old ones. So the process keeps a copy of the source in memory.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PACKAGE = Path(__file__).absolute().parents[1]
 
 @cache
 def pin() -> str:
-    """Imports p2pnet's modules from now on as they are now; returns their `installed_build`."""
+    """Makes later imports use the source as it is now; returns its `installed_build` digest."""
     sources = _read()
     pending = {name: source for name, source in sources.items() if name not in sys.modules}
     sys.meta_path.insert(0, _Finder(pending))
@@ -36,7 +36,7 @@ def installed_build() -> str:
 
 
 def installed_stamp() -> list[tuple[str, int, int]]:
-    """Changes whenever `installed_build` does, and costs far less."""
+    """A cheap fingerprint (paths, mtimes, sizes) that changes whenever `installed_build` does."""
     stamp = []
     for path in _files():
         with suppress(OSError):  # it is being replaced

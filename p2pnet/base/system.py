@@ -1,6 +1,6 @@
-"""What only Linux tells a program, and lets it do. Elsewhere nothing is told, and nothing done.
+"""Linux-only system information and controls. On other systems they are empty or no-ops.
 
-All other code runs alike on every system. Tests pretend to be on macOS by `IS_LINUX`.
+All other code behaves the same on every system. Tests simulate macOS by patching `IS_LINUX`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ IS_LINUX = sys.platform == "linux"
 
 
 def read_kernel(path: Path) -> str:
-    """What a file below /proc or /sys says; "" if there is none."""
+    """The content of a file under /proc or /sys; "" if it is unavailable."""
     if IS_LINUX:
         with suppress(OSError, ValueError):
             return path.read_text()
@@ -31,19 +31,19 @@ def usable_cpus() -> int:
 
 
 def others_s(cpu_times: Any) -> float:
-    """Of all CPU time, by psutil, that of other programs, those of a low priority left out."""
-    # macOS counts these as `user`, too: its kernel reports 0 as `nice`. So at least not this one.
+    """The user CPU seconds of other programs, from psutil's times, without low-priority ones."""
+    # macOS reports 0 as `nice` and counts those as `user`, so at least subtract this process.
     return float(cpu_times.user - (0.0 if IS_LINUX else os.times().user))
 
 
 def let_disk_go_first() -> None:
-    """Gives this process the lowest priority for the disk."""
+    """Gives this process the lowest I/O priority."""
     if IS_LINUX:
         with suppress(OSError):
             psutil.Process().ionice(psutil.IOPRIO_CLASS_IDLE)
 
 
 def lower_thread(niceness: int) -> None:
-    """Gives this thread a lower priority for the CPU than its process has."""
+    """Lowers this thread's CPU priority below that of its process."""
     if IS_LINUX:
         os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), niceness)

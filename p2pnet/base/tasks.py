@@ -1,4 +1,4 @@
-"""Waits for several things at once."""
+"""Helpers that run several coroutines concurrently."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ASKED_AT_ONCE = 16
 
 
 async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
-    """Waits for all; if one fails, the others end, and it raises that error."""
+    """Runs coroutines concurrently. If one fails, cancels the others and raises its error."""
     if len(each := list(work)) == 1:  # the usual case, without another task
         return [await each[0]]
     try:
@@ -27,15 +27,15 @@ async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 async def ask_each(keys: Iterable[str], ask: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """What `ask` returns for each, some at a time; without those for which a peer fails."""
-    turns = asyncio.Semaphore(ASKED_AT_ONCE)
+    """Calls `ask` for each key with bounded concurrency; omits keys that raise RemoteError."""
+    slots = asyncio.Semaphore(ASKED_AT_ONCE)
     found: dict[str, T] = {}
 
-    async def one(key: str) -> None:
-        async with turns:
+    async def ask_one(key: str) -> None:
+        async with slots:
             with suppress(RemoteError):
                 found[key] = await ask(key)
 
     asked = list(keys)
-    await asyncio.gather(*map(one, asked))
+    await asyncio.gather(*map(ask_one, asked))
     return {key: found[key] for key in asked if key in found}

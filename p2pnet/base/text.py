@@ -1,4 +1,4 @@
-"""Text as people save it, and as a terminal can show it."""
+"""Decodes users' text files, and formats text safely for terminals and spreadsheets."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from datetime import datetime
 
 from p2pnet.errors import MalformedError
 
-# Byte order marks, as editors put before what some call "Unicode": UTF-16. The longer ones first,
-# as that of UTF-32 begins as that of UTF-16.
+# Byte order marks; some editors call UTF-16 "Unicode". The longer ones come first, because UTF-32's
+# mark starts with UTF-16's.
 _MARKS = {
     codecs.BOM_UTF8: "utf-8",
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -19,7 +19,7 @@ _MARKS = {
 
 
 def counted(number: int, one: str) -> str:
-    """For example "1 step", and "1,204 steps"."""
+    """A count with its noun, such as "1 step" or "1,204 steps"."""
     return f"{number:,} {one}{'' if number == 1 else 's'}"
 
 
@@ -27,15 +27,15 @@ def clock_time(wall_ms: int) -> str:
     """The time of day in this machine's time zone, such as 17:04:59."""
     try:
         return f"{datetime.fromtimestamp(wall_ms / 1000):%H:%M:%S}"
-    except (OverflowError, OSError, ValueError):  # of a peer
+    except (OverflowError, OSError, ValueError):  # a peer's timestamp may be out of range
         return "--:--:--"
 
 
 def decode_text(data: bytes) -> str:
-    """The text of a file, without a byte order mark.
+    """Decodes a text file, removing any byte order mark.
 
     Raises:
-        MalformedError: it is in another encoding than UTF-8, UTF-16 or UTF-32, or no text.
+        MalformedError: the data is not text in UTF-8, UTF-16 or UTF-32.
     """
     mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
     try:
@@ -51,10 +51,10 @@ def decode_text(data: bytes) -> str:
 
 
 def printable(text: str) -> str:
-    """One line that cannot control a terminal, whoever has sent the text."""
+    """Replaces control characters and line breaks, so that untrusted text is safe to print."""
     return "".join(c if c.isprintable() else " " for c in text)
 
 
 def cell(text: str) -> str:
-    """A text for a table that no spreadsheet takes for a formula."""
+    """Escapes a CSV cell so that spreadsheets do not run it as a formula."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@")) else text

@@ -32,7 +32,7 @@ def parse_size(text: str) -> int:
 
 
 def parse_rate(text: str) -> float:
-    """Bytes a second, from a rate in bits such as 50Mbit; 0 is 0. Raises UsageError."""
+    """Parses a bit rate such as 50Mbit, or 0, into bytes per second. Raises UsageError."""
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kmg]?)bit(?:/s)?\s*|0", text, re.IGNORECASE)
     if match is None:
         raise UsageError(f"{text!r} is not a rate: use for example 50Mbit, or 0")
@@ -56,7 +56,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_stretch(text: str) -> tuple[int, int]:
-    """Two steps, "A:B"; raises UsageError."""
+    """Parses a range of steps, "A:B"; raises UsageError."""
     match = re.fullmatch(r"\s*(\d{1,15})\s*:\s*(\d{1,15})\s*", text)
     if not match:
         raise UsageError(f"{text!r} does not name two steps: use for example 0:200")
@@ -65,13 +65,13 @@ def parse_stretch(text: str) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Hours:
-    """A part of each day, in minutes after midnight; over midnight if it ends before it begins."""
+    """A daily time window in minutes after midnight. It spans midnight if `end` <= `begin`."""
 
     begin: int
     end: int
 
     def has(self, minute: int) -> bool:
-        """Whether it includes that minute of the day."""
+        """Whether the window includes a minute of the day."""
         if self.begin < self.end:
             return self.begin <= minute < self.end
         return minute >= self.begin or minute < self.end
@@ -82,7 +82,7 @@ class Hours:
 
 
 def parse_hours(text: str) -> Hours:
-    """Hours such as 22:00-07:00. Raises UsageError."""
+    """Parses a time window such as 22:00-07:00. Raises UsageError."""
     match = re.fullmatch(r"\s*(\d{1,2}):(\d\d)\s*-\s*(\d{1,2}):(\d\d)\s*", text)
     if match is not None:
         hour, minute, end_hour, end_minute = map(int, match.groups())
@@ -90,7 +90,7 @@ def parse_hours(text: str) -> Hours:
         day = 24 * 60
         if max(minute, end_minute) < 60 and begin < day and end <= day and begin != end % day:
             return Hours(begin, end % day)
-    raise UsageError(f"{text!r} are no hours: use for example 22:00-07:00")
+    raise UsageError(f"{text!r} is not a time window: use for example 22:00-07:00")
 
 
 def format_size(size_bytes: float) -> str:
@@ -113,7 +113,7 @@ def format_duration(seconds: float) -> str:
 AUTO, CPU, CUDA = "auto", "cpu", "cuda"
 CUDA_ENVIRONMENT = {
     "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers GPUs like `nvidia-smi`, not by speed
-    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # with which cuBLAS is deterministic
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # makes cuBLAS deterministic
 }
 _CUDA = re.compile(r"cuda(:\d{1,2})?")
 
@@ -132,7 +132,7 @@ class Device:
     gflops: float = 0.0
 
     def lends(self, memory_bytes: int) -> int:
-        """The memory that can be lent, of `memory_bytes`: on a GPU at most its free memory."""
+        """How much of `memory_bytes` can be contributed: on a GPU, at most its free memory."""
         return memory_bytes if self.name == CPU else min(memory_bytes, self.memory_bytes)
 
 

@@ -1,4 +1,4 @@
-"""Files with a kind, a version and a checksum. Pure.
+"""Files with a kind, a version and a checksum. Sans-I/O.
 
     "p2pnet" 0x00   kind, 4 bytes   version, 1 byte   SHA-256 of all the rest, 32 bytes   body
 
@@ -24,7 +24,7 @@ HEAD_BYTES = len(SEALED) + _KIND_BYTES + 1 + _DIGEST_BYTES
 
 
 def seal(kind: bytes, version: int, body: bytes) -> bytes:
-    """The content of a file. `kind` has 4 bytes; `version` is from 0 to 255."""
+    """Adds the header to a body. `kind` has up to 4 bytes; `version` is from 0 to 255."""
     head = SEALED + kind.ljust(_KIND_BYTES)[:_KIND_BYTES] + bytes([version])
     return b"".join((head, sha256(head + sha256(body)), body))
 
@@ -32,10 +32,10 @@ def seal(kind: bytes, version: int, body: bytes) -> bytes:
 def unseal_message(
     message: type[MessageT], kind: bytes, version: int, data: bytes, bytes_max: int
 ) -> MessageT:
-    """The body as a protobuf message; the whole file has at most `bytes_max`.
+    """Like `unseal`, and parses the body as a protobuf message.
 
     Raises:
-        LocalError: as `unseal`; or it is too long, or cannot be parsed.
+        LocalError: see `unseal`; or the file exceeds `bytes_max`, or cannot be parsed.
     """
     body = unseal(kind, version, data)
     if len(data) > bytes_max:
@@ -47,11 +47,11 @@ def unseal_message(
 
 
 def unseal(kind: bytes, version: int, data: bytes) -> bytes:
-    """The body.
+    """Checks a file's header and checksum, and returns the body.
 
     Raises:
-        NewerError: a newer p2pnet has written it.
-        LocalError: it is another kind of file, has another version, or is damaged.
+        NewerError: a newer p2pnet wrote the file.
+        LocalError: the file is of another kind or an older version, or is damaged.
     """
     head = SEALED + kind.ljust(_KIND_BYTES)[:_KIND_BYTES]
     if not data.startswith(head) or len(data) < HEAD_BYTES:
@@ -69,8 +69,8 @@ def unseal(kind: bytes, version: int, data: bytes) -> bytes:
 
 
 def unusable(what: object, error: Exception, otherwise: str) -> LocalError:
-    """What to tell of something stored that cannot be read: a newer p2pnet wrote it, `otherwise`.
+    """The error for unreadable stored data: NewerError if that is the cause, else `otherwise`.
 
-    What is newer must be neither deleted nor overwritten.
+    The distinction matters because data of a newer p2pnet must not be deleted or overwritten.
     """
     return NewerError(str(what)) if isinstance(error, NewerError) else LocalError(otherwise)

@@ -1,6 +1,6 @@
-"""Reports waits that take long, with their reason.
+"""Reports long waits to the user, with their reason.
 
-Whatever may wait for a peer, a store or a server does so within `waiting`, or keeps a `Wait`.
+Code that may wait for a peer, a store or a server does so inside `waiting`, or keeps a `Wait`.
 Reports go to this module's logger at level INFO, which the command line shows on standard error.
 """
 
@@ -19,26 +19,26 @@ from p2pnet.base.core import keep_latest
 logger = logging.getLogger(__name__)
 
 REPORT_AFTER_S = 5.0  # without progress
-REPEAT_AFTER_S = 60.0  # the same report, whatever numbers it has
+REPEAT_AFTER_S = 60.0  # for the same report, ignoring numbers in it
 _REMEMBERED_MAX = 64
 _NUMBER = re.compile(r"\b\d[\d.]*")
 
 
 class Reporter:
-    """Passes reports to `say`, without those that it has had lately. Thread-safe."""
+    """Passes reports to `say`, suppressing recent duplicates. Thread-safe."""
 
     def __init__(self, say: Callable[[str], object]) -> None:
         self._say = say
-        self._said_at: dict[str, float] = {}
+        self._reported_at: dict[str, float] = {}
         self._lock = threading.Lock()
 
     def report(self, text: str) -> None:
-        """Says it, unless it is no news."""
+        """Emits a report, unless it was emitted recently."""
         key, now = _NUMBER.sub("", text), clock.now()
         with self._lock:
-            if key in self._said_at and 0 <= now - self._said_at[key] < REPEAT_AFTER_S:
+            if key in self._reported_at and 0 <= now - self._reported_at[key] < REPEAT_AFTER_S:
                 return
-            keep_latest(self._said_at, key, now, _REMEMBERED_MAX)
+            keep_latest(self._reported_at, key, now, _REMEMBERED_MAX)
         self._say(text)
 
 
@@ -46,15 +46,15 @@ _LOGGED = Reporter(logger.info)
 
 
 class Wait:
-    """A wait that is reported while it makes no progress. Use it on one event loop, or one thread.
+    """A wait that is reported while it makes no progress. Use it on one event loop or thread.
 
     Args:
-        what: completes "waiting for".
-        say: gets the reports, instead of the logger.
-        explain: finds out `why` when a report is due; only on an event loop.
+        what: completes the phrase "waiting for".
+        say: receives the reports instead of the logger.
+        explain: computes `why` when a report is due; only on an event loop.
 
     Attributes:
-        why: the present reason; may be empty.
+        why: the current reason; may be empty.
     """
 
     def __init__(
@@ -67,13 +67,13 @@ class Wait:
         self._what = what
         self._explain = explain
         self._reporter = _LOGGED if say is None else Reporter(say)
-        self._is_heard = say is not None or logger.isEnabledFor(logging.INFO)
+        self._is_enabled = say is not None or logger.isEnabledFor(logging.INFO)
         self._due = 0.0
         self._stop: Callable[[], object] | None = None
 
     def restart(self) -> None:
-        """It begins, or has made progress: the time counts from now."""
-        if not self._is_heard:
+        """Starts the timer, or resets it after progress."""
+        if not self._is_enabled:
             return
         self._due = clock.now() + REPORT_AFTER_S
         if self._stop is not None:
@@ -86,7 +86,7 @@ class Wait:
             self._stop = stopped.set
 
     def end(self) -> None:
-        """Nothing is waited for, until `restart`."""
+        """Stops reporting until the next `restart`."""
         stop, self._stop = self._stop, None
         if stop is not None:
             stop()
@@ -104,7 +104,7 @@ class Wait:
             self._report_if(due)
 
     def _report_if(self, due: float) -> None:
-        """Reports it, unless there was progress since `due` was set."""
+        """Reports the wait, unless there was progress since `due` was set."""
         if due == self._due:
             self._due = clock.now() + REPORT_AFTER_S
             self._reporter.report(f"waiting for {self._what}{self.why and ': '}{self.why}")

@@ -1,1 +1,4 @@
-"""What lives where: the distributed hash table, and the signed records in it (DESIGN D4, D5)."""
+"""The Kademlia distributed hash table (DHT), with S/Kademlia's disjoint paths.
+
+It stores signed records without interpreting them: their validator is injected.
+"""

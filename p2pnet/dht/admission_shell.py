@@ -1,4 +1,4 @@
-"""Asks peers that this node meets whether they serve the DHT, and so may enter its table."""
+"""Probes newly seen peers to find out whether they are DHT servers for the routing table."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from p2pnet.errors import RemoteError
 from p2pnet.net.network import Network
 
 _TIMEOUT_S = 5.0
-_AT_ONCE = 8
-_MOST = 256
-_QUIET_S = 10.0
-_QUIET_MAX = 1024
+_CONCURRENT_MAX = 8
+_PENDING_MAX = 256
+_RETRY_S = 10.0
+_RETRIES_MAX = 1024
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Check:
-    """A check of a peer; `fed`: the core does the rest."""
+class _Probe:
+    """A probe in progress. `fed` is True once it was handed to the core, which completes it."""
 
     done: trio.Event = field(default_factory=trio.Event)
     fed: bool = False
 
 
 class Newcomers:
-    """The peers that are being checked. For the arguments see `Carrier`."""
+    """Tracks the peers that are being probed. For the arguments, see `RequestSender`."""
 
     def __init__(
         self,
@@ -48,34 +48,34 @@ class Newcomers:
     ) -> None:
         self._network, self._core, self._protocol = network, core, protocol
         self._feed, self._spawn, self._now = feed, spawn, now
-        self._checks: dict[str, _Check] = {}
-        self._quiet_until: dict[str, float] = {}  # peers that did not say whether they serve
-        self._slots = trio.CapacityLimiter(_AT_ONCE)
+        self._probes: dict[str, _Probe] = {}
+        self._retry_at: dict[str, float] = {}  # peers whose last probe had no result
+        self._slots = trio.CapacityLimiter(_CONCURRENT_MAX)
 
     def consider(self, peer_id: str, addrs: tuple[str, ...], *, waited_for: bool = False) -> None:
-        """Checks a peer, if the table has a place for it.
+        """Probes a peer if the routing table has room for it.
 
-        A peer that did not say is not asked again at once. A peer that a caller waits for skips
-        the queue: otherwise silent peers could keep all others out.
+        A peer whose probe had no result is not probed again immediately. If a caller is waiting for
+        the result, the probe skips the queue; otherwise unresponsive peers could block all others.
         """
-        if not self._core.wants(peer_id) or peer_id in self._checks:
+        if not self._core.wants(peer_id) or peer_id in self._probes:
             return
-        quiet = self._quiet_until.get(peer_id, 0.0) > self._now()
-        if waited_for or (not quiet and len(self._checks) < _MOST):
-            self._checks[peer_id] = _Check()
+        is_backing_off = self._retry_at.get(peer_id, 0.0) > self._now()
+        if waited_for or (not is_backing_off and len(self._probes) < _PENDING_MAX):
+            self._probes[peer_id] = _Probe()
             slots = trio.CapacityLimiter(1) if waited_for else self._slots
             self._spawn(self._check, peer_id, addrs, slots)
 
     async def decided(self, peer_id: str) -> None:
-        """Waits until it is known whether the peer enters the table."""
-        if (check := self._checks.get(peer_id)) is not None:
+        """Waits until the peer has been admitted to the routing table or rejected."""
+        if (check := self._probes.get(peer_id)) is not None:
             await check.done.wait()
 
     def end_decided(self) -> None:
-        """Ends the checks that the core is done with."""
-        for peer_id, check in list(self._checks.items()):
+        """Completes the probes that the core has finished."""
+        for peer_id, check in list(self._probes.items()):
             if check.fed and not self._core.checking(peer_id):
-                del self._checks[peer_id]
+                del self._probes[peer_id]
                 check.done.set()
 
     async def _check(
@@ -90,11 +90,11 @@ class Newcomers:
                 addrs = addrs or self._network.listen_addrs(peer_id)[: wire.ADDRS_MAX]
                 server, holder = self._protocol in spoken, RECORD_PROTOCOL in spoken
                 addr = self._network.seen_at(peer_id)
-                self._checks[peer_id].fed = True
+                self._probes[peer_id].fed = True
                 self._feed(ev.PeerSeen(peer_id, addrs, server, holder, addr))
         except RemoteError as error:
             _log.debug("peer %s: %s", peer_id, error)
         finally:
-            if peer_id in self._checks and not self._checks[peer_id].fed:
-                self._checks.pop(peer_id).done.set()
-                keep_latest(self._quiet_until, peer_id, self._now() + _QUIET_S, _QUIET_MAX)
+            if peer_id in self._probes and not self._probes[peer_id].fed:
+                self._probes.pop(peer_id).done.set()
+                keep_latest(self._retry_at, peer_id, self._now() + _RETRY_S, _RETRIES_MAX)

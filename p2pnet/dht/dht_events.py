@@ -9,12 +9,12 @@ from p2pnet.dht.wire import Message
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import OpenRecord
 
-# --- operations requested by users; each ends in one OperationDone -----------
+# Operations that users request; each ends in one OperationDone
 
 
 @dataclass(frozen=True, slots=True)
 class FindNode:
-    """Find a peer's addresses and the peers nearest to it. Result: Nodes."""
+    """Find a peer's addresses and the peers closest to it. Result: Nodes."""
 
     op_id: int
     peer_id: str
@@ -25,8 +25,8 @@ class FindNode:
 class Get:
     """Read the records under a key. Result: Records.
 
-    `quorum`: the answers of this many nearest holders are merged before a result is given, if
-    anything was found.
+    If any record is found, the replies of `quorum` of the closest holders are merged for the
+    result.
     """
 
     op_id: int
@@ -37,7 +37,7 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Store a checked record. Result: Stored."""
+    """Store a verified record. Result: Stored."""
 
     op_id: int
     record: OpenRecord
@@ -46,7 +46,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Provide:
-    """Announce that we provide a key, repeatedly. Result: Stored."""
+    """Announce periodically that this node provides a key. Result: Stored."""
 
     op_id: int
     key: bytes
@@ -67,7 +67,7 @@ Operation = FindNode | Get | Put | Provide | FindProviders
 
 @dataclass(frozen=True, slots=True)
 class Keep:
-    """Keep a record of our own alive: put it, and request a newer one in time.
+    """Publish one of our records, and emit `Renew` in time before it expires.
 
     If `op_id` is not 0, the result of the put is reported.
     """
@@ -78,24 +78,26 @@ class Keep:
 
 @dataclass(frozen=True, slots=True)
 class Unkeep:
-    """Let our own record under that key expire."""
+    """Stop renewing our record under a key, so that it expires."""
 
     key: bytes
 
 
-# --- observations -------------------------------------------------------------
+# Network events
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyArrived:
-    """The answer to SendRequest. `holder`: the peer announces that it stores records.
+    """The reply to a SendRequest.
 
-    `addr`: the peer's observed multiaddr, "" if unknown; `addrs`: its own listen addresses, as
-    it claims.
+    Attributes:
+        holder: whether the peer announces that it stores records.
+        addr: the peer's observed multiaddr; "" if unknown.
+        addrs: the listen addresses that the peer claims.
     """
 
     rpc_id: int
-    message: Message | None  # None: such requests have no reply
+    message: Message | None  # None for requests that have no reply
     holder: bool
     wall_ms: int
     addr: str = ""
@@ -104,16 +106,16 @@ class ReplyArrived:
 
 @dataclass(frozen=True, slots=True)
 class RequestFailed:
-    """SendRequest got no answer, or an invalid one."""
+    """A SendRequest got no reply, or an invalid one."""
 
     rpc_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class RequestArrived:
-    """A peer's request; answered at once by a SendReply or Refuse with this id.
+    """A peer's request. The core immediately emits a SendReply or Refuse with the same id.
 
-    `addr`: the peer's observed multiaddr, "" if unknown.
+    `addr` is the peer's observed multiaddr; "" if unknown.
     """
 
     request_id: int
@@ -125,9 +127,9 @@ class RequestArrived:
 
 @dataclass(frozen=True, slots=True)
 class PeerSeen:
-    """A peer is alive, and announces whether it serves the protocol.
+    """A peer is alive and has announced whether it is a DHT server.
 
-    `addr`: its observed multiaddr, "" if unknown.
+    `addr` is its observed multiaddr; "" if unknown.
     """
 
     peer_id: str
@@ -139,7 +141,7 @@ class PeerSeen:
 
 @dataclass(frozen=True, slots=True)
 class PeerMoved:
-    """A peer announces its own addresses. `hidden`: only relays lead there; None: not said."""
+    """A peer announced its addresses. `hidden`: reachable only through relays; None if unknown."""
 
     peer_id: str
     addrs: tuple[str, ...]
@@ -166,7 +168,7 @@ Event = (
     | Tick
 )
 
-# --- effects ------------------------------------------------------------------
+# Effects
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,7 +183,7 @@ class SendRequest:
 
 @dataclass(frozen=True, slots=True)
 class SendReply:
-    """Answer a request. `message` None: it has no reply."""
+    """Reply to a request. `message` is None if this kind of request has no reply."""
 
     request_id: int
     message: Message | None
@@ -211,16 +213,16 @@ class Renew:
 
 @dataclass(frozen=True, slots=True)
 class Outdated:
-    """Most holders refused our record, as if they knew a newer one: number the next one higher."""
+    """Most holders refused our record as outdated: give the next one a higher sequence number."""
 
     record: OpenRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Nodes:
-    """The nearest peers that answered; `target` has the addresses of the wanted peer, if known.
+    """The closest peers that replied. `target` is the peer that was looked up, if it was found.
 
-    `hops`: from our own table to the nearest peer found; `requests`: how many were sent.
+    `hops` counts the hops from our routing table to the closest peer; `requests` the requests sent.
     """
 
     closest: tuple[PeerInfo, ...]
@@ -231,7 +233,7 @@ class Nodes:
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """The newest record of each author, newest first; `answers`: how many holders answered."""
+    """The newest record of each author, newest first. `answers` counts the holders that replied."""
 
     records: tuple[OpenRecord, ...]
     answers: int
@@ -239,7 +241,7 @@ class Records:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """How many peers stored it, and how many refused it, this node included."""
+    """How many peers, including this node, stored a value and how many refused it."""
 
     holders: int
     refused: int = 0
@@ -247,14 +249,14 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Providers:
-    """Peers that claim to provide the key: hints."""
+    """Peers that claim to provide the key. These claims are unsigned hints."""
 
     peers: tuple[PeerInfo, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The operation failed. `refused`: as in `Stored`."""
+    """The operation failed. For `refused`, see `Stored`."""
 
     reason: str
     refused: int = 0

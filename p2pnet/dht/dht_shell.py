@@ -1,6 +1,6 @@
-"""The shell of the DHT core: runs it over a `Network`, on trio.
+"""The I/O shell of the DHT: runs the `Kademlia` core over a `Network`, on trio.
 
-It only carries out requests, replies and timers; `core` decides everything.
+It only executes requests, replies and timers; the core makes all decisions.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingOperation:
     """A caller that waits for an operation."""
 
     done: trio.Event = field(default_factory=trio.Event)
@@ -61,10 +61,13 @@ class _Waiting:
 
 
 class Dht:
-    """One peer's part in the DHT. Everything but `run` needs `run` to be running.
+    """One peer's DHT client and server. Operations require `run` to be running.
 
-    `server`: answers others and stores records for them. A short-lived client does not, and stays
-    out of other peers' routing tables. `keypair` signs what this node keeps there.
+    Args:
+        validate: verifies every record before it is stored or returned.
+        keypair: signs our own records again if they need a higher sequence number.
+        server: whether to answer requests and store records for others. A short-lived client
+            does not, and stays out of other peers' routing tables.
     """
 
     def __init__(
@@ -95,12 +98,12 @@ class Dht:
         self._alarm = trio.Event()
         self._alarm_at: float | None = None
         self._last_id = 0
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _PendingOperation] = {}
         self._replies: dict[int, Message | MalformedError | None] = {}
         self._makers: dict[bytes, Callable[[], common_pb2.Signed]] = {}
         self._numbering = None if keypair is None else Numbering(keypair)
         self._answered = 0
-        self._carrier = Carrier(
+        self._sender = Carrier(
             network,
             self._core,
             server=server,
@@ -109,12 +112,12 @@ class Dht:
             spawn=self.spawn,
             wall_ms=wall_ms,
         )
-        self._newcomers = Newcomers(
+        self._admission = Newcomers(
             network, self._core, protocol=protocol, feed=self._feed, spawn=self.spawn, now=now
         )
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Takes part until cancelled."""
+        """Runs the DHT until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -125,7 +128,7 @@ class Dht:
                     nursery.start_soon(task, *arguments)
                 self._early.clear()
                 task_status.started()
-                await self._keep_time()
+                await self._run_timer()
             finally:
                 self._nursery = None
                 for waiting in self._waiting.values():
@@ -141,7 +144,7 @@ class Dht:
             UnreachableError: no other peer answered.
         """
         if peer_id == self._network.peer_id:
-            return self._carrier.us()
+            return self._sender.us()
         peer_id_bytes(peer_id)
         result = await self._operate(
             lambda op_id: ev.FindNode(op_id, peer_id, timeout_s), timeout_s
@@ -152,76 +155,77 @@ class Dht:
     async def get(
         self, key: bytes, timeout_s: float = TIMEOUT_S, *, quorum: int = QUORUM
     ) -> list[OpenRecord]:
-        """The checked records under a key: the newest of each author, newest first.
+        """Reads the verified records under a key: the newest of each author, newest first.
 
-        `quorum`: merge the answers of at least this many of the nearest holders.
+        The replies of at least `quorum` of the closest holders are merged.
 
         Raises:
-            UnreachableError: peers are known, but none answered.
+            UnreachableError: peers are known, but none replied.
         """
         _check_key(key)
         newer = self._core.local.records_newer
         result = await self._operate(lambda op_id: ev.Get(op_id, key, timeout_s, quorum), timeout_s)
         assert isinstance(result, ev.Records)
         if not result.records and self._core.local.records_newer > newer == 0:  # once
-            _log.warning("%s", NewerError("what was looked up in the DHT"))
+            _log.warning("%s", NewerError("a record in the DHT"))
         return list(result.records)
 
     async def put(self, record: common_pb2.Signed, timeout_s: float = TIMEOUT_S) -> int:
-        """Stores a record; returns how many peers did, this node included.
+        """Stores a record; returns how many peers stored it, including this node.
 
         Raises:
             LocalError: every peer would refuse the record.
             UnreachableError: no peer stored it.
         """
-        opened = self._numbered(self._open(record))
+        opened = self._with_fresh_sequence(self._open(record))
         result = await self._operate(lambda op_id: ev.Put(op_id, opened, timeout_s), timeout_s)
         assert isinstance(result, ev.Stored)
         return result.holders
 
     def keep(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> None:
-        """Puts the record that `make` creates, and a newer one after each third of its lifetime.
+        """Publishes the record that `make` creates, and renews it after each third of its TTL.
 
-        Call this again to put a newer one at once. Raises what `make` raises this time, and
-        LocalError if every peer would refuse the record; later failures of `make` are logged and
-        retried.
+        Call this again to publish a newer record immediately. Errors of the first `make` call
+        propagate, and LocalError is raised if every peer would refuse the record. Later failures of
+        `make` are logged and retried.
         """
-        self._feed(ev.Keep(self._kept(key, make)))
+        self._feed(ev.Keep(self._register_renewal(key, make)))
 
     async def publish(
         self, key: bytes, make: Callable[[], common_pb2.Signed], timeout_s: float = TIMEOUT_S
     ) -> int:
-        """As `keep`, but returns how many peers stored the record at first, this node included.
+        """Like `keep`, but waits for the first put and returns how many peers stored the record.
 
         Raises:
-            UnreachableError: no peer has stored it so far; it will be retried.
-            CancelledByUs: this does not run yet; then it will be put, too.
+            UnreachableError: no peer has stored it yet; the put will be retried.
+            CancelledByUs: the DHT is not running yet; the record is put once it runs.
         """
         if self._nursery is None:
             self.keep(key, make)
             raise CancelledByUs("the DHT is not running")
-        record = self._kept(key, make)
+        record = self._register_renewal(key, make)
         result = await self._operate(lambda op_id: ev.Keep(record, op_id), timeout_s)
         assert isinstance(result, ev.Stored)
         return result.holders
 
-    def _kept(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> OpenRecord:
-        """A record of our own, which `make` renews from now on."""
-        record = self._numbered(self._open(make(), is_ours=True))
+    def _register_renewal(self, key: bytes, make: Callable[[], common_pb2.Signed]) -> OpenRecord:
+        """Creates one of our records, and registers `make` to renew it."""
+        record = self._with_fresh_sequence(self._open(make(), is_ours=True))
         if record.key != key:
-            raise LocalError("a record has another key than the one to keep it under")
+            raise LocalError("a record's key differs from the key that it is published under")
         self._makers[key] = make
         return record
 
     def unkeep(self, key: bytes) -> None:
-        """Lets the record under a key expire."""
+        """Stops renewing our record under a key, so that it expires."""
         self._makers.pop(key, None)
         self._feed(ev.Unkeep(key))
 
     async def provide(self, key: bytes, timeout_s: float = TIMEOUT_S) -> int:
-        """Announces to the peers nearest to a key that we provide it, again and again.
+        """Periodically announces to the peers closest to a key that this node provides it.
 
-        Returns how many were told, this node included. Raises UnreachableError: none so far.
+        Returns how many peers got the first announcement, including this node. Raises
+        UnreachableError if none did.
         """
         _check_key(key)
         result = await self._operate(lambda op_id: ev.Provide(op_id, key, timeout_s), timeout_s)
@@ -239,47 +243,47 @@ class Dht:
             lambda op_id: ev.FindProviders(op_id, key, timeout_s), timeout_s
         )
         assert isinstance(result, ev.Providers)
-        ours = self._carrier.us()
+        ours = self._sender.us()
         return [ours if peer.peer_id == ours.peer_id else peer for peer in result.peers]
 
-    # News from the node
+    # Notifications from the node
 
     def seen(self, peer_id: str, addrs: Sequence[str] = (), *, hidden: bool | None = None) -> None:
-        """A peer is alive: a bootstrap peer, a member, or one that connected.
+        """Notes that a peer is alive: a bootstrap peer, a member, or one that connected.
 
-        It is considered for the routing table if it announces our protocol, and last if it is
-        `hidden`: only relays lead there.
+        The peer becomes a candidate for the routing table if it announces our protocol. A `hidden`
+        peer, which is reachable only through relays, has the lowest priority.
         """
         self._feed(ev.PeerMoved(peer_id, tuple(addrs), hidden))
-        self._newcomers.consider(peer_id, tuple(addrs))
+        self._admission.consider(peer_id, tuple(addrs))
 
     async def meet(self, peer_id: str, addrs: Sequence[str] = ()) -> None:
-        """As `seen`, but returns when it is decided whether the peer enters the table."""
+        """Like `seen`, but waits until the peer is admitted to the routing table or rejected."""
         self._feed(ev.PeerMoved(peer_id, tuple(addrs)))
-        self._newcomers.consider(peer_id, tuple(addrs), waited_for=True)
-        await self._newcomers.decided(peer_id)
+        self._admission.consider(peer_id, tuple(addrs), waited_for=True)
+        await self._admission.decided(peer_id)
 
     def gone(self, peer_id: str) -> None:
-        """A peer has left or failed."""
+        """Notes that a peer has left or failed."""
         self._feed(ev.PeerGone(peer_id))
 
     def stats(self) -> dict[str, int | float | None]:
-        """Statistics, also for `p2pnet dht stats`."""
+        """Statistics, as shown by `p2pnet dht stats`."""
         return self._core.stats() | {
-            "requests_sent": self._carrier.sent,
-            "requests_failed": self._carrier.failed,
+            "requests_sent": self._sender.sent,
+            "requests_failed": self._sender.failed,
             "requests_answered": self._answered,
         }
 
-    # State kept over restarts
+    # Persistence
 
     @property
     def changes(self) -> int:
-        """Grows with each change of what is stored for others."""
+        """A counter that increases whenever the data stored for other peers changes."""
         return self._core.local.store.changes + self._core.local.providers.changes
 
     def held(self) -> Held:
-        """What is stored for others, for `snapshot.serialise`, which any thread may call."""
+        """A copy of the data stored for other peers, for `snapshot.serialise` on any thread."""
         return self._core.held(self._now())
 
     def restore(self, held: Held) -> None:
@@ -299,8 +303,8 @@ class Dht:
                 else:
                     self._perform(effect)
         for peer_id, together in requests.items():
-            self._carrier.send(peer_id, together)
-        self._newcomers.end_decided()
+            self._sender.send(peer_id, together)
+        self._admission.end_decided()
         deadline = self._core.deadline()
         if deadline is not None and (self._alarm_at is None or deadline < self._alarm_at):
             self._alarm.set()
@@ -331,7 +335,7 @@ class Dht:
         else:
             self._nursery.start_soon(task, *arguments)
 
-    async def _keep_time(self) -> None:
+    async def _run_timer(self) -> None:
         while True:
             self._alarm = trio.Event()
             self._alarm_at = self._core.deadline()
@@ -342,12 +346,12 @@ class Dht:
                 self._feed(Tick())
 
     async def _operate(self, make: Callable[[int], ev.Event], timeout_s: float) -> ev.Result:
-        """Runs an operation, made with its id; raises UnreachableError if it fails."""
+        """Runs the operation that `make` builds from an id; raises UnreachableError on failure."""
         if self._nursery is None:
             raise CancelledByUs("the DHT is not running")
         self._last_id += 1
         op_id = self._last_id
-        waiting = self._waiting[op_id] = _Waiting()
+        waiting = self._waiting[op_id] = _PendingOperation()
         try:
             self._feed(make(op_id))
             with trio.move_on_after(timeout_s + _GRACE_S):
@@ -366,7 +370,7 @@ class Dht:
         return None if reply is None else wire.serialise(reply)
 
     async def _serve_batch(self, peer_id: str, data: bytes) -> bytes | None:
-        """Answers several requests; leaves out replies that no longer fit into the message."""
+        """Answers a batch of requests, omitting the replies that do not fit into the message."""
         replies: list[bytes] = []
         size_bytes = 0
         for request in wire.parse_batch(data):
@@ -390,13 +394,13 @@ class Dht:
         self._feed(ev.RequestArrived(request_id, peer_id, message, self._wall_ms(), addr))
         reply = self._replies.pop(request_id)
         if isinstance(reply, MalformedError):
-            if message.kind is Kind.PUT_VALUE:  # perhaps another implementation's value
+            if message.kind is Kind.PUT_VALUE:  # possibly a value of another libp2p application
                 raise RefusedError(str(reply))
             raise reply
         self._answered += 1
         addrs = [peer.addrs for peer in message.closer[:1] if peer.peer_id == peer_id]
-        self._newcomers.consider(peer_id, addrs[0] if addrs else ())
-        return None if reply is None else wire.reply_with_us(reply, self._carrier.us())
+        self._admission.consider(peer_id, addrs[0] if addrs else ())
+        return None if reply is None else wire.reply_with_us(reply, self._sender.us())
 
     async def _renew(self, key: bytes) -> None:
         make = self._makers.get(key)
@@ -410,15 +414,15 @@ class Dht:
     # Our own records
 
     def _open(self, signed: common_pb2.Signed, *, is_ours: bool = False) -> OpenRecord:
-        """Opens a record of our own. Raises LocalError if peers would refuse it."""
+        """Validates one of our own records. Raises LocalError if peers would refuse it."""
         try:
             record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
             return self.validate(signed, record.key, self._wall_ms(), is_ours=is_ours)
         except RemoteError as error:
             raise LocalError(f"peers would refuse this record: {error}") from error
 
-    def _numbered(self, record: OpenRecord) -> OpenRecord:
-        """The record, signed again if we have given its number before."""
+    def _with_fresh_sequence(self, record: OpenRecord) -> OpenRecord:
+        """Returns the record, signed again if its sequence number was already used."""
         known = self._core.local.store.rank_of(record.key, record.author)
         again = None if self._numbering is None else self._numbering.again(record, known)
         return record if again is None else self._open(again, is_ours=True)

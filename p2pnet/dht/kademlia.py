@@ -1,7 +1,7 @@
-"""Kademlia as one pure core: events in, effects out (DESIGN D1, D4).
+"""The Kademlia core (Maymounkov and Mazieres 2002): events in, effects out. Sans-I/O.
 
-It tracks pending requests and passes their results to the operations that need them
-(`operations`). `Holder` answers other peers' requests, and `upkeep` times periodic work.
+It tracks pending requests and passes their results to the `operations` that sent them.
+`request_handler` answers other peers' requests, and `maintenance` schedules periodic work.
 """
 
 from __future__ import annotations
@@ -29,22 +29,25 @@ from p2pnet.records.keyspace import peer_position
 from p2pnet.records.record import OpenRecord, Validator
 
 _UPKEEP_TIMEOUT_S = 20.0
-_FRESH_S = 60.0  # a contact seen within this time is not checked
+_FRESH_S = 60.0  # a contact seen within this time is not probed
 _RUNNING_MAX = 64
 _QUEUED_MAX = 4096
 _CHECKS_MAX = 64
-_TURNED_AWAY_S = 60.0
-_UNCHECKED_S = 10.0  # a peer that failed its check is not checked again for this long
-_TURNED_AWAY_MAX = 1024
+_REJECTED_S = 60.0
+_PROBE_RETRY_S = 10.0  # a peer that failed its probe is not probed again for this long
+_REJECTED_MAX = 1024
 _CHECK_ALL_EVERY = 32
 
-_Then = Callable[[ev.Result, float], None]
+_Callback = Callable[[ev.Result, float], None]
 
 
 class Kademlia:
-    """The DHT of one peer. `server`: it answers others and stores records for them.
+    """One peer's Kademlia state machine.
 
-    `group_of`: returns the IP group of a peer id and a multiaddr.
+    Args:
+        validate: verifies the records that peers send.
+        server: whether this peer answers requests and stores records for others.
+        group_of: returns the IP group for a peer id and a multiaddr.
     """
 
     def __init__(
@@ -64,11 +67,11 @@ class Kademlia:
         self._handover = Handover(self.local)
         self._requests = Requests(self.local)
         # Operations with their callbacks: several callers may share one search.
-        self._running: dict[Search, list[_Then]] = {}
-        self._queued: dict[Search, list[_Then]] = {}
+        self._running: dict[Search, list[_Callback]] = {}
+        self._queued: dict[Search, list[_Callback]] = {}
         self._gets: dict[tuple[bytes, int], RecordSearch] = {}
-        self._turned_away: dict[str, float] = {}  # peers not considered for the table -> until when
-        self._now = 0.0  # at the last event
+        self._rejected_until: dict[str, float] = {}  # rejected peers -> when to consider them again
+        self._now = 0.0  # the time of the last event
         self._republishing = 0
         self._checks = 0
         self._effects: list[ev.Effect] = []
@@ -80,11 +83,11 @@ class Kademlia:
             case Tick():
                 self._tick(now)
             case ev.ReplyArrived():
-                self._replied(event, now)
+                self._on_reply(event, now)
             case ev.RequestFailed(rpc_id):
                 self._failed(rpc_id, now)
             case ev.RequestArrived():
-                self._requested(event, now)
+                self._on_request(event, now)
             case ev.PeerSeen():
                 self._peer_seen(event, now)
             case ev.PeerMoved(peer_id, addrs, hidden):
@@ -97,7 +100,7 @@ class Kademlia:
             case ev.Keep(record, op_id):
                 self._upkeep.keep(record, now)
                 search = RecordPlacement(self.local, [record], now, _UPKEEP_TIMEOUT_S)
-                self._start(search, partial(self._kept, record, op_id), now)
+                self._start(search, partial(self._on_published, record, op_id), now)
             case ev.Unkeep(key):
                 self._upkeep.unkeep(key)
             case ev.Get():
@@ -123,7 +126,8 @@ class Kademlia:
     def check(self, *, full: bool = False) -> None:
         """Raises AssertionError if an invariant does not hold.
 
-        Table and stores take long to check, so they are only checked sometimes, or if `full`.
+        The routing table and the stores are slow to check, so they are checked only on some calls,
+        or if `full`.
         """
         self._checks += 1
         if full or self._checks % _CHECK_ALL_EVERY == 0:
@@ -138,39 +142,39 @@ class Kademlia:
         for search, waiting in self._running.items():
             assert not search.over
             assert not waiting or search.result is None
-            assert id(search) in asked, "one that waits for nothing"
+            assert id(search) in asked, "a running operation has no pending request"
         self._handover.check()
 
     def wants(self, peer_id: str) -> bool:
-        """Whether the table would take that peer, if it is a server that answers.
+        """Whether the routing table would admit a peer, provided that it is a responsive server.
 
-        False for a while after the peer was turned away: otherwise two peers without a free place
-        for each other would keep checking each other.
+        False for a while after the peer was rejected. Otherwise two peers that have no room for
+        each other would probe each other endlessly.
         """
         table = self.local.table
         return (
             peer_id != self.local.peer_id
-            and self._turned_away.get(peer_id, self._now) <= self._now
+            and self._rejected_until.get(peer_id, self._now) <= self._now
             and not self._requests.checks(peer_id)
             and table.get(peer_id) is None
             and table.has_room(peer_id)
         )
 
     def is_holder(self, peer_id: str) -> bool:
-        """Whether that peer is in the table and stores records."""
+        """Whether a peer is in the routing table and stores records."""
         contact = self.local.table.get(peer_id)
         return contact is not None and contact.holder
 
     def is_open(self, rpc_id: int) -> bool:
-        """Whether an answer to that request is still needed."""
+        """Whether the reply to a request is still needed."""
         return self._requests.get(rpc_id) is not None
 
     def checking(self, peer_id: str) -> bool:
-        """Whether that peer is being checked: does it answer lookups?"""
+        """Whether a peer is being probed for admission to the routing table."""
         return self._requests.checks(peer_id)
 
     def stats(self) -> dict[str, int | float | None]:
-        """Statistics for people."""
+        """Statistics for display."""
         local = self.local
         return {
             "peers": len(local.table),
@@ -206,24 +210,24 @@ class Kademlia:
                 return ProviderPlacement(local, key, now, timeout_s)
 
     def _get(self, event: ev.Get, now: float) -> None:
-        """Simultaneous reads of a key share a lookup."""
-        then = partial(self._done, event.op_id)
+        """Starts a read. Concurrent reads of a key share one lookup."""
+        callback = partial(self._done, event.op_id)
         search = self._gets.get((event.key, event.quorum))
         for waiting in (self._running, self._queued):
-            # Only before the first answer: later, the result might be older than a recent put.
+            # Join only before the first reply: later, the result could predate a recent put.
             if search in waiting and search.answers == 0 and search.result is None:
-                waiting[search].append(then)
+                waiting[search].append(callback)
                 return
         search = RecordSearch(self.local, event.key, now, event.timeout_s, quorum=event.quorum)
         self._gets[event.key, event.quorum] = search
-        self._start(search, then, now)
+        self._start(search, callback, now)
 
-    def _start(self, search: Search, then: _Then, now: float) -> None:
-        """Queues an operation, which begins as soon as few enough are running."""
+    def _start(self, search: Search, callback: _Callback, now: float) -> None:
+        """Queues an operation; it starts when fewer than _RUNNING_MAX are running."""
         if len(self._queued) < _QUEUED_MAX:
-            self._queued[search] = [then]
+            self._queued[search] = [callback]
         else:
-            self._deliver(search, [then], ev.Failed("too many lookups at once"), now)
+            self._deliver(search, [callback], ev.Failed("too many lookups at once"), now)
 
     def _start_queued(self, now: float) -> None:
         # A loop, since many operations may end as soon as they begin.
@@ -235,25 +239,27 @@ class Kademlia:
 
     def _advance(self, search: Search, asks: list[Ask], now: float) -> None:
         for ask in asks:
-            self._ask(ask.peer, ask.message, search if ask.tracked else None, now)
+            self._send(ask.peer, ask.message, search if ask.tracked else None, now)
         if search.result is not None:
-            thens, self._running[search] = self._running[search], []
-            self._deliver(search, thens, search.result, now)
+            callbacks, self._running[search] = self._running[search], []
+            self._deliver(search, callbacks, search.result, now)
         if search.over:
             del self._running[search]
 
-    def _deliver(self, search: Search, thens: list[_Then], result: ev.Result, now: float) -> None:
+    def _deliver(
+        self, search: Search, callbacks: list[_Callback], result: ev.Result, now: float
+    ) -> None:
         if isinstance(search, RecordSearch):
             name = (search.key, search.quorum)
             if self._gets.get(name) is search:
                 del self._gets[name]
-        for then in thens:
-            then(result, now)
+        for callback in callbacks:
+            callback(result, now)
 
     def _done(self, op_id: int, result: ev.Result, now: float) -> None:
         self._effects.append(ev.OperationDone(op_id, result))
 
-    def _kept(self, record: OpenRecord, op_id: int, result: ev.Result, now: float) -> None:
+    def _on_published(self, record: OpenRecord, op_id: int, result: ev.Result, now: float) -> None:
         assert isinstance(result, ev.Stored | ev.Failed)
         if result.refused > (result.holders if isinstance(result, ev.Stored) else 0):
             self._effects.append(ev.Outdated(record))
@@ -266,7 +272,7 @@ class Kademlia:
             self._done(op_id, result, now)
 
     def _read_back(self, record: OpenRecord, now: float) -> None:
-        """Checks that enough holders return a record that we put; puts it again if not."""
+        """Checks that enough holders return a record that we put, and puts it again otherwise."""
         search = RecordSearch(self.local, record.key, now, _UPKEEP_TIMEOUT_S, quorum=REPLICAS)
 
         def read(result: ev.Result, now: float) -> None:
@@ -276,15 +282,15 @@ class Kademlia:
                 self._upkeep.read_back(record.key)
             elif self._upkeep.misplaced(record.key, now):
                 again = RecordPlacement(self.local, [record], now, _UPKEEP_TIMEOUT_S)
-                self._start(again, partial(self._kept, record, 0), now)
+                self._start(again, partial(self._on_published, record, 0), now)
 
         self._start(search, read, now)
 
-    def _republished(self, result: ev.Result, now: float) -> None:
+    def _on_republished(self, result: ev.Result, now: float) -> None:
         self._republishing -= 1
 
-    def _refreshed(self, result: ev.Result, now: float) -> None:
-        """After a lookup of ourselves, looks up the buckets that no lookup has touched lately."""
+    def _refresh_buckets(self, result: ev.Result, now: float) -> None:
+        """After a self-lookup, refreshes the k-buckets that no lookup has touched recently."""
         own = peer_position(self.local.peer_id)
         for bits in self.local.table.stale(now - REFRESH_S / 2):
             if bits <= REFRESH_BITS_MAX:
@@ -292,9 +298,9 @@ class Kademlia:
                 search = NodeSearch(self.local, key, now, _UPKEEP_TIMEOUT_S)
                 self._start(search, _ignore, now)
 
-    # Our requests
+    # Outgoing requests
 
-    def _ask(
+    def _send(
         self,
         peer: PeerInfo,
         message: Message,
@@ -307,17 +313,17 @@ class Kademlia:
         request = self._requests.open(peer, message.kind, search, now, check=check, last=last)
         self._effects.append(ev.SendRequest(request.rpc_id, peer, message, request.timeout_s))
 
-    def _replied(self, event: ev.ReplyArrived, now: float) -> None:
+    def _on_reply(self, event: ev.ReplyArrived, now: float) -> None:
         request = self._requests.get(event.rpc_id)
         if request is None:
-            return  # given up already
+            return  # the request has already timed out
         peer_id, search = request.peer.peer_id, request.operation
         asks: list[Ask] = []
         try:
             if search is not None and not search.over:
                 asks = search.answered(peer_id, event, now)
             elif event.message is not None and event.message.kind is not request.kind:
-                raise MalformedError("a DHT reply of another kind than its request")
+                raise MalformedError("a DHT reply has a different type than its request")
         except MalformedError:
             self._failed(event.rpc_id, now)
             return
@@ -327,12 +333,12 @@ class Kademlia:
         # ADD_PROVIDER has no answer, so it proves nothing.
         if event.message is not None:
             known = self.local.table.get(peer_id)
-            # Addresses named by others may be false; keep only one that worked.
+            # Addresses that other peers report may be false; keep only one that worked.
             proved = tuple(addr for addr in request.peer.addrs if addr == event.addr)
             addrs = known.addrs if known and known.addrs else event.addrs or proved
             self._seen(self._contact(peer_id, addrs, event.holder, event.addr, now), now)
             if request.check and self.local.table.get(peer_id) is None:
-                self._reject(peer_id, now + _TURNED_AWAY_S)
+                self._reject(peer_id, now + _REJECTED_S)
         if search is not None and search in self._running:
             self._advance(search, asks, now)
 
@@ -341,32 +347,32 @@ class Kademlia:
         if request is None:
             return
         self._requests.close(request)
-        self._missed(request, now)
+        self._on_no_reply(request, now)
         search = request.operation
         if search is not None and not search.over:
             self._advance(search, search.failed(request.peer.peer_id, now), now)
 
-    def _missed(self, request: Request, now: float) -> None:
-        """A peer did not answer: removes it, unless it may only have been busy."""
+    def _on_no_reply(self, request: Request, now: float) -> None:
+        """Removes a peer that did not reply, unless it may only have been busy."""
         peer_id = request.peer.peer_id
         contact = self.local.table.get(peer_id)
         if contact is not None and contact.seen_at > request.sent_at:
-            return  # it has answered others since
+            return  # it has answered another request since
         if contact is not None and not request.last:
             refused = now - request.sent_at < TIMEOUT_S_MIN / 2
             if not refused and contact.seen_at > now - _FRESH_S:
                 if not self._requests.is_last(peer_id):
-                    self._check_peer(contact.info, now, last=True)
+                    self._probe(contact.info, now, last=True)
                 return
         if request.check:
-            self._reject(peer_id, now + _UNCHECKED_S)
+            self._reject(peer_id, now + _PROBE_RETRY_S)
         self.local.silent(request.peer, now)
         self._effects.append(ev.Forget(peer_id))
 
     # Admission to the routing table
 
     def _peer_seen(self, event: ev.PeerSeen, now: float) -> None:
-        """A peer announces that it is a server: admits it once it has answered a lookup."""
+        """Handles a peer's announcement. A server is admitted once it has answered a lookup."""
         peer_id = event.peer_id
         self.local.alive(peer_id)
         if not event.server:
@@ -375,22 +381,22 @@ class Kademlia:
             contact = self._contact(peer_id, event.addrs, event.holder, event.addr, now)
             self._seen(contact, now)
         elif self.wants(peer_id) and self._requests.checks_count < _CHECKS_MAX:
-            self._check_peer(PeerInfo(peer_id, event.addrs), now, check=True)
+            self._probe(PeerInfo(peer_id, event.addrs), now, check=True)
 
     def _reject(self, peer_id: str, until: float) -> None:
-        keep_latest(self._turned_away, peer_id, until, _TURNED_AWAY_MAX)
+        keep_latest(self._rejected_until, peer_id, until, _REJECTED_MAX)
 
-    def _check_peer(
+    def _probe(
         self, peer: PeerInfo, now: float, *, check: bool = False, last: bool = False
     ) -> None:
-        # kad-dht has retired PING; besides, we want to know whether it answers lookups.
+        # kad-dht has deprecated PING, and a lookup is what the peer must be able to answer.
         message = Message(Kind.FIND_NODE, peer_id_bytes(self.local.peer_id))
-        self._ask(peer, message, None, now, check=check, last=last)
+        self._send(peer, message, None, now, check=check, last=last)
 
     def _contact(
         self, peer_id: str, addrs: tuple[str, ...], holder: bool, addr: str, now: float
     ) -> Contact:
-        # Its IP group is that of its observed address; claimed addresses do not count.
+        # The IP group comes from the observed address, never from claimed ones.
         known = self.local.table.get(peer_id)
         unknown = known.group if known is not None else UNKNOWN_GROUP
         group = self.local.group_of(peer_id, addr) if addr else unknown
@@ -399,20 +405,20 @@ class Kademlia:
     def _seen(self, contact: Contact, now: float) -> None:
         table = self.local.table
         first, known = not len(table), table.get(contact.peer_id)
-        longest_silent = table.seen(contact)
+        least_recent = table.seen(contact)
         if first and len(table):
             self._upkeep.joined(now)
         if known is None and contact.holder and table.get(contact.peer_id) is not None:
             self._handover.newcomer(contact, now)
-        if longest_silent is not None and longest_silent.seen_at < now - _FRESH_S:
+        if least_recent is not None and least_recent.seen_at < now - _FRESH_S:
             requests = self._requests.under_way()
             asked = (r.peer.peer_id for r in requests if r.operation is None)
-            if longest_silent.peer_id not in asked:
-                self._check_peer(longest_silent.info, now)
+            if least_recent.peer_id not in asked:
+                self._probe(least_recent.info, now)
 
-    # Requests from others
+    # Incoming requests
 
-    def _requested(self, event: ev.RequestArrived, now: float) -> None:
+    def _on_request(self, event: ev.RequestArrived, now: float) -> None:
         message, peer_id = event.message, event.peer_id
         self.local.alive(peer_id)
         for peer in message.closer[:1]:
@@ -429,15 +435,15 @@ class Kademlia:
             if held:
                 self._upkeep.held(message.key, min(record.ttl_s for record in held), now)
 
-    # State kept over restarts
+    # Persistence
 
     def held(self, now: float) -> Held:
-        """What is stored for others, to be written to disk."""
+        """A copy of the data stored for other peers, to be written to disk."""
         local = self.local
         return Held(local.store.held(now), local.store.marks(now), local.providers.held(now))
 
     def restore(self, held: Held, now: float) -> None:
-        """Restores what an earlier run stored; it will soon be republished."""
+        """Restores the data that an earlier run stored, and schedules its republication."""
         local = self.local
         for mark in held.marks:
             local.store.remember(mark, now)
@@ -465,7 +471,7 @@ class Kademlia:
                 if search is not None and not search.over:
                     self._advance(search, search.overdue(request.peer.peer_id, now), now)
         for search in [search for search in self._queued if search.until <= now]:
-            failed = ev.Failed("not begun in time: too many lookups")
+            failed = ev.Failed("not started in time: too many lookups")
             self._deliver(search, self._queued.pop(search), failed, now)
         for search in list(self._running):
             if search.until <= now and not search.over:
@@ -488,14 +494,14 @@ class Kademlia:
                 self._republishing += 1
                 upkeep.held(key, min(record.ttl_s for record in records), now)
                 republish = RecordPlacement(local, records, now, _UPKEEP_TIMEOUT_S)
-                self._start(republish, self._republished, now)
+                self._start(republish, self._on_republished, now)
         for record in upkeep.read_backs_due(now):
             self._read_back(record, now)
         for peer, message in self._handover.due(now):
-            self._ask(peer, message, None, now)
+            self._send(peer, message, None, now)
         if upkeep.refresh_due(now, len(local.table)):
             search = NodeSearch(local, peer_id_bytes(local.peer_id), now, _UPKEEP_TIMEOUT_S)
-            self._start(search, self._refreshed, now)
+            self._start(search, self._refresh_buckets, now)
 
 
 def _ignore(result: ev.Result, now: float) -> None:

@@ -1,17 +1,17 @@
-"""An iterative lookup that resists lying peers: whom to ask next, and when it ends. Pure.
+"""Kademlia's iterative lookup, hardened against malicious peers. Sans-I/O.
 
-It follows Maymounkov and Mazieres 2002, section 2.3: ask the nearest known peers, learn of nearer
-ones, until the nearest have answered. In addition:
+It follows Maymounkov and Mazieres 2002, section 2.3: query the closest known peers, learn of closer
+ones, and stop when the closest have replied. In addition:
 
-- *Disjoint paths* (Baumgart and Mies, "S/Kademlia", ICPADS 2007): peers named by a peer are
-  followed on its own path, and no peer is asked on two. A liar captures only its path.
-- *Credit*: a liar can also name peers that do not exist. A peer that named more than a few that
-  fail, and more that fail than answer, is no longer believed.
-- *IP groups*: only a few of the nearest peers may be of one group, so a flood of identities from a
-  few addresses cannot take all places; more are allowed only if few groups are known.
-- *Hedging* (Dean and Barroso, "The Tail at Scale", CACM 2013): a peer that is slower than usual no
-  longer counts as one of the alpha, so another is asked as well. Overdue answers are not waited
-  for: all silent peers together cost one patience (`routing.RoundTrips`), not a timeout each.
+- *Disjoint paths* (Baumgart and Mies, "S/Kademlia", ICPADS 2007): a peer's referrals are followed
+  on that peer's path, and no peer is queried on two. An attacker captures only one path.
+- *Referrer credit*: an attacker can also name peers that do not exist. A peer's referrals are
+  ignored once more than a few have failed, and more have failed than replied.
+- *IP diversity*: only a few of the closest peers may share an IP group, so a Sybil attack from a
+  few addresses cannot take all slots. More are allowed only if few groups are known.
+- *Hedged requests* (Dean and Barroso, "The Tail at Scale", CACM 2013): a slow request stops
+  counting towards alpha, so another peer is queried too. Overdue replies are not awaited, so all
+  unresponsive peers together cost one patience (`routing_table.RoundTrips`), not a timeout each.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from p2pnet.records.keyspace import peer_position, position
 ALPHA = 5  # parallel requests of a wide lookup
 PATHS = 8
 REQUESTS_MAX = 128
-# With fewer answers than this, and no peer left to ask, a lookup waits for overdue ones.
+# A lookup that has fewer replies than this and no peer left to query waits for overdue ones.
 QUORUM = 3
-GROUP_NEAREST_MAX = 2  # of one IP group among those nearest to a key
+GROUP_NEAREST_MAX = 2  # peers per IP group among those closest to a key
 _TRIES_MAX = 2
-_ADDRS_A_HINT = 6  # so that one liar cannot fill a peer's address list
-_CREDIT = 6  # so many peers that it named may always fail
+_REFERRAL_ADDRS_MAX = 6  # per referral, so that one attacker cannot fill a peer's address list
+_FAILED_REFERRALS_MAX = 6  # failed referrals that any peer is allowed
 _REFERRERS_MAX = 8  # remembered per candidate
 
 
 class _State(enum.Enum):
-    HEARD = enum.auto()
+    NEW = enum.auto()
     ASKED = enum.auto()
-    OVERDUE = enum.auto()  # asked, late, not given up
+    OVERDUE = enum.auto()  # queried and late, but not timed out
     ANSWERED = enum.auto()
     FAILED = enum.auto()
 
@@ -54,8 +54,8 @@ class _Candidate:
     addrs: tuple[str, ...]
     group: str
     path: int
-    hops: int  # 0: from our own table
-    state: _State = _State.HEARD
+    hops: int  # 0 for a contact from our routing table
+    state: _State = _State.NEW
     holder: bool = False
     tries: int = 0
     hedged: bool = False
@@ -66,20 +66,22 @@ class _Candidate:
 
 @dataclass(slots=True)
 class _Path:
-    """The candidates of a path, nearest first, including those asked on other paths."""
+    """The candidates of one disjoint path, closest first, including those queried on others."""
 
     order: list[tuple[int, str]] = field(default_factory=list)
     flying: int = 0
 
 
 class Lookup:
-    """Converges on `key` from the peers that it is given.
+    """One iterative lookup that converges on `key`: decides whom to query and when to stop.
 
-    It ends when the `width` nearest have answered. With `holders` > 0 it also ends when that many
-    of the nearest that store records have, each of another IP group: reading and writing records
-    needs no more. `narrow` > 0: until `widen` is called, use one path and want only that many
-    holders. `alpha`: the number of parallel requests. `shy`: peers to ask only if no others are
-    left.
+    Args:
+        width: the lookup ends when this many of the closest peers have replied.
+        holders: if positive, it also ends when this many of the closest record holders, from
+            different IP groups, have replied. That suffices to read or write records.
+        narrow: if positive, use one path and require only this many holders, until `widen`.
+        alpha: the number of parallel requests.
+        avoid: selects the peers that are queried only if no others are left.
     """
 
     def __init__(
@@ -92,7 +94,7 @@ class Lookup:
         holders: int = 0,
         narrow: int = 0,
         alpha: int = ALPHA,
-        shy: Callable[[str], bool] = lambda peer_id: False,
+        avoid: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         self.key = key
         self.target = position(key)
@@ -102,25 +104,25 @@ class Lookup:
         self._narrow = narrow
         self._alpha = alpha
         self._group_of = group_of
-        self._shy = shy
+        self._avoid = avoid
         self._requests_left = REQUESTS_MAX
         self._candidates: dict[str, _Candidate] = {}
         self._groups: dict[str, None] = {}
         self._order: list[tuple[int, str]] = []
         self._paths = [_Path() for _ in range(PATHS)]
         self._turn = 0
-        self._asked = 0  # candidates that are ASKED
-        self._complete = False  # whether all wanted holders had answered at the last `next`
+        self._asked = 0  # the number of candidates in state ASKED
+        self._complete = False  # whether all required holders had replied at the last `next`
 
     # Input
 
     def start(self, peers: Sequence[PeerInfo]) -> None:
-        """Starts from our own contacts, nearest first, distributed over the paths."""
+        """Seeds the lookup with our own contacts, closest first, spread over the paths."""
         for index, peer in enumerate(peers):
             self._add_hint(peer, None, index % PATHS)
 
     def peers_named(self, by: str, peers: Sequence[PeerInfo]) -> None:
-        """An answer names these peers: hints."""
+        """Adds the unverified referrals from the reply of peer `by`."""
         referrer = self._candidates[by]
         idle = [n for n, path in enumerate(self._paths) if not path.order]
         # With few seeds there are fewer paths at first; later hints fill the others.
@@ -129,45 +131,45 @@ class Lookup:
             self._add_hint(peer, referrer, paths[index % len(paths)])
 
     def answered(self, peer_id: str, *, holder: bool, addr: str = "") -> None:
-        """A peer from `next` has answered, late or not; `addr`: its observed address."""
+        """Notes a reply, on time or late. `addr` is the peer's observed address."""
         candidate = self._candidates[peer_id]
         if candidate.state is not _State.ANSWERED:
             for referrer in candidate.referrers:
                 referrer.named_failed -= candidate.state in (_State.OVERDUE, _State.FAILED)
                 referrer.named_answered += 1
-        self._become(candidate, _State.ANSWERED)
+        self._set_state(candidate, _State.ANSWERED)
         candidate.holder = holder
         candidate.group = self._group_of(peer_id, addr) if addr else UNKNOWN_GROUP
         self._groups[candidate.group] = None
 
     def failed(self, peer_id: str) -> None:
-        """A peer from `next` will not answer."""
+        """Notes that a request has failed."""
         candidate = self._candidates[peer_id]
         if candidate.state is not _State.OVERDUE:
             self._blame(candidate)
-        self._become(candidate, _State.FAILED)
+        self._set_state(candidate, _State.FAILED)
 
     def slow(self, peer_id: str) -> None:
-        """A peer from `next` takes longer than most."""
+        """Notes that a request is slower than usual, so that it is hedged."""
         candidate = self._candidates[peer_id]
         if candidate.state is _State.ASKED:
             self._hedge(candidate)
 
     def overdue(self, peer_id: str) -> None:
-        """A peer from `next` is overdue."""
+        """Notes that a request is overdue, so that it is no longer awaited."""
         candidate = self._candidates[peer_id]
         if candidate.state is _State.ASKED:
             self._blame(candidate)
-            self._become(candidate, _State.OVERDUE)
+            self._set_state(candidate, _State.OVERDUE)
 
     def widen(self) -> None:
-        """Leaves the narrow mode, and asks all holders that should know the key."""
+        """Leaves narrow mode, so that all holders that should have the key are queried."""
         self._narrow = 0
 
     # Output
 
     def next(self) -> list[PeerInfo]:
-        """The peers to ask now."""
+        """Returns the peers to query now, and marks them as queried."""
         self._complete = self._have_holders()
         if self._complete:
             return []
@@ -175,11 +177,11 @@ class Lookup:
         flying = self.flying
         nobody_else = flying == 0
         while flying < (self._narrow or self._alpha) and self._requests_left > 0:
-            candidate = self._pick(shy=False)
+            candidate = self._pick(include_avoided=False)
             if candidate is not None:
                 nobody_else = False
             elif nobody_else:
-                candidate = self._pick(shy=True)
+                candidate = self._pick(include_avoided=True)
             if candidate is None:
                 break
             candidate.state = _State.ASKED
@@ -194,14 +196,14 @@ class Lookup:
 
     @property
     def done(self) -> bool:
-        """Whether further answers could hardly improve the result.
+        """Whether further replies are unlikely to improve the result.
 
-        Call it when `next` returns nobody.
+        Valid only after `next` has returned no peers.
         """
         if self._complete:
             return True
         if self.awaited:
-            return False  # pending answers may name nearer peers
+            return False  # pending replies may name closer peers
         answered = waiting = 0
         for candidate in self._nearest():
             answered += candidate.state is _State.ANSWERED
@@ -211,13 +213,12 @@ class Lookup:
         return waiting == 0 or answered >= QUORUM
 
     def nearest(self) -> list[PeerInfo]:
-        """The peers that answered, nearest first, at most a few of each IP group."""
+        """The peers that replied, closest first, with at most a few per IP group."""
         answered = [c for c in self._nearest() if c.state is _State.ANSWERED]
         return [PeerInfo(candidate.peer_id, candidate.addrs) for candidate in answered]
 
     def holders(self) -> list[PeerInfo]:
-        """The peers that answered and store records, nearest first: one of each IP group, and
-        then the others."""
+        """The record holders that replied, closest first: one per IP group, then the others."""
         groups: dict[str, None] = {}
         first: list[PeerInfo] = []
         others: list[PeerInfo] = []
@@ -229,9 +230,9 @@ class Lookup:
         return first + others
 
     def quorum(self, answers: int, among: int) -> bool:
-        """Whether `answers` of the `among` nearest known holders have answered.
+        """Whether `answers` of the `among` closest known holders have replied.
 
-        Silent ones are skipped.
+        Unresponsive peers are skipped.
         """
         asked = heard = 0
         for candidate in self._diverse(among):
@@ -257,22 +258,22 @@ class Lookup:
 
     @property
     def flying(self) -> int:
-        """How many requests are pending and not slow."""
+        """The number of pending requests that are not hedged yet."""
         return sum([path.flying for path in self._paths])
 
     @property
     def awaited(self) -> bool:
-        """Whether a request is pending and not overdue."""
+        """Whether any request is pending and not overdue."""
         return self._asked > 0
 
     @property
     def asked_nobody(self) -> bool:
-        """Whether there was no peer to ask."""
+        """Whether there was no peer to query."""
         return not self._candidates
 
     @property
     def hops(self) -> int:
-        """The number of hops from our own table to the nearest peer that answered."""
+        """The number of hops from our routing table to the closest peer that replied."""
         for _, peer_id in self._order:
             if self._candidates[peer_id].state is _State.ANSWERED:
                 return self._candidates[peer_id].hops + 1
@@ -286,10 +287,10 @@ class Lookup:
     # Internals
 
     def _add_hint(self, peer: PeerInfo, by: _Candidate | None, path: int) -> None:
-        """Adds one hint.
+        """Adds a candidate, or new addresses for a known one.
 
-        A peer that failed is tried once more at new addresses: otherwise the first peer to answer
-        could hide it behind false ones.
+        A peer that failed is retried once at new addresses. Otherwise the first referrer could hide
+        it behind false ones.
         """
         if peer.peer_id == self._own_peer_id:
             return
@@ -298,20 +299,20 @@ class Lookup:
             candidate = _Candidate(
                 peer_id=peer.peer_id,
                 distance=peer_position(peer.peer_id) ^ self.target,
-                addrs=peer.addrs if by is None else peer.addrs[:_ADDRS_A_HINT],
+                addrs=peer.addrs if by is None else peer.addrs[:_REFERRAL_ADDRS_MAX],
                 group=self._group_of(peer.peer_id, (peer.addrs or ("",))[0]),
                 path=path,
                 hops=by.hops + 1 if by else 0,
             )
             self._candidates[peer.peer_id] = candidate
-            if by is None:  # otherwise a group only counts once a peer of it has answered
+            if by is None:  # a referred peer's group counts only once that peer has replied
                 self._groups[candidate.group] = None
             bisect.insort(self._order, (candidate.distance, peer.peer_id))
         else:
-            hinted = peer.addrs[:_ADDRS_A_HINT]
+            hinted = peer.addrs[:_REFERRAL_ADDRS_MAX]
             new = tuple(addr for addr in hinted if addr not in candidate.addrs)
             if new and candidate.state is _State.FAILED and candidate.tries < _TRIES_MAX:
-                candidate.state = _State.HEARD
+                candidate.state = _State.NEW
                 candidate.addrs = (new + candidate.addrs)[:ADDRS_MAX]
             elif new:
                 candidate.addrs = (candidate.addrs + new)[:ADDRS_MAX]
@@ -323,45 +324,47 @@ class Lookup:
         if at == len(order) or order[at][1] != candidate.peer_id:
             order.insert(at, (candidate.distance, candidate.peer_id))
 
-    def _pick(self, *, shy: bool) -> _Candidate | None:
-        """The next candidate to ask; those in `_shy` only if `shy`."""
+    def _pick(self, *, include_avoided: bool) -> _Candidate | None:
+        """The next candidate to query. Avoided peers are eligible only if `include_avoided`."""
         for turn in range(0 if self._narrow else PATHS):
             number = (self._turn + turn) % PATHS
             path = self._paths[number]
-            candidate = None if path.flying else self._step(path, shy)
+            candidate = None if path.flying else self._step(path, include_avoided)
             if candidate is not None:
                 candidate.path = number
                 self._turn = (number + 1) % PATHS
                 return candidate
-        # Then the nearest to the key, until as many as wanted have answered or still may.
-        places, wanted = 0, self._narrow or self._holders or self._width
+        # Otherwise the closest to the key, until enough have replied or still may.
+        filled, wanted = 0, self._narrow or self._holders or self._width
         for candidate in self._diverse(wanted) if self._holders else self._nearest():
-            if candidate.state is _State.HEARD and (shy or not self._shy(candidate.peer_id)):
+            if candidate.state is _State.NEW and (
+                include_avoided or not self._avoid(candidate.peer_id)
+            ):
                 return candidate
             if candidate.state is _State.ANSWERED:
-                places += candidate.holder or not self._holders
+                filled += candidate.holder or not self._holders
             else:
-                places += candidate.state is _State.ASKED and not candidate.hedged
-            if places >= wanted:
+                filled += candidate.state is _State.ASKED and not candidate.hedged
+            if filled >= wanted:
                 break
         return None
 
-    def _step(self, path: _Path, shy: bool) -> _Candidate | None:
-        """The nearest candidate on a path; None if it was already asked, which ends the path."""
+    def _step(self, path: _Path, include_avoided: bool) -> _Candidate | None:
+        """The closest candidate on a path; None if it was already queried, which ends the path."""
         for _, peer_id in path.order:
             candidate = self._candidates[peer_id]
             if candidate.state in (_State.FAILED, _State.OVERDUE):
                 continue
-            if candidate.state is not _State.HEARD:
+            if candidate.state is not _State.NEW:
                 return None
             if not self._credible(candidate):
                 continue
-            if shy or not self._shy(peer_id):
+            if include_avoided or not self._avoid(peer_id):
                 return candidate
         return None
 
     def _nearest(self) -> Iterator[_Candidate]:
-        """Candidates that count, nearest first: credible, not failed, few of each IP group."""
+        """The eligible candidates, closest first: credible, not failed, and few per IP group."""
         limit = group_limit(self._width, max(1, len(self._groups)), GROUP_NEAREST_MAX)
         groups: dict[str, int] = {}
         for _, peer_id in self._order:
@@ -369,7 +372,7 @@ class Lookup:
             state = candidate.state
             if state is _State.FAILED:
                 continue
-            if state is _State.HEARD and not self._credible(candidate):
+            if state is _State.NEW and not self._credible(candidate):
                 continue
             count = groups.get(candidate.group, 0)
             if state is not _State.OVERDUE:
@@ -380,14 +383,14 @@ class Lookup:
 
     def _credible(self, candidate: _Candidate) -> bool:
         if candidate.hops == 0:
-            return True  # from our own table
+            return True  # from our routing table
         return any(
-            r.named_failed <= _CREDIT or r.named_failed <= r.named_answered
+            r.named_failed <= _FAILED_REFERRALS_MAX or r.named_failed <= r.named_answered
             for r in candidate.referrers
         )
 
     def _have_holders(self) -> bool:
-        """Whether the nearest wanted holders, of different IP groups, have answered."""
+        """Whether the required number of closest holders, from different IP groups, has replied."""
         wanted = self._narrow or self._holders
         if not wanted:
             return False
@@ -395,7 +398,7 @@ class Lookup:
         for candidate in self._diverse(wanted):
             if candidate.state is _State.ASKED:
                 return False
-            if candidate.state is _State.HEARD and not self._shy(candidate.peer_id):
+            if candidate.state is _State.NEW and not self._avoid(candidate.peer_id):
                 return False
             holders += candidate.state is _State.ANSWERED and candidate.holder
             if holders >= wanted:
@@ -403,7 +406,7 @@ class Lookup:
         return False
 
     def _diverse(self, n: int) -> Iterator[_Candidate]:
-        """As `_nearest`, without overdue ones, and with fewer per IP group: their share of `n`."""
+        """Like `_nearest`, but skips overdue peers and limits each IP group to its share of `n`."""
         limit = group_limit(n, max(1, len(self._groups)), 1)
         groups: dict[str, int] = {}
         for candidate in self._nearest():
@@ -412,14 +415,14 @@ class Lookup:
                 if count <= limit:
                     yield candidate
 
-    def _become(self, candidate: _Candidate, state: _State) -> None:
+    def _set_state(self, candidate: _Candidate, state: _State) -> None:
         if candidate.state is _State.ASKED:
             self._hedge(candidate)
             self._asked -= 1
         candidate.state = state
 
     def _hedge(self, candidate: _Candidate) -> None:
-        """A request no longer blocks its path or counts as one of the alpha."""
+        """Stops a request from blocking its path and from counting towards alpha."""
         if not candidate.hedged:
             candidate.hedged = True
             self._paths[candidate.path].flying -= 1

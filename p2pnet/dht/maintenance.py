@@ -1,9 +1,10 @@
-"""Periodic work of the DHT: renewing, republishing and handing over records, refreshing buckets.
+"""Periodic DHT work: renewing, republishing and handing over records, and refreshing k-buckets.
 
-Authors sign a record anew after a third of its life, which is a minute, or three for a placement
-that has held as long. Soon after writing they read it back, and write it again, up to 3 times, if
-fewer than 3 holders have it, or fewer than had answered. Holders pass on what was not renewed after
-half its life, and the 2 nearest hand records to newcomers that are nearer.
+An author signs its record again after a third of the TTL. The TTL is one minute, or three for a
+placement that has been stable that long. Soon after a write the author reads the record back, and
+rewrites it up to 3 times if fewer than 3 holders (or fewer than replied) have it. Holders republish
+records that were not renewed within half their TTL, and the 2 closest holders hand records over to
+new peers that are closer to the key.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ REFRESH_SMALL_S = 60.0  # while the table is small, as the swarm may be partitio
 REFRESH_FIRST_S = 2.0
 RETRY_S = 5.0
 _EXPIRE_S = 10.0
-_REPROVIDE_S = 600.0  # often, as peers come and go; and older nodes forget after 30 minutes
+_REPROVIDE_S = 600.0  # frequent because of churn, and because older nodes forget after 30 minutes
 _REPUBLISH_S_MIN = 20.0
-_REPUBLISH_AT_ONCE = 4
-# Finding a key that shares n leading bits with us takes 2**n tries. Buckets beyond this only have
-# peers that a lookup of ourselves finds anyway.
+_REPUBLISHING_MAX = 4
+# Finding a key that shares n leading bits with our id takes 2**n tries. Deeper buckets only contain
+# peers that a self-lookup finds anyway.
 REFRESH_BITS_MAX = 8
 
 
@@ -43,21 +44,21 @@ _READ_BACKS_MAX = 3
 
 
 @dataclass(slots=True)
-class _Kept:
+class _OwnRecord:
     record: OpenRecord
     misplaced: int = 0
 
 
 class Upkeep:
-    """Timers of periodic work, and what is due; the core carries it out."""
+    """Schedules periodic work and reports what is due. The core performs the work."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._refresh_at: float | None = None
         self._refresh_s = REFRESH_FIRST_S
         self._expire_at: float | None = None
-        self._kept: dict[bytes, _Kept] = {}
-        self._renewals: Deadlines[bytes] = Deadlines()  # of those records
+        self._kept: dict[bytes, _OwnRecord] = {}
+        self._renewals: Deadlines[bytes] = Deadlines()  # of the records in `_kept`
         self._read_backs: Deadlines[bytes] = Deadlines()
         self._announcements: Deadlines[bytes] = Deadlines()  # of keys that we provide
         self._republications: Deadlines[bytes] = Deadlines()  # of records stored for others
@@ -77,12 +78,12 @@ class Upkeep:
     # The routing table
 
     def joined(self, now: float) -> None:
-        """The table has its first peer."""
+        """Notes that the routing table has its first peer, and schedules a self-lookup."""
         self._refresh_at = now
         self._refresh_s = REFRESH_FIRST_S
 
     def refresh_due(self, now: float, table_size: int) -> bool:
-        """Whether to look ourselves up now; if so, schedules the next time."""
+        """Whether a self-lookup is due. If so, schedules the next one."""
         if self._refresh_at is None or self._refresh_at > now:
             return False
         wait_s = self._refresh_s * self._rng.uniform(0.9, 1.1)
@@ -91,7 +92,7 @@ class Upkeep:
         return True
 
     def key_in_bucket(self, own_position: int, bits: int) -> bytes:
-        """A random multihash key that shares `bits` leading bits with us."""
+        """A random multihash key whose position shares exactly `bits` leading bits with ours."""
         while True:
             key = b"\x12\x20" + self._rng.randbytes(32)
             if common_prefix_bits(int.from_bytes(sha256(key), "big"), own_position) == bits:
@@ -100,8 +101,8 @@ class Upkeep:
     # Our own records and provided keys
 
     def keep(self, record: OpenRecord, now: float) -> None:
-        """Renews a record of our own after a third of its lifetime."""
-        self._kept[record.key] = _Kept(record)
+        """Schedules the renewal of one of our records after a third of its TTL."""
+        self._kept[record.key] = _OwnRecord(record)
         self._renewals.set(record.key, now + record.ttl_s / 3)
         self._read_backs.discard(record.key)
 
@@ -112,13 +113,13 @@ class Upkeep:
         self._read_backs.discard(key)
 
     def keep_failed(self, key: bytes, now: float) -> None:
-        """No peer stored the record: retry soon."""
+        """Schedules an early retry after no peer has stored the record."""
         renew_at = self._renewals.get(key)
         if renew_at is not None:
             self._renewals.set(key, min(renew_at, now + RETRY_S))
 
     def placed(self, key: bytes, now: float) -> None:
-        """The record was stored: read it back soon."""
+        """Schedules a read-back after the record was stored."""
         if key in self._kept:
             self._read_backs.set(key, now + READ_BACK_S * self._rng.uniform(0.5, 1.5))
 
@@ -127,13 +128,13 @@ class Upkeep:
         return [self._kept[key].record for key in self._read_backs.due(now)]
 
     def read_back(self, key: bytes) -> None:
-        """The record was found."""
+        """Notes that a read-back found the record."""
         kept = self._kept.get(key)
         if kept is not None:
             kept.misplaced = 0
 
     def misplaced(self, key: bytes, now: float) -> bool:
-        """The record was missing when read back; returns whether to put it again now."""
+        """Notes that a read-back missed the record; returns whether to put it again now."""
         kept = self._kept.get(key)
         if kept is None or kept.misplaced >= _READ_BACKS_MAX:
             return False
@@ -141,14 +142,14 @@ class Upkeep:
         return True
 
     def renewals_due(self, now: float) -> list[bytes]:
-        """Keys whose record needs a new signature; due again soon if none arrives."""
+        """The keys whose records need a new signature. They are due again soon if none arrives."""
         due = self._renewals.due(now)
         for key in due:
             self._renewals.set(key, now + RETRY_S)
         return due
 
     def provide(self, key: bytes, now: float) -> None:
-        """Announces a key again and again."""
+        """Schedules the next provider announcement for a key."""
         self._announcements.set(key, now + _REPROVIDE_S)
 
     def announcements_due(self, now: float) -> list[bytes]:
@@ -161,24 +162,23 @@ class Upkeep:
     # Records stored for others
 
     def held(self, key: bytes, ttl_s: float, now: float) -> None:
-        """Records under a key were stored here; republish them if no one else does.
+        """Schedules the republication of the records under a key, postponing any earlier one.
 
-        That is after half their lifetime, since a living author renews them after a third; and at
-        a random time, so that usually only one holder does it (Maymounkov and Mazieres 2002,
-        section 2.5).
+        It is due after half the TTL, because a live author renews after a third. Jitter ensures
+        that usually only one holder republishes (Maymounkov and Mazieres 2002, section 2.5).
         """
         wait_s = max(ttl_s / 2, _REPUBLISH_S_MIN) * self._rng.uniform(1.0, 1.5)
         self._republications.set(key, now + wait_s)
 
     def holding(self, now: float) -> None:
-        """Something is stored that will expire."""
+        """Schedules an expiry sweep, because the stores are not empty."""
         if self._expire_at is None:
             self._expire_at = now + _EXPIRE_S
 
     def republish_due(self, now: float, running: int) -> list[bytes]:
-        """A few keys to republish now, depending on how many are `running`."""
+        """The keys to republish now; fewer, the more republications are already `running`."""
         due = self._republications.due(now)
-        count = max(0, _REPUBLISH_AT_ONCE - running)
+        count = max(0, _REPUBLISHING_MAX - running)
         for key in due[count:]:
             self._republications.set(key, now + 1.0)
         return due[:count]
@@ -192,25 +192,24 @@ class Upkeep:
 
     @property
     def kept_count(self) -> int:
-        """How many of our own records are renewed."""
+        """The number of our own records that are being renewed."""
         return len(self._kept)
 
 
-# Handover: a newcomer gets the records whose keys it is nearer to than we are
-#
-# Republishing would bring them there eventually; until then a lookup that converges on the newcomer
-# finds nothing there (Maymounkov and Mazieres 2002, section 2.5). Only the two nearest of the
-# holders that know it hand a record over; otherwise all eight would.
+# Handover: a new peer gets the records for which it is now one of the closest peers. Republishing
+# would bring them there eventually, but until then a lookup that converges on the new peer finds
+# nothing (Maymounkov and Mazieres 2002, section 2.5). Only the two closest holders hand a record
+# over; otherwise all eight would.
 
 _PAUSE_S = 0.2
-_KEYS_AT_ONCE = 64  # checked; fewer are sent
-_SENT_AT_ONCE = 8
-_GIVERS = 2
+_BATCH_KEYS_MAX = 64  # examined per batch; fewer are sent
+_BATCH_MESSAGES_MAX = 8
+_SENDERS = 2
 _NEWCOMERS_MAX = 64
 
 
 class Handover:
-    """Goes through our stored records for each newcomer, a few at a time."""
+    """Hands stored records over to new peers, in small batches."""
 
     def __init__(self, local: Holder) -> None:
         self._local = local
@@ -218,7 +217,7 @@ class Handover:
         self.next_at: float | None = None
 
     def newcomer(self, contact: Contact, now: float) -> None:
-        """A peer that stores records entered the table."""
+        """Queues a handover for a record holder that has entered the routing table."""
         keys = self._local.store.keys()
         if keys and len(self._queue) < _NEWCOMERS_MAX:
             self._queue.append((contact.peer_id, deque(keys)))
@@ -230,17 +229,17 @@ class Handover:
         if self.next_at is None or now < self.next_at:
             return []
         out: list[tuple[PeerInfo, Message]] = []
-        looked = 0
-        while self._queue and looked < _KEYS_AT_ONCE and len(out) < _SENT_AT_ONCE:
+        examined = 0
+        while self._queue and examined < _BATCH_KEYS_MAX and len(out) < _BATCH_MESSAGES_MAX:
             peer_id, keys = self._queue[0]
             newcomer = self._local.table.get(peer_id)
             if newcomer is None or not keys:
                 self._queue.popleft()
                 continue
-            looked += 1
+            examined += 1
             key = keys.popleft()
             records = (
-                self._local.store.get(key, now) if self._is_ours_to_give(key, newcomer) else []
+                self._local.store.get(key, now) if self._should_hand_over(key, newcomer) else []
             )
             if records:
                 message = Message(Kind.PUT_VALUE, key, serialise_set(records))
@@ -253,7 +252,7 @@ class Handover:
         assert (self.next_at is None) == (not self._queue)
         assert len(self._queue) <= _NEWCOMERS_MAX
 
-    def _is_ours_to_give(self, key: bytes, newcomer: Contact) -> bool:
+    def _should_hand_over(self, key: bytes, newcomer: Contact) -> bool:
         target = position(key)
         own = self._local.table.position ^ target
         distance = newcomer.position ^ target
@@ -264,4 +263,4 @@ class Handover:
         ]
         nearer = sum(other < distance for other in others)
         before_us = sum(other < own for other in others)
-        return nearer < REPLICAS and before_us < _GIVERS
+        return nearer < REPLICAS and before_us < _SENDERS

@@ -1,11 +1,11 @@
-"""Operations of the DHT: finding peers, records and providers. For writing see `placements`.
+"""The DHT's read operations: finding peers, records and providers. For writes, see `writes`.
 
-Each operation is told the results of its requests, returns the next requests to send, and finally
-has a `result`. None lasts longer than until `until`.
+An operation is fed the outcomes of its requests, returns the next requests to send, and finally
+sets `result`. It ends at its deadline `until` at the latest.
 
-A read asks 3 of the 8 nearest holders, and all 8, on all paths, if they have nothing. Of each
-author the record with the highest epoch and sequence wins, and is sent to holders that lack it.
-Reads of one key at the same time share a lookup.
+A quorum read queries 3 of the 8 closest holders; if they have nothing, it queries all 8, on all
+paths. For each author, the record with the highest term and sequence wins, and is sent to the
+holders that lack it (read repair). Concurrent reads of a key share one lookup.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from p2pnet.records.record import OpenRecord, merge, serialise_set
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A request to send. Not `tracked`: the operation does not need its answer."""
+    """A request to send. If not `tracked`, the operation ignores the reply."""
 
     peer: PeerInfo
     message: Message
@@ -39,10 +39,10 @@ class Ask:
 
 
 class Search(ABC):
-    """A lookup that collects something on its way. Base of all operations.
+    """The base of all operations: a lookup that collects data from the replies.
 
-    `result` is set as early as possible; the operation is `over` when nothing more can come of it.
-    A read keeps taking pending answers after its result, to repair outdated copies.
+    `result` is set as early as possible, and `over` once the operation has nothing left to do. A
+    read keeps accepting pending replies after it has a result, for read repair.
     """
 
     hedge_s_max = HEDGE_S_MAX
@@ -72,25 +72,25 @@ class Search(ABC):
             holders=holders,
             narrow=narrow,
             alpha=alpha,
-            shy=local.is_stalled,
+            avoid=local.is_stalled,
         )
         self.answers = 0
         self._question = Message(kind, key)
 
     def start(self, now: float) -> list[Ask]:
-        """The first requests."""
+        """Starts the lookup; returns the first requests."""
         self.lookup.start(self.local.seeds(self.key))
         return self._advance(now)
 
     def answered(self, peer_id: str, event: ReplyArrived, now: float) -> list[Ask]:
-        """Handles a reply, late or not.
+        """Handles a reply, on time or late.
 
         Raises:
-            MalformedError: no honest peer sends it; count it as a failure.
+            MalformedError: no honest peer sends this reply; the caller treats it as a failure.
         """
         message = event.message
         if message is None or message.kind is not self._asked(peer_id).kind:
-            raise MalformedError("a DHT reply is of another kind than its request")
+            raise MalformedError("a DHT reply has a different type than its request")
         self._collect(peer_id, message, event, now)
         self.answers += 1
         self.lookup.answered(peer_id, holder=event.holder, addr=event.addr)
@@ -98,22 +98,22 @@ class Search(ABC):
         return self._advance(now)
 
     def failed(self, peer_id: str, now: float) -> list[Ask]:
-        """A request failed."""
+        """Handles a failed request."""
         self.lookup.failed(peer_id)
         return self._advance(now)
 
     def slow(self, peer_id: str, now: float) -> list[Ask]:
-        """A request takes longer than most."""
+        """Handles a request that is slower than usual."""
         self.lookup.slow(peer_id)
         return self._advance(now)
 
     def overdue(self, peer_id: str, now: float) -> list[Ask]:
-        """A request is overdue."""
+        """Handles an overdue request."""
         self.lookup.overdue(peer_id)
         return self._advance(now)
 
     def expired(self, now: float) -> list[Ask]:
-        """The time is over."""
+        """Handles the operation's deadline."""
         return self._converged(now)
 
     def _advance(self, now: float) -> list[Ask]:
@@ -123,21 +123,21 @@ class Search(ABC):
         return self._converged(now) if not asks and self.lookup.done else asks
 
     def _ask(self, peer: PeerInfo) -> Message:
-        """The request to a peer on the way."""
+        """The request to send to a peer during the lookup."""
         return self._question
 
     def _asked(self, peer_id: str) -> Message:
-        """The request that a peer was sent."""
+        """The request that was sent to a peer."""
         return self._question
 
     def _collect(  # noqa: B027 - optional
         self, peer_id: str, message: Message, event: ReplyArrived, now: float
     ) -> None:
-        """Collects what a reply contains besides nearer peers."""
+        """Collects a reply's data other than the closer peers."""
 
     @abstractmethod
     def _converged(self, now: float) -> list[Ask]:
-        """The lookup has ended: sets `result`, or returns the requests that follow."""
+        """Called when the lookup ends. Sets `result`, or returns follow-up requests."""
 
     def _end(self, result: Result) -> None:
         self.result = self.result or result
@@ -150,22 +150,22 @@ class Search(ABC):
 
 
 class NodeSearch(Search):
-    """Finds the peers nearest to a key, or a certain peer."""
+    """Finds the peers closest to a key, or one particular peer."""
 
     def __init__(
         self, local: Holder, key: bytes, now: float, timeout_s: float, *, peer_id: str = ""
     ) -> None:
         super().__init__(local, key, Kind.FIND_NODE, now, timeout_s)
-        self._sought = peer_id
+        self._target_id = peer_id
 
     @staticmethod
     def of_peer(local: Holder, peer_id: str, now: float, timeout_s: float) -> NodeSearch:
-        """A search that ends as soon as that peer itself answers."""
+        """A search for a peer, which ends as soon as that peer replies."""
         return NodeSearch(local, peer_id_bytes(peer_id), now, timeout_s, peer_id=peer_id)
 
     def answered(self, peer_id: str, event: ReplyArrived, now: float) -> list[Ask]:
         asks = super().answered(peer_id, event, now)
-        if not self.over and peer_id == self._sought:
+        if not self.over and peer_id == self._target_id:
             return self._converged(now)
         return asks
 
@@ -173,28 +173,28 @@ class NodeSearch(Search):
         if self._nobody_answered():
             self._end(Failed("no peer answered"))
         else:
-            target = self.lookup.reachable(self._sought)
+            target = self.lookup.reachable(self._target_id)
             closest = tuple(self.lookup.nearest()[:K])
             self._end(Nodes(closest, target, self.lookup.hops, self.lookup.requests))
         return []
 
 
 class RecordSearch(Search):
-    """Reads the records under a key, merged from the holders nearest to it.
+    """A quorum read: merges the records under a key from the holders closest to it.
 
-    The result is given once `quorum` of the REPLICAS nearest have answered and something was
-    found; only after all have answered does it say that there is nothing. Our own copy is just one
-    more answer, and suffices alone only if we know no other peer. Afterwards, holders get the
-    records that they lacked.
+    The result is set once `quorum` of the REPLICAS closest have replied and a record was found; an
+    empty result requires all of them. The local copy counts as just one more reply, and suffices
+    only if no other peer is known. Afterwards, read repair sends holders the records that they
+    lacked.
     """
 
-    hedge_s_max = 0.1  # a caller waits, and few peers are asked
+    hedge_s_max = 0.1  # a caller is waiting, and few peers are queried
 
     def __init__(
         self, local: Holder, key: bytes, now: float, timeout_s: float, *, quorum: int = QUORUM
     ) -> None:
-        # The nearest contacts are usually the holders, so ask no more than must answer. Records
-        # are signed; a holder can only lie by claiming to have none.
+        # The closest contacts are usually the holders, so query only as many as must reply. Records
+        # are signed, so a malicious holder can only withhold them.
         narrow = min(quorum, REPLICAS)
         super().__init__(
             local, key, Kind.GET_VALUE, now, timeout_s, holders=REPLICAS, narrow=narrow
@@ -202,10 +202,10 @@ class RecordSearch(Search):
         self.quorum = quorum
         self._records: list[OpenRecord] = []
         self._copies: dict[str, dict[str, tuple[int, int, bytes]]] = {}
-        self._began = now
+        self._started_at = now
 
     def holders_of(self, record: OpenRecord) -> int:
-        """How many holders that answered have that record or a newer one."""
+        """How many of the holders that replied have this record or a newer one."""
         return sum(
             copies.get(record.author, (-1, -1, b"")) >= record.rank
             for copies in self._copies.values()
@@ -214,9 +214,9 @@ class RecordSearch(Search):
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
         records = self.local.open(self.key, message.value, event.wall_ms)
         records = self.local.store.sift(records, now)
-        # An answer may have been in transit since we began, so add that to the age: ages of
-        # copies may only grow.
-        since = now - self._began
+        # The reply may have been in transit since the search began. Add that time to the ages,
+        # which may only grow.
+        since = now - self._started_at
         aged = [replace(record, age_s=record.age_s + since) for record in records]
         self._records = merge([*self._records, *aged])
         if event.holder:
@@ -231,7 +231,7 @@ class RecordSearch(Search):
             if not self._records and len(self._copies) >= self.quorum:
                 self.lookup.widen()
             return super()._advance(now)
-        # Only take pending answers.
+        # Send no more queries; only wait for pending replies.
         return [] if self.lookup.awaited else self._converged(now)
 
     def _converged(self, now: float) -> list[Ask]:
@@ -264,14 +264,14 @@ class ProviderSearch(Search):
 
     def __init__(self, local: Holder, key: bytes, now: float, timeout_s: float) -> None:
         super().__init__(local, key, Kind.GET_PROVIDERS, now, timeout_s)
-        # Grouped by the peer that named them, so that one peer cannot displace what others name.
+        # Grouped by the reporting peer, so that one peer cannot displace what others report.
         self._named: list[tuple[PeerInfo, ...]] = [tuple(local.providers.get(key, now))]
 
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
         self._named.append(message.providers[:PROVIDERS_MAX])
 
     def _providers(self) -> tuple[PeerInfo, ...]:
-        """Providers named most often first; among equals, one from each answer in turn."""
+        """The providers, most often reported first; ties are taken round-robin from the replies."""
         votes = Counter(peer.peer_id for named in self._named for peer in named)
         found: dict[str, PeerInfo] = {}
         for turn in zip_longest(*self._named):
@@ -293,7 +293,7 @@ class ProviderSearch(Search):
 
 
 def is_among(peer_id: str, others: Sequence[str], n: int, key: bytes) -> bool:
-    """Whether a peer is one of the `n` nearest to a key; `others` are sorted by distance."""
+    """Whether a peer is among the `n` closest to a key. `others` must be sorted by distance."""
     if len(others) < n:
         return True
     target = position(key)

@@ -1,4 +1,4 @@
-"""This peer's DHT state, its answers to other peers, and rate limits for what they store."""
+"""This peer's local DHT state, its replies to other peers' requests, and their rate limits."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from p2pnet.records.record import OpenRecord, Validator, open_set, serialise_set
 
 # Rate limits: a token bucket per IP group
 
-# An orchestrator renews the records of all its VNodes at once, and bulk puts arrive in one go, so
-# bursts are legitimate; a high rate over a long time is not.
+# An orchestrator renews the records of all its VNodes together, and bulk puts arrive all at once.
+# So bursts are legitimate, but a sustained high rate is not.
 TOKENS_PER_S = 200.0
 TOKENS_MAX = 2000.0
 SENDERS_MAX = 4096
-PUT_BYTES_A_TOKEN = 4 << 10  # a put costs one token, plus one for each of these
+PUT_BYTES_PER_TOKEN = 4 << 10  # a put costs one token, plus one per this many bytes
 
 
 class SenderRates:
-    """The tokens of each sender. Senders beyond `senders_max` share one bucket."""
+    """A token bucket per sender. Senders beyond `senders_max` share one bucket."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class SenderRates:
         self._per_s = per_s
         self._burst = burst
         self._senders_max = senders_max
-        self._buckets: dict[str, tuple[float, float]] = {}  # (tokens, as of when); last used last
+        self._buckets: dict[str, tuple[float, float]] = {}  # (tokens, updated at), in LRU order
         self._others = (burst, 0.0)
 
     def spend(self, sender: str, cost: float, now: float) -> bool:
@@ -47,13 +47,13 @@ class SenderRates:
         known = held is not None or self._has_room(now)
         tokens, since = held or ((self._burst, now) if known else self._others)
         tokens = min(self._burst, tokens + self._per_s * max(0.0, now - since))
-        may = cost <= tokens
-        left = (tokens - cost if may else tokens, now)
+        allowed = cost <= tokens
+        left = (tokens - cost if allowed else tokens, now)
         if known:
             self._buckets[sender] = left
         else:
             self._others = left
-        return may
+        return allowed
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -61,8 +61,8 @@ class SenderRates:
         assert all(0.0 <= tokens <= self._burst for tokens, _ in self._buckets.values())
 
     def _has_room(self, now: float) -> bool:
-        # Only a full bucket may be forgotten: otherwise a sender could get a new one by
-        # using many other names.
+        # Only a full bucket may be evicted. Otherwise a sender could reset its bucket by using many
+        # other names.
         if len(self._buckets) < self._senders_max:
             return True
         sender = next(iter(self._buckets))
@@ -73,8 +73,8 @@ class SenderRates:
         return True
 
 
-REPLICAS = 8  # how many peers store a record
-_SILENT_S = 30.0  # for this long, hints of a peer that did not answer are ignored
+REPLICAS = 8  # the replication factor: how many peers store a record
+_SILENT_S = 30.0  # referrals to a peer that did not reply are ignored for this long
 _SILENT_MAX = 1024
 
 
@@ -83,7 +83,7 @@ OnStored = Callable[[Sequence[OpenRecord], str], None]
 
 
 class Holder:
-    """The state shared by all operations: table, stores, round trips, silent peers."""
+    """The state that all operations share: routing table, stores, RTTs and unresponsive peers."""
 
     def __init__(
         self,
@@ -104,7 +104,7 @@ class Holder:
         self.rates = SenderRates()
         self.round_trips = RoundTrips()
         self.records_refused = 0
-        self.records_newer = 0  # of these, written by a newer p2pnet
+        self.records_newer = 0  # those refused because a newer p2pnet wrote them
         self._silent: dict[str, tuple[float, tuple[str, ...]]] = {}
         self._stalled: Counter[str] = Counter()
 
@@ -113,10 +113,11 @@ class Holder:
         return [contact.info for contact in self.table.closest(position(key), K)]
 
     def hints(self, peers: Iterable[PeerInfo], now: float) -> list[PeerInfo]:
-        """The peers that an answer names, without recently silent ones; known addresses first.
+        """Filters a reply's referrals: drops recently unresponsive peers, puts known addresses
+        first.
 
-        A silent peer is tried again at other addresses: otherwise a liar could hide a peer by
-        naming it with false ones.
+        An unresponsive peer is retried at other addresses. Otherwise an attacker could hide a peer
+        by reporting false addresses for it.
         """
         out: list[PeerInfo] = []
         for peer in peers:
@@ -133,55 +134,55 @@ class Holder:
         return out
 
     def silent(self, peer: PeerInfo, now: float) -> None:
-        """A peer did not answer at these addresses in time."""
+        """Notes that a peer did not reply in time at these addresses, and removes its contact."""
         self.table.remove(peer.peer_id)
         keep_latest(self._silent, peer.peer_id, (now + _SILENT_S, peer.addrs), _SILENT_MAX)
 
     def stalled(self, peer_id: str, requests: int) -> None:
-        """Counts a peer's overdue requests that are not given up: adds `requests` to them."""
+        """Adds `requests`, which may be negative, to a peer's count of overdue requests."""
         self._stalled[peer_id] += requests
         if self._stalled[peer_id] <= 0:
             del self._stalled[peer_id]
 
     def is_stalled(self, peer_id: str) -> bool:
-        """Whether a peer has overdue requests; such peers are asked last."""
+        """Whether a peer has overdue requests. Such peers are queried last."""
         return peer_id in self._stalled
 
     def neighbourhood(self) -> int:
-        """The estimated distance of a key's holders from it, from that of our own neighbours."""
+        """Estimates how far a key's holders are from the key, from our own neighbours' distance."""
         own = peer_position(self.peer_id)
         if len(self.table) < K:
             return (1 << POSITION_BITS) - 1  # with so few peers, all are neighbours
         return self.table.closest(own, REPLICAS)[-1].position ^ own
 
     def alive(self, peer_id: str) -> None:
-        """A peer showed a sign of life."""
+        """Notes that a peer is responsive."""
         self._silent.pop(peer_id, None)
 
     def open(self, key: bytes, value: bytes | None, wall_ms: int) -> list[OpenRecord]:
-        """The valid records in an answer or a request; counts invalid ones.
+        """Returns the valid records in a reply or a request, and counts the invalid ones.
 
         Raises:
-            MalformedError: not a record set.
+            MalformedError: the value is not a record set.
         """
         if value is None:
             return []
-        records, refused = open_set(value, key, wall_ms, self._validate, self._newer)
+        records, refused = open_set(value, key, wall_ms, self._validate, self._count_newer)
         self.records_refused += refused
         return records
 
-    def _newer(self) -> None:
+    def _count_newer(self) -> None:
         self.records_newer += 1
 
     def answer(
         self, peer_id: str, message: Message, now: float, wall_ms: int, addr: str = ""
     ) -> Message | None:
-        """The reply to a peer's request; None if the protocol has none.
+        """Handles a peer's request; returns the reply, or None if the request has none.
 
-        `addr`: the peer's observed address. What the peer stores here is charged to its IP group.
+        `addr` is the peer's observed address. Data that the peer stores is charged to its IP group.
 
         Raises:
-            MalformedError: a request that no honest peer sends, or this node is not a server.
+            MalformedError: no honest peer sends this request, or this node is not a server.
         """
         if not self.server:
             raise MalformedError("this peer does not serve DHT requests")
@@ -192,7 +193,7 @@ class Holder:
             raise MalformedError("a DHT request has no key")
         source = self.group_of(peer_id, addr) if addr else UNKNOWN_GROUP
         if kind is Kind.PUT_VALUE:
-            cost = 1 + len(message.value or b"") // PUT_BYTES_A_TOKEN
+            cost = 1 + len(message.value or b"") // PUT_BYTES_PER_TOKEN
             if not self.rates.spend(source, cost, now):
                 return Message(kind, key, None, self._closer(peer_id, key, REPLICAS))
             records = self.open(key, message.value, wall_ms)
@@ -216,12 +217,12 @@ class Holder:
             value = serialise_set(held) if held else None
         elif kind is Kind.GET_PROVIDERS:
             providers = tuple(self.providers.get(key, now)[:PEERS_MAX])
-        # A peer that finds its record only needs the other holders besides.
+        # A peer that has found the record only needs the other holders.
         count = REPLICAS if value is not None else PEERS_MAX
         return Message(kind, key, value, self._closer(peer_id, key, count), providers)
 
     def _closer(self, peer_id: str, key: bytes, count: int) -> tuple[PeerInfo, ...]:
-        """The contacts nearest to a key, for the peer that asks."""
+        """The contacts closest to a key, excluding the requesting peer."""
         closest = self.table.closest(position(key), count + 1)
         named = [c.info for c in closest if c.peer_id != peer_id and c.addrs]
         return tuple(named[:count])

@@ -1,4 +1,4 @@
-"""Pending DHT requests, and how long to wait for each. Pure."""
+"""Tracks pending DHT requests and their timeouts. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ from p2pnet.dht.wire import Kind
 from p2pnet.net.network import PeerInfo
 
 _GRACE_S = 1.0  # how late the shell may report a failure
-_AT_ONCE = 8  # a peer should answer this many requests as fast as one
+# a peer's timeouts grow by their base value for each this many pending requests
+_REQUESTS_PER_TIMEOUT = 8
 
 
 @dataclass(slots=True)
 class Request:
-    """A pending request. `operation` None: it only serves the routing table.
+    """A pending request.
 
-    `check`: a valid answer admits the peer to the table; `last`: the last chance of a contact
-    before it is removed.
+    Attributes:
+        operation: None if the request only maintains the routing table.
+        check: a valid reply admits the peer to the routing table.
+        last: this is the contact's last chance before it is removed.
     """
 
     rpc_id: int
@@ -31,27 +34,27 @@ class Request:
     last: bool
     sent_at: float
     timeout_s: float
-    slow_at: float | None  # None: past
+    slow_at: float | None  # None once that time has passed
     overdue_at: float | None
     given_up_at: float
 
     @property
     def next_at(self) -> float:
-        """When its state changes next."""
+        """When the request next becomes slow, overdue or timed out."""
         if self.slow_at is not None:
             return self.slow_at
         return self.given_up_at if self.overdue_at is None else self.overdue_at
 
 
 class Requests:
-    """Pending requests by id. A peer with an overdue request counts as stalled in `Holder`."""
+    """Pending requests by id. A peer with an overdue request is marked as stalled."""
 
     def __init__(self, local: Holder) -> None:
         self._local = local
         self._requests: dict[int, Request] = {}
         self._last_id = 0
         self._checking: dict[str, None] = {}
-        self._at_once: Counter[str] = Counter()  # by peer
+        self._pending_by_peer: Counter[str] = Counter()  # pending requests per peer
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -66,9 +69,9 @@ class Requests:
         check: bool = False,
         last: bool = False,
     ) -> Request:
-        """Registers a request. The more are pending at a peer, the more time it gets."""
+        """Registers a request. Its timeouts grow with the peer's pending requests."""
         trips = self._local.round_trips
-        busy = 1.0 + self._at_once[peer.peer_id] / _AT_ONCE
+        busy = 1.0 + self._pending_by_peer[peer.peer_id] / _REQUESTS_PER_TIMEOUT
         timeout_s = min(busy * trips.timeout_s(peer.peer_id), TIMEOUT_S_MAX)
         hedge_s = trips.hedge_s(peer.peer_id)
         if operation is not None:
@@ -87,7 +90,7 @@ class Requests:
             overdue_at=None if last else now + busy * trips.patience_s(peer.peer_id),
             given_up_at=now + timeout_s + _GRACE_S,
         )
-        self._at_once[peer.peer_id] += 1
+        self._pending_by_peer[peer.peer_id] += 1
         if last:
             self._local.stalled(peer.peer_id, +1)
         if check:
@@ -102,9 +105,9 @@ class Requests:
         """Removes a request that has ended."""
         peer_id = request.peer.peer_id
         del self._requests[request.rpc_id]
-        self._at_once[peer_id] -= 1
-        if not self._at_once[peer_id]:
-            del self._at_once[peer_id]
+        self._pending_by_peer[peer_id] -= 1
+        if not self._pending_by_peer[peer_id]:
+            del self._pending_by_peer[peer_id]
         if request.overdue_at is None:
             self._local.stalled(peer_id, -1)
         if request.check:
@@ -120,21 +123,21 @@ class Requests:
         return list(self._requests.values())
 
     def checks(self, peer_id: str) -> bool:
-        """Whether that peer is being checked for admission to the table."""
+        """Whether a peer is being probed for admission to the routing table."""
         return peer_id in self._checking
 
     def is_last(self, peer_id: str) -> bool:
-        """Whether a peer's last chance is pending."""
+        """Whether a last-chance request to a peer is pending."""
         return any(r.last and r.peer.peer_id == peer_id for r in self._requests.values())
 
     @property
     def checks_count(self) -> int:
-        """How many peers are being checked."""
+        """The number of peers that are being probed."""
         return len(self._checking)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        # In the simulator this runs after every event, and to compare two `Counter`s is slow.
+        # The simulator runs this after every event, and comparing two `Counter`s is slow.
         of_peers: dict[str, int] = {}
         checked = []
         for request in self._requests.values():
@@ -143,6 +146,6 @@ class Requests:
             if request.check:
                 checked.append(peer_id)
             assert request.sent_at <= request.next_at <= request.given_up_at
-        assert of_peers == dict(self._at_once)
+        assert of_peers == dict(self._pending_by_peer)
         assert sorted(checked) == sorted(self._checking)
         assert self._local.peer_id not in of_peers, "a request to ourselves"

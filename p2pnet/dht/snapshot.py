@@ -1,8 +1,8 @@
-"""Saves the stores of a DHT node to disk, and restores them (DESIGN D5). Pure.
+"""Serialises and restores the stores of a DHT node, to survive restarts. Sans-I/O.
 
-Restored data are hints: every record is verified again, and its age grows by the time that has
-passed on the wall clock. A clock that was set back makes nothing younger; one that was set forward
-makes things expire.
+Restored data is not trusted: every record is verified again, and its age grows by the wall-clock
+time that has passed. A clock that was set back makes nothing younger; one that was set forward
+makes entries expire.
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ _SOURCE_CHARS_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """The content of a store at one time: records, marks, and provider hints.
+    """A snapshot of the stores: records, tombstones (`marks`) and provider hints.
 
-    Each record comes with the source that it is charged to; those closest to us come first.
-    `stale` has the unverified records that were not restored, whose content may outlive them.
+    Each record comes with the source that it is charged to; those closest to us come first. `stale`
+    has the unverified records that were not restored, whose content may outlive them.
     """
 
     records: Sequence[tuple[OpenRecord, str]] = ()
@@ -54,14 +54,14 @@ class Held:
 
 
 def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_MAX) -> bytes:
-    """The content of a file with these data. Data beyond the limits are left out."""
+    """Serialises a snapshot for a file, omitting data beyond the size limits."""
     out = pb.KeptStore(saved_at_ms=wall_ms)
     room_bytes = records_bytes_max
     for record, source in held.records[:RECORDS_MAX]:
         room_bytes -= record.size_bytes
         if room_bytes < 0:
             break
-        kept = out.records.add(key=record.key, age_ms=_up_ms(record.age_s), source=source)
+        kept = out.records.add(key=record.key, age_ms=_ceil_ms(record.age_s), source=source)
         kept.record.CopyFrom(record.signed)
     for mark in held.marks[-MARKS_MAX:]:
         out.marks.add(
@@ -69,7 +69,7 @@ def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_
             author=mark.author,
             epoch=mark.term,
             sequence=mark.sequence,
-            age_ms=_up_ms(mark.age_s),
+            age_ms=_ceil_ms(mark.age_s),
             source=mark.source,
             subject=mark.subject,
         )
@@ -83,7 +83,7 @@ def serialise(held: Held, wall_ms: int, *, records_bytes_max: int = TOTAL_BYTES_
             key=hint.key,
             provider=hint.provider.peer_id,
             addrs=addrs,
-            age_ms=_up_ms(hint.age_s),
+            age_ms=_ceil_ms(hint.age_s),
             source=hint.source,
         )
     return seal(KIND, VERSION, out.SerializeToString())
@@ -96,13 +96,13 @@ def parse(
     *,
     records_at_once: int = RECORDS_MAX,
 ) -> Iterator[Held]:
-    """Yields the still valid content of a file in parts, as verifying a record takes about 1 ms.
+    """Yields the still valid content of a file in batches, as verifying a record takes about 1 ms.
 
-    The first part has all marks and hints. `dropped` counts what a part lacks, by reason.
-    `wall_ms` is called for each part, since time passes in between.
+    The first batch has all tombstones and hints. Each batch's `dropped` counts its rejected entries
+    by reason. `wall_ms` is called for each batch, because time passes in between.
 
     Raises:
-        LocalError: says whether it is another kind of file or damaged.
+        LocalError: the file is of another kind or damaged.
     """
     kept = unseal_message(pb.KeptStore, KIND, VERSION, data, FILE_BYTES_MAX)
     return _parts(kept, wall_ms, validate, records_at_once)
@@ -190,6 +190,6 @@ def _source(text: str) -> str:
     return text
 
 
-def _up_ms(age_s: float) -> int:
+def _ceil_ms(age_s: float) -> int:
     # Round up, so that repeated saving and loading makes nothing younger.
     return max(0, -int(-age_s * 1000 // 1))

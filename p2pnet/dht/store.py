@@ -1,8 +1,8 @@
-"""Stores records and provider hints for others; the largest users of space are evicted first.
+"""Stores records and provider hints for other peers, with fair eviction.
 
-Everything has a limit, since any peer may put anything signed. Each record is charged to the
-*source* that it first came from, an IP group. When space runs out, the source with the most data
-loses the record farthest from us, as other peers are nearer to it.
+Every table is bounded, because any peer may put any signed record. Each record is charged to its
+*source*, the IP group that first sent it. When space runs out, the source with the most data loses
+its record farthest from us, since other peers are closer to that key.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ADDR_CHARS_MAX = 256
 
 @dataclass(frozen=True, slots=True)
 class Hint:
-    """One provider of one key. `age_s`: the time since its last announcement."""
+    """One provider of one key. `age_s` is the time since its last announcement."""
 
     key: bytes
     provider: PeerInfo
@@ -42,8 +42,8 @@ class Hint:
 class ProviderStore:
     """One hint per key and peer, with fair eviction as in `FairTable`.
 
-    There are also limits per key and per peer: for a key, the source with the most hints loses
-    one; a peer beyond its quota loses its own oldest.
+    There are also limits per key and per peer. At a key's limit, the source with the most hints
+    loses one; a peer over its quota loses its own oldest hint.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class ProviderStore:
         self._hints: FairTable[tuple[bytes, str], tuple[PeerInfo, float]] = FairTable(hints_max)
         self._by_key: dict[bytes, dict[str, str]] = {}  # peer -> source, latest last
         self._by_peer: dict[str, dict[bytes, None]] = {}
-        self.changes = 0  # counts changes
+        self.changes = 0  # a counter of modifications
 
     def __len__(self) -> int:
         """How many keys have a provider."""
@@ -78,8 +78,8 @@ class ProviderStore:
         of_key = self._by_key.get(key, {})
         if len(of_key) >= PROVIDERS_MAX:
             counts = Counter([*of_key.values(), source])
-            greedy = max(counts, key=lambda name: counts[name])
-            crowding = (peer for peer, of in of_key.items() if of == greedy)
+            largest_source = max(counts, key=lambda name: counts[name])
+            crowding = (peer for peer, of in of_key.items() if of == largest_source)
             self.remove(key, next(crowding, next(iter(of_key))))
         of_peer = self._by_peer.get(peer_id, {})
         if len(of_peer) >= self._provided_max:
@@ -141,9 +141,9 @@ MARKS_MAX = 16384
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The rank of an author's newest record that is no longer stored.
+    """A tombstone: the rank of an author's newest record that is no longer stored.
 
-    `age_s`: how old that record would be now; `subject`: the record's.
+    `age_s` is the age that the record would have now, and `subject` is the record's subject.
     """
 
     key: bytes
@@ -156,25 +156,25 @@ class Mark:
 
 
 @dataclass(frozen=True, slots=True)
-class _Past:
+class _Version:
     rank: tuple[int, int]
     born: float
     subject: str | None = None
 
 
-_NEVER = _Past((-1, -1), math.inf)
+_NEVER = _Version((-1, -1), math.inf)
 
 
 @dataclass(slots=True)
 class _Entry:
     record: OpenRecord
-    born: float  # arrival time minus its age then
+    born: float  # the arrival time minus the age on arrival
     source: str
 
     @property
-    def past(self) -> _Past:
+    def past(self) -> _Version:
         record = self.record
-        return _Past((record.term, record.sequence), self.born, record.subject)
+        return _Version((record.term, record.sequence), self.born, record.subject)
 
 
 _Place = tuple[int, bytes, str]  # distance from us, key, author
@@ -197,19 +197,20 @@ class RecordStore:
         self._author_bytes_max = author_bytes_max
         self._total_bytes_max = total_bytes_max
         self._entries: dict[bytes, dict[str, _Entry]] = {}
-        # For each source its records, nearest to us first.
+        # Each source's records, closest to us first.
         self._of_source: dict[str, list[_Place]] = {}
         self._source_bytes: Counter[str] = Counter()
         self._author_bytes: Counter[str] = Counter()
         self._total_bytes = 0
         self._size = 0
-        # The highest (epoch, sequence) seen of records no longer stored, and when they began: an
-        # expired record must not return as young, nor an older one at all.
-        self._marks: FairTable[tuple[bytes, str], _Past] = FairTable(marks_max)
-        # The highest epoch seen of a subject, by any author: an orchestrator whose claim has ended
-        # must not be believed again when its successor's records have expired.
+        # Tombstones: the highest (term, sequence) and the creation time of records that are no
+        # longer stored. They keep an expired record from returning as fresh, and any older one from
+        # returning.
+        self._tombstones: FairTable[tuple[bytes, str], _Version] = FairTable(marks_max)
+        # Fencing: the highest term seen per subject, from any author. A superseded orchestrator
+        # must stay rejected after its successor's records have expired.
         self._fences: FairTable[tuple[bytes, str], int] = FairTable(marks_max)
-        self.changes = 0  # counts changes
+        self.changes = 0  # a counter of modifications
 
     @property
     def size_bytes(self) -> int:
@@ -224,13 +225,13 @@ class RecordStore:
         return self._size
 
     def put(self, record: OpenRecord, now: float, source: str = "") -> bool:
-        """Stores a checked record from a source; True if exactly this one is stored afterwards.
+        """Stores a verified record; returns whether exactly this record is stored afterwards.
 
-        A copy of a stored record changes nothing, whatever its claimed age: forwarding a copy can
-        neither revive a record nor make it expire.
+        A copy of a stored record changes nothing, whatever its claimed age, so forwarding a copy
+        can neither revive a record nor expire it.
         """
         at = (record.key, record.author)
-        if self._is_over(record):
+        if self._is_fenced(record):
             return False
         held = self._entries.get(record.key, {}).get(record.author)
         if held is not None:
@@ -246,64 +247,66 @@ class RecordStore:
         born = now - sifted[0].age_s
         if held is not None:
             self._remove(*at)
-        self._marks.pop(at)
+        self._tombstones.pop(at)
         self._add(_Entry(record, born, source))
         return True
 
     def sift(self, records: Iterable[OpenRecord], now: float, source: str = "") -> list[OpenRecord]:
-        """The checked records from others that are still valid by what this store remembers.
+        """Filters other peers' verified records by what this store remembers.
 
-        Drops records that are older than one that is or was stored here, an author's contradicting
-        versions, and past epochs, as known here or from the other records. Ages are raised to those
+        Drops expired records, records older than one that is or was stored here, and records of a
+        superseded term, whether known here or from the other records. Ages are raised to those
         known here.
         """
         good: list[OpenRecord] = []
         for record in records:
             held = self._entries.get(record.key, {}).get(record.author)
-            past = held.past if held else self._marks.get((record.key, record.author)) or _NEVER
+            past = (
+                held.past if held else self._tombstones.get((record.key, record.author)) or _NEVER
+            )
             if (record.term, record.sequence) == past.rank:
                 record = replace(record, age_s=max(record.age_s, now - past.born))
             if (record.term, record.sequence) >= past.rank and 0 <= record.age_s < record.ttl_s:
                 good.append(record)
         for record in good:
             self._fence(record.key, record.subject, record.term, source)
-        return [record for record in good if not self._is_over(record)]
+        return [record for record in good if not self._is_fenced(record)]
 
     def get(self, key: bytes, now: float) -> list[OpenRecord]:
-        """The records under a key, newest first, with their present ages."""
+        """The records under a key, newest first, with their current ages."""
         aged = (_aged(entry, now) for entry in self._entries.get(key, {}).values())
         return merge(record for record in aged if record.expires_in_s > 0)
 
     def held(self, now: float) -> list[tuple[OpenRecord, str]]:
-        """All unexpired records with age and source, nearest to us first.
+        """All unexpired records with their ages and sources, closest to us first.
 
-        Expired ones are dropped, so that `marks` includes them.
+        Expired records are dropped first, so that their tombstones are complete.
         """
         self.expire(now)
-        all_of = [entry for entries in self._entries.values() for entry in entries.values()]
-        all_of.sort(key=lambda e: (self._distance(e.record.key), e.record.author))
-        return [(_aged(entry, now), entry.source) for entry in all_of]
+        all_entries = [entry for entries in self._entries.values() for entry in entries.values()]
+        all_entries.sort(key=lambda e: (self._distance(e.record.key), e.record.author))
+        return [(_aged(entry, now), entry.source) for entry in all_entries]
 
     def marks(self, now: float) -> list[Mark]:
-        """The marks of records that are no longer stored, oldest first."""
+        """The tombstones of records that are no longer stored, oldest first."""
         return [
             Mark(key, author, *past.rank, max(0.0, now - past.born), source, past.subject)
-            for (key, author), past, source in self._marks.items()
+            for (key, author), past, source in self._tombstones.items()
         ]
 
     def remember(self, mark: Mark, now: float) -> None:
-        """Restores a mark from before a restart."""
+        """Restores a tombstone from before a restart."""
         self._fence(mark.key, mark.subject, mark.term, mark.source)
         at, rank = (mark.key, mark.author), (mark.term, mark.sequence)
-        known = (self._marks.get(at) or _NEVER).rank
+        known = (self._tombstones.get(at) or _NEVER).rank
         if rank > known and mark.author not in self._entries.get(mark.key, {}):
             self.changes += 1
-            self._marks.put(at, _Past(rank, now - mark.age_s, mark.subject), mark.source)
+            self._tombstones.put(at, _Version(rank, now - mark.age_s, mark.subject), mark.source)
 
     def rank_of(self, key: bytes, author: str) -> tuple[int, int]:
-        """The highest (epoch, sequence) known of an author's records under a key."""
+        """The highest known (term, sequence) of an author's records under a key."""
         held = self._entries.get(key, {}).get(author)
-        return (held.past if held else self._marks.get((key, author)) or _NEVER).rank
+        return (held.past if held else self._tombstones.get((key, author)) or _NEVER).rank
 
     def expire(self, now: float) -> None:
         """Drops expired records."""
@@ -318,7 +321,7 @@ class RecordStore:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        self._marks.check()
+        self._tombstones.check()
         self._fences.check()
         authors: Counter[str] = Counter()
         sources: Counter[str] = Counter()
@@ -328,8 +331,8 @@ class RecordStore:
             for author, entry in entries.items():
                 assert (entry.record.key, entry.record.author) == (key, author)
                 assert self._place(entry.record) in self._of_source[entry.source]
-                assert (key, author) not in self._marks
-                assert not self._is_over(entry.record)
+                assert (key, author) not in self._tombstones
+                assert not self._is_fenced(entry.record)
                 authors[author] += entry.record.size_bytes
                 sources[entry.source] += entry.record.size_bytes
                 size += 1
@@ -339,8 +342,8 @@ class RecordStore:
         assert self._total_bytes == sources.total() <= self._total_bytes_max
         assert max(authors.values(), default=0) <= self._author_bytes_max
 
-    def _is_over(self, record: OpenRecord) -> bool:
-        """Whether a newer claim than the record's is known."""
+    def _is_fenced(self, record: OpenRecord) -> bool:
+        """Whether a higher term than the record's is known for its subject."""
         if record.subject is None:
             return False
         return record.term < (self._fences.get((record.key, record.subject)) or 0)
@@ -350,11 +353,11 @@ class RecordStore:
             return
         self._fences.put((key, subject), term, source)
         for entry in list(self._entries.get(key, {}).values()):
-            if self._is_over(entry.record):
+            if self._is_fenced(entry.record):
                 self._evict(key, entry.record.author)
 
     def _make_room(self, record: OpenRecord, replaced: _Entry | None, source: str) -> bool:
-        """Evicts others if necessary; returns whether the record fits within every limit."""
+        """Evicts other records if necessary; returns whether the record fits within every limit."""
         needed = record.size_bytes - (replaced.record.size_bytes if replaced else 0)
         if self._author_bytes[record.author] + needed > self._author_bytes_max:
             return False
@@ -377,17 +380,17 @@ class RecordStore:
     def _make_room_under(self, key: bytes, source: str) -> bool:
         """Whether one more author fits under a key, after evicting one if necessary.
 
-        Newcomers evict only the latest author of a source that still has at least as many places
-        afterwards as the newcomer's.
+        Only the newest author of the largest source is evicted, and only if that source still has
+        at least as many slots as the new author's source afterwards.
         """
         entries = self._entries.get(key, {})
         if len(entries) < AUTHORS_MAX:
             return True
         places = Counter(entry.source for entry in entries.values())
-        greedy, taken = max(places.items(), key=lambda item: item[1])
+        largest_source, taken = max(places.items(), key=lambda item: item[1])
         if taken < places[source] + 2:
             return False
-        self._evict(key, [a for a, entry in entries.items() if entry.source == greedy][-1])
+        self._evict(key, [a for a, entry in entries.items() if entry.source == largest_source][-1])
         return True
 
     def _distance(self, key: bytes) -> int:
@@ -397,9 +400,9 @@ class RecordStore:
         return (self._distance(record.key), record.key, record.author)
 
     def _evict(self, key: bytes, author: str) -> None:
-        """Evicts a record, and remembers its rank."""
+        """Evicts a record and leaves a tombstone."""
         entry = self._remove(key, author)
-        self._marks.put((key, author), entry.past, entry.source)
+        self._tombstones.put((key, author), entry.past, entry.source)
 
     def _add(self, entry: _Entry) -> None:
         record = entry.record

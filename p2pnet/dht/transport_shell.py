@@ -1,6 +1,6 @@
-"""Sends the DHT's requests to peers and returns their answers.
+"""Sends the DHT core's requests to peers and feeds the replies back.
 
-Simultaneous requests to one peer share a message, if it stores records as we do.
+Concurrent requests to one peer are batched into one message, if that peer is a record holder.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ _log = logging.getLogger(__name__)
 
 
 class Carrier:
-    """Sends the core's requests, and feeds it the results.
+    """Sends the core's requests, and feeds the results back as events.
 
     Args:
-        server: whether requests contain our own address.
+        server: whether requests include our own address.
         protocol: the DHT's protocol id.
-        feed: takes events for the core.
+        feed: passes events to the core.
         spawn: starts a task.
         wall_ms: the wall clock.
     """
@@ -48,15 +48,15 @@ class Carrier:
         self._spawn: Callable[[Callable[..., Awaitable[None]], object], None] = spawn
         self._wall_ms = wall_ms
         # Requests that wait until a batch to the same peer is answered.
-        self._lines: dict[str, list[ev.SendRequest]] = {}
+        self._queues: dict[str, list[ev.SendRequest]] = {}
         self.sent = 0
         self.failed = 0
 
     def send(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
         """Sends requests to one peer.
 
-        While a batch to it is pending, further requests wait and form the next one: Nagle's rule
-        (RFC 896), which needs no timer.
+        While a batch to the peer is pending, further requests wait and form the next batch. This is
+        Nagle's algorithm (RFC 896), which needs no timer.
         """
         holder = self._core.is_holder(peer_id)
         batched: list[ev.SendRequest] = []
@@ -65,23 +65,25 @@ class Carrier:
                 batched.append(request)
             else:
                 self._spawn(self._request, request)
-        if peer_id in self._lines:
-            self._lines[peer_id] += batched
+        if peer_id in self._queues:
+            self._queues[peer_id] += batched
         else:
             self._send_batched(peer_id, batched)
 
     def us(self) -> PeerInfo:
-        """This node with its present addresses."""
+        """This node with its current addresses."""
         return PeerInfo(self._network.peer_id, self._network.addrs()[: wire.ADDRS_MAX])
 
-    def _named(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
+    def _with_own_addrs(self, requests: Sequence[ev.SendRequest]) -> list[Message]:
         us = self.us()
-        return [wire.request_with_us(it.message, us, server=self._server) for it in requests]
+        return [
+            wire.request_with_us(request.message, us, server=self._server) for request in requests
+        ]
 
     def _send_batched(self, peer_id: str, requests: list[ev.SendRequest]) -> None:
         requests = [request for request in requests if self._core.is_open(request.rpc_id)]
         if len(requests) > 1:
-            self._lines[peer_id] = requests[wire.BATCH_MAX :]
+            self._queues[peer_id] = requests[wire.BATCH_MAX :]
             self._spawn(self._request_batch, requests[: wire.BATCH_MAX])
         elif requests:
             self._spawn(self._request, requests[0])
@@ -90,7 +92,7 @@ class Carrier:
         wants_reply = effect.message.kind is not Kind.ADD_PROVIDER
         event: ev.Event
         try:
-            request = wire.serialise(*self._named([effect]))
+            request = wire.serialise(*self._with_own_addrs([effect]))
             data = await self._ask(effect, self._protocol, request, wants_reply=wants_reply)
             message = wire.parse(data) if wants_reply else None
             event = await self._arrived(effect, message)
@@ -103,7 +105,7 @@ class Carrier:
         events: list[ev.Event] = []
         replies: list[bytes] = []
         try:
-            batch = wire.serialise_batch(self._named(effects))
+            batch = wire.serialise_batch(self._with_own_addrs(effects))
             if len(batch) <= MESSAGE_BYTES_MAX:
                 reply = await self._ask(effects[0], RECORD_PROTOCOL, batch, wants_reply=True)
                 replies = wire.parse_batch(reply)
@@ -118,9 +120,9 @@ class Carrier:
                 except RemoteError as error:
                     events.append(self._no_answer(effect, error))
         self._feed(*events)
-        for effect in effects[len(events) :]:  # those that did not fit into a message, one by one
+        for effect in effects[len(events) :]:  # send those that did not fit individually
             self._spawn(self._request, effect)
-        self._send_batched(peer_id, self._lines.pop(peer_id))
+        self._send_batched(peer_id, self._queues.pop(peer_id))
 
     async def _ask(
         self, effect: ev.SendRequest, protocol: str, data: bytes, *, wants_reply: bool

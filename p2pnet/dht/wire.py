@@ -1,7 +1,7 @@
-"""Converts kad-dht messages to and from bytes. Pure.
+"""Converts kad-dht messages to and from bytes. Sans-I/O.
 
 The format is that of github.com/libp2p/specs/tree/master/kad-dht. Messages over a limit are
-refused; but long lists of peers are truncated, and unreadable addresses are left out.
+rejected, except that long peer lists are truncated and unreadable addresses are skipped.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BATCH_ENTRY_BYTES = 8  # framing overhead of each
 # A public go-libp2p peer can have more addresses than we keep (transports times relays), so only an
 # unreasonably long list makes a message invalid.
 _ADDRS_SENT_MAX = 64
-# Other implementations may append the wanted peer to the 20 nearest, and list every provider that
+# Other implementations may append the target peer to the 20 closest, and list every provider that
 # they know.
 _PEERS_READ_MAX = 32
 _MESSAGE_BYTES_MAX = 1 << 20
@@ -37,7 +37,7 @@ _PEERS_CACHED = 512  # the same neighbours are named often
 
 
 class Kind(enum.IntEnum):
-    """The type of a message; a reply has that of its request."""
+    """The type of a message. A reply has the type of its request."""
 
     PUT_VALUE = 0
     GET_VALUE = 1
@@ -63,15 +63,15 @@ class Message:
 
 
 def request_with_us(message: Message, us: PeerInfo, *, server: bool) -> Message:
-    """A request with our present addresses wherever it names us; a server always names itself."""
+    """Fills in our current addresses wherever a request names us. A server always names itself."""
     return _with_us(message, us, (us,) if server else message.closer)
 
 
 def reply_with_us(message: Message, us: PeerInfo) -> Message:
-    """A reply with our present addresses wherever it names us."""
+    """Fills in our current addresses wherever a reply names us."""
     closer = message.closer
     if message.kind is Kind.FIND_NODE and message.key == peer_id_bytes(us.peer_id):
-        # go-libp2p only adds peers to its table that name themselves when asked for themselves.
+        # go-libp2p only adds a peer to its table if the peer returns itself when it is looked up.
         closer = (us, *closer[: PEERS_MAX - 1])
     return _with_us(message, us, closer)
 
@@ -84,10 +84,10 @@ def _with_us(message: Message, us: PeerInfo, closer: tuple[PeerInfo, ...]) -> Me
 
 
 def serialise(message: Message) -> bytes:
-    """The bytes of a message; addresses without a binary form are left out.
+    """Serialises a message, skipping addresses that have no binary form.
 
     Raises:
-        MalformedError: over a limit of the protocol.
+        MalformedError: the message exceeds a limit of the protocol.
     """
     _check_key(message.key)
     out = pb.KadMessage(type=pb.KadMessage.MessageType.Name(message.kind), key=message.key)
@@ -118,7 +118,7 @@ def parse(data: bytes) -> Message:
     value: bytes | None = None
     if message.HasField("record") and message.record.value:
         if message.record.key != message.key:
-            raise MalformedError("a record has another key than its message")
+            raise MalformedError("a record's key differs from its message's key")
         if len(message.record.value) > VALUE_BYTES_MAX:
             raise MalformedError(f"a value of {len(message.record.value)} bytes is too long")
         value = message.record.value
@@ -132,12 +132,12 @@ def parse(data: bytes) -> Message:
 
 
 def serialise_batch(messages: Sequence[Message]) -> bytes:
-    """Several requests to a peer that stores records, as one message; at most `BATCH_MAX`."""
+    """Serialises up to `BATCH_MAX` requests to a record holder as one message."""
     return join_batch([serialise(message) for message in messages])
 
 
 def join_batch(messages: Sequence[bytes]) -> bytes:
-    """Joins serialised messages to a batch."""
+    """Joins serialised messages into a batch."""
     return pb.KadBatch(messages=messages).SerializeToString()
 
 

@@ -1,7 +1,7 @@
-"""Writes to the DHT: finding the peers that store something, and having them store it.
+"""The DHT's write operations: finding the peers responsible for a key, and storing a value there.
 
-A write sends the record to likely holders with the request of the lookup. A copy counts when its
-holder returns the signed bytes; where one refuses, the next nearest gets it.
+A write piggybacks the record on its lookup requests to likely holders. A copy counts once its
+holder has echoed the signed bytes. If a holder refuses, the next closest peer gets the record.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position
 from p2pnet.records.record import OpenRecord, serialise_set
 
-# The share of its time that a placement may spend on the lookup.
+# The fraction of its timeout that a write may spend on the lookup.
 _LOOKUP_SHARE = 0.6
 
 
 class Placement(Search):
-    """Finds the peers nearest to a key, then stores something with `copies` of them.
+    """The base of writes: finds the peers closest to a key and stores a value on `copies` of them.
 
-    The next nearest replace peers that do not take it. Base of the following two.
+    A peer that does not accept the value is replaced by the next closest.
     """
 
     def __init__(
         self, local: Holder, key: bytes, now: float, timeout_s: float, *, copies: int, holders: int
     ) -> None:
-        # As many requests at once as copies: usually the first peers asked take it.
+        # One parallel request per copy, since the first peers queried usually accept it.
         alpha = max(ALPHA, holders)
         super().__init__(local, key, Kind.FIND_NODE, now, timeout_s, holders=holders, alpha=alpha)
-        self._ends = self.until
+        self._deadline = self.until
         self.until = now + _LOOKUP_SHARE * timeout_s
         self._copies = copies
-        self._spare: list[PeerInfo] | None = None  # None: still looking
-        self._waiting: dict[str, bool] = {}  # asked to take it; True: overdue
-        self._taken: dict[str, None] = {}
+        self._spare: list[PeerInfo] | None = None  # None while the lookup is running
+        self._waiting: dict[str, bool] = {}  # peers asked to store the value; True if overdue
+        self._stored_on: dict[str, None] = {}
         self._refused = 0
-        self._put_at_once: dict[str, Message] = {}  # during the lookup
+        self._piggybacked: dict[str, Message] = {}  # puts piggybacked on the lookup
 
     def answered(self, peer_id: str, event: ReplyArrived, now: float) -> list[Ask]:
         if peer_id not in self._waiting:
@@ -52,7 +52,7 @@ class Placement(Search):
             return super().answered(peer_id, event, now)
         overdue = self._waiting.pop(peer_id)
         if self._is_confirmed(event.message):
-            self._taken[peer_id] = None
+            self._stored_on[peer_id] = None
             return self._store([], now)
         self._refused += 1
         return self._store([] if overdue else self._next_spare(), now)
@@ -64,7 +64,7 @@ class Placement(Search):
         return self._store([] if overdue else self._next_spare(), now)
 
     def slow(self, peer_id: str, now: float) -> list[Ask]:
-        if self._spare is not None or peer_id in self._put_at_once:
+        if self._spare is not None or peer_id in self._piggybacked:
             return []  # hedging would leave copies on the wrong peers
         return super().slow(peer_id, now)
 
@@ -81,33 +81,33 @@ class Placement(Search):
         return []
 
     def _converged(self, now: float) -> list[Ask]:
-        self.until = self._ends
-        places = self._places()
+        self.until = self._deadline
+        places = self._candidates()
         names = [peer.peer_id for peer in places]
         near = is_among(self.local.peer_id, names, self._copies, self.key)
         if self.local.server and near:
             if self._store_here(now):
-                self._taken[self.local.peer_id] = None
+                self._stored_on[self.local.peer_id] = None
             else:
                 self._refused += 1
-        copies = self._copies - (self.local.peer_id in self._taken)
-        chosen = [peer for peer in places[:copies] if peer.peer_id not in self._taken]
-        self._spare = [peer for peer in places[copies:] if peer.peer_id not in self._taken]
+        copies = self._copies - (self.local.peer_id in self._stored_on)
+        chosen = [peer for peer in places[:copies] if peer.peer_id not in self._stored_on]
+        self._spare = [peer for peer in places[copies:] if peer.peer_id not in self._stored_on]
         return self._store(chosen, now)
 
     def _store(self, peers: list[PeerInfo], now: float) -> list[Ask]:
-        """Asks `peers` to store it; ends the operation if no answer is awaited."""
+        """Asks `peers` to store the value; ends the operation if no reply is awaited."""
         asks = [Ask(peer, self._message(now)) for peer in peers]
         for peer in peers:
             self._waiting[peer.peer_id] = False
         in_time = sum(not overdue for overdue in self._waiting.values())
-        if not self._waiting or (in_time == 0 and len(self._taken) >= QUORUM):
+        if not self._waiting or (in_time == 0 and len(self._stored_on) >= QUORUM):
             self._finish()
         return asks
 
     def _finish(self) -> None:
-        if self._taken:
-            self._end(Stored(len(self._taken), self._refused))
+        if self._stored_on:
+            self._end(Stored(len(self._stored_on), self._refused))
         else:
             self._end(Failed("no peer stored it", self._refused))
 
@@ -115,38 +115,39 @@ class Placement(Search):
         return [self._spare.pop(0)] if self._spare else []
 
     @abstractmethod
-    def _places(self) -> list[PeerInfo]:
-        """Peers that could store it, nearest first."""
+    def _candidates(self) -> list[PeerInfo]:
+        """The peers that could store the value, closest first."""
 
     @abstractmethod
     def _message(self, now: float) -> Message:
-        """The request to store it."""
+        """The request that stores the value."""
 
     @abstractmethod
     def _is_confirmed(self, message: Message | None) -> bool:
-        """Whether that reply confirms it."""
+        """Whether a reply confirms that the value was stored."""
 
     @abstractmethod
     def _store_here(self, now: float) -> bool:
-        """Stores it on this node, which is one of the nearest; returns whether it could."""
+        """Stores the value on this node, which is one of the closest; returns True on success."""
 
 
 class RecordPlacement(Placement):
-    """Stores records on the holders nearest to their key.
+    """Stores records on the holders closest to their key.
 
-    A contact that is probably one of them gets the record with the lookup request, as its answer
-    names nearer peers as well. So usually nothing is left to do when the lookup has converged.
+    A contact that is probably a holder gets the record in place of the lookup request, since the
+    reply to a put also lists closer peers. So usually nothing is left to do when the lookup has
+    converged.
     """
 
     def __init__(
         self, local: Holder, records: Iterable[OpenRecord], now: float, timeout_s: float
     ) -> None:
         self._records = tuple(records)
-        self._began = now
+        self._started_at = now
         self._radius = local.neighbourhood()
         key = self._records[0].key
         super().__init__(local, key, now, timeout_s, copies=REPLICAS, holders=REPLICAS)
-        self._young = self._message(now)
+        self._initial_put = self._message(now)
 
     def _ask(self, peer: PeerInfo) -> Message:
         contact = self.local.table.get(peer.peer_id)
@@ -154,21 +155,21 @@ class RecordPlacement(Placement):
             return self._question
         if contact.position ^ self.lookup.target > self._radius:
             return self._question
-        self._put_at_once[peer.peer_id] = self._young
-        return self._young
+        self._piggybacked[peer.peer_id] = self._initial_put
+        return self._initial_put
 
     def _asked(self, peer_id: str) -> Message:
-        return self._put_at_once.get(peer_id, self._question)
+        return self._piggybacked.get(peer_id, self._question)
 
     def _collect(self, peer_id: str, message: Message, event: ReplyArrived, now: float) -> None:
-        if peer_id not in self._put_at_once:
+        if peer_id not in self._piggybacked:
             return
         if self._is_confirmed(message):
-            self._taken[peer_id] = None
+            self._stored_on[peer_id] = None
         else:
             self._refused += 1
 
-    def _places(self) -> list[PeerInfo]:
+    def _candidates(self) -> list[PeerInfo]:
         places = self.lookup.holders()
         known = {peer.peer_id for peer in places}
         if len(places) < self._copies:
@@ -179,19 +180,21 @@ class RecordPlacement(Placement):
             target = self.lookup.target
             if len(places) > len(known):
                 places.sort(key=lambda peer: peer_position(peer.peer_id) ^ target)
-        # Skip peers that were asked during the lookup and did not store it.
-        return [p for p in places if p.peer_id in self._taken or p.peer_id not in self._put_at_once]
+        # Skip peers that got the record during the lookup and did not store it.
+        return [
+            p for p in places if p.peer_id in self._stored_on or p.peer_id not in self._piggybacked
+        ]
 
     def _aged(self, now: float) -> list[OpenRecord]:
-        since = now - self._began
+        since = now - self._started_at
         return [replace(record, age_s=record.age_s + since) for record in self._records]
 
     def _message(self, now: float) -> Message:
         return Message(Kind.PUT_VALUE, self.key, serialise_set(self._aged(now)))
 
     def _is_confirmed(self, message: Message | None) -> bool:
-        # The reply must contain the signed bytes, read back from the store: a confirmation of
-        # something else, by another implementation or a liar, does not count.
+        # The reply must contain the signed bytes, read back from the store. A confirmation of
+        # anything else, by another implementation or an attacker, does not count.
         if message is None or message.kind is not Kind.PUT_VALUE or message.value is None:
             return False
         return any(record.signed.payload in message.value for record in self._records)
@@ -202,12 +205,12 @@ class RecordPlacement(Placement):
 
 
 class ProviderPlacement(Placement):
-    """Announces to the peers nearest to a key that we provide it."""
+    """Announces to the peers closest to a key that this node provides it."""
 
     def __init__(self, local: Holder, key: bytes, now: float, timeout_s: float) -> None:
         super().__init__(local, key, now, timeout_s, copies=K, holders=0)
 
-    def _places(self) -> list[PeerInfo]:
+    def _candidates(self) -> list[PeerInfo]:
         return self.lookup.nearest()
 
     def _message(self, now: float) -> Message:
@@ -216,7 +219,7 @@ class ProviderPlacement(Placement):
         return Message(Kind.ADD_PROVIDER, self.key, providers=(own,))
 
     def _is_confirmed(self, message: Message | None) -> bool:
-        return True  # the protocol has no reply for it
+        return True  # ADD_PROVIDER has no reply
 
     def _store_here(self, now: float) -> bool:
         self.local.providers.add(self.key, PeerInfo(self.local.peer_id, ()), now)

@@ -1,4 +1,4 @@
-"""The peers that a closed swarm lets in, from a file that may change while a node runs."""
+"""The allowlist of a closed swarm, read from a file that may change while the node runs."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from p2pnet.errors import MalformedError, UsageError
 logger = logging.getLogger(__name__)
 
 Admits = Callable[[str], bool]  # whether a peer id may connect
-# Why a peer that shows these credentials may not connect; "": it may.
+# Given a peer id and its credentials, returns why the peer may not connect, or "" if it may.
 Refuses = Callable[[str, Sequence[bytes]], str]
 
-_AROUND = " \t\r\n\u00a0\"',[]"  # blanks, and what lists in JSON or YAML have around an entry
+_STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and YAML lists
 FILE_BYTES_MAX = 8 << 20  # 100,000 members with comments
 
 
@@ -26,9 +26,9 @@ def anybody(peer_id: str) -> bool:
 
 
 class MemberList:
-    """A file with a peer id, or a peer's multiaddr, in each line; `#` begins a comment.
+    """A file with one peer id or multiaddr per line; `#` starts a comment.
 
-    It is read again whenever it has changed. Any thread may use it.
+    The file is reloaded whenever it changes. Thread-safe.
     """
 
     def __init__(self, path: Path) -> None:
@@ -38,13 +38,13 @@ class MemberList:
         self._peers = self._read()
 
     def admits(self, peer_id: str) -> bool:
-        """Whether the list has that peer."""
+        """Whether a peer is on the list."""
         try:
             if (now := self._state()) != self._seen:
-                self._seen = now  # first, so that a faulty file is reported once
+                self._seen = now  # set first, so that an invalid file is reported only once
                 self._peers = self._read()
         except UsageError as error:
-            logger.warning("%s; the list that was read before still counts", error)
+            logger.warning("%s; the previous list stays in force", error)
         return peer_id in self._peers
 
     def _state(self) -> tuple[int, int, int]:
@@ -66,7 +66,7 @@ class MemberList:
             raise UsageError(f"{self._path} is larger than {FILE_BYTES_MAX >> 20} MiB")
         peers = set()
         for number, line in enumerate(text.splitlines(), start=1):
-            entry = line.partition("#")[0].strip(_AROUND)
+            entry = line.partition("#")[0].strip(_STRIPPED)
             if peer_id := entry.rpartition("/p2p/")[2]:
                 try:
                     public_key_of(peer_id)
@@ -76,6 +76,6 @@ class MemberList:
                         "`p2pnet join` prints it"
                     ) from None
                 peers.add(peer_id)
-        if not peers:  # as a failed export leaves it
+        if not peers:  # for example after a failed export
             raise UsageError(f"{self._path} lists no peer, so nobody could connect")
         return frozenset(peers)

@@ -1,7 +1,7 @@
 """Calls between the node's two event loops: trio for libp2p, asyncio for gRPC.
 
-grpc.aio needs asyncio and py-libp2p trio (DESIGN D2), so gRPC has a thread with its own
-loop. Clients without a trio side use this thread alone.
+grpc.aio needs asyncio and py-libp2p needs trio, so gRPC has a thread with its own loop. Clients
+without a trio side use only that thread.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class AsyncioThread:
     def start_soon(
         self, coro_fn: Callable[[Unpack[Ts]], Coroutine[Any, Any, object]], *args: *Ts
     ) -> None:
-        """Like `submit`, for work whose result nobody asks for: a failure is logged."""
+        """Like `submit`, but fire-and-forget: a failure is logged."""
         self.submit(coro_fn, *args).add_done_callback(_log_failure)
 
     def run(self, coro: Coroutine[Any, Any, T], timeout_s: float | None) -> T:
@@ -132,7 +132,7 @@ def _log(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     logger.error("in gRPC's thread: %s", context["message"], exc_info=context.get("exception"))
 
 
-class _Crossing(Generic[T]):
+class _TrioCall(Generic[T]):
     """One call from asyncio into trio: delivers its result, and can cancel it."""
 
     def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
@@ -170,7 +170,7 @@ class Bridge:
         self.thread = thread
         self._nursery = nursery
         self._token = trio.lowlevel.current_trio_token()
-        self._crossings = 0  # used only on the trio thread, like `_closed`
+        self._calls = 0  # used only on the trio thread, like `_closed`
         self._crossings_max = crossings_max
         self._closed = False
 
@@ -189,19 +189,19 @@ class Bridge:
             ResourceError: too many such calls at once.
             CancelledByUs: the bridge is closed, or closes meanwhile.
         """
-        crossing = _Crossing(lambda: async_fn(*args))
+        call_state = _TrioCall(lambda: async_fn(*args))
         try:
-            self._token.run_sync_soon(self._start, crossing)
+            self._token.run_sync_soon(self._start, call_state)
         except trio.RunFinishedError:
             raise CancelledByUs(_STOPPING) from None
         try:
             async with asyncio.timeout(timeout_s):
-                return await crossing.future
+                return await call_state.future
         except (TimeoutError, asyncio.CancelledError):
             try:
-                self._token.run_sync_soon(crossing.scope.cancel)
+                self._token.run_sync_soon(call_state.scope.cancel)
             except trio.RunFinishedError:
-                pass  # the task has ended with it
+                pass  # the task ended with trio's loop
             raise
 
     async def to_asyncio(
@@ -239,25 +239,25 @@ class Bridge:
         finally:
             future.cancel()  # no effect if it is done
 
-    def _start(self, crossing: _Crossing[Any]) -> None:
+    def _start(self, call_state: _TrioCall[Any]) -> None:
         # Runs in trio's main loop, where an exception would end the whole program.
         if self._closed:
-            crossing.fail(CancelledByUs(_STOPPING))
-        elif self._crossings >= self._crossings_max:
-            crossing.fail(ResourceError(f"busy: {self._crossings} calls are already in progress"))
+            call_state.fail(CancelledByUs(_STOPPING))
+        elif self._calls >= self._crossings_max:
+            call_state.fail(ResourceError(f"busy: {self._calls} calls are already in progress"))
         else:
-            self._crossings += 1
-            self._nursery.start_soon(self._run, crossing)
+            self._calls += 1
+            self._nursery.start_soon(self._run, call_state)
 
-    async def _run(self, crossing: _Crossing[T]) -> None:
+    async def _run(self, call_state: _TrioCall[T]) -> None:
         try:
-            with crossing.scope:
-                crossing.succeed(await crossing.call())
+            with call_state.scope:
+                call_state.succeed(await call_state.call())
         except Exception as error:
-            crossing.fail(error)
+            call_state.fail(error)
         finally:
-            self._crossings -= 1
-            crossing.fail(CancelledByUs(_STOPPING))  # no effect if it has a result
+            self._calls -= 1
+            call_state.fail(CancelledByUs(_STOPPING))  # no effect if it has a result
 
     def _close(self) -> None:
         self._closed = True

@@ -1,8 +1,9 @@
-"""Which connections a node ends when there are too many: no IP group crowds out the others.
+"""Chooses the connections to close when there are too many, fairly among IP groups. Sans-I/O.
 
-Identities are free, so strangers count by IP group. The largest group loses its oldest connection.
-An idle one is therefore soon replaced, while an honest handshake, which takes milliseconds, gets
-through even from the same machine: loopback needs no exception. Pure.
+Identities are free, so unauthenticated connections are counted by IP group, and the largest group
+loses its oldest connection. An idle connection is therefore soon evicted, while an honest
+handshake, which takes milliseconds, succeeds even from the same machine. So loopback needs no
+exception.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ def group_of(host: str) -> str:
 
 
 def surplus(groups: Sequence[str], room: int) -> list[int]:
-    """Which connections to end so that `room` are left, as places in `groups`.
+    """The indices of the connections to close so that `room` remain.
 
     Args:
-        groups: of each connection, the oldest first.
+        groups: the IP group of each connection, oldest first.
     """
     if len(groups) <= room:
         return []
     seen: Counter[str] = Counter()
-    newer = [0] * len(groups)  # connections of the same group
-    for place in range(len(groups) - 1, -1, -1):
-        newer[place] = seen[groups[place]]
-        seen[groups[place]] += 1
-    return sorted(range(len(groups)), key=lambda place: -newer[place])[: len(groups) - room]
+    newer = [0] * len(groups)  # per connection: how many newer ones its group has
+    for index in range(len(groups) - 1, -1, -1):
+        newer[index] = seen[groups[index]]
+        seen[groups[index]] += 1
+    return sorted(range(len(groups)), key=lambda index: -newer[index])[: len(groups) - room]

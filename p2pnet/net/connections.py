@@ -1,7 +1,7 @@
-"""A node's table of connections, and what it remembers about peers.
+"""A node's table of libp2p connections, and what it remembers about peers.
 
-Runs on trio; independent of libp2p. A connection is ended by closing its socket: this
-cannot block, and ends every task that waits on the connection.
+Runs on trio and does not import libp2p. A connection is ended by closing its socket, which cannot
+block and wakes every task that waits on the connection.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ class Connection:
         self.peer_id = muxed.peer_id
         self.settled = trio.Event()  # set when it is up or has failed
         self.live = False
-        self.answering = 0  # streams that the peer opened
-        self.asking = 0  # our requests in progress
+        self.answering = 0  # inbound streams being served
+        self.asking = 0  # outbound requests in progress
         self.used_at = trio.current_time()
-        self.identity: Identity | None = None  # None until `identify` has asked
-        self.identifying = trio.Lock()  # held by the task that asks
+        self.identity: Identity | None = None  # None until the peer's identify message has arrived
+        self.identifying = trio.Lock()  # held by the task that requests it
         self._pools: dict[str, Pool] = {}
 
     @property
@@ -64,7 +64,7 @@ class Connection:
         return self.muxed.heard_at
 
     def pool(self, protocol: str) -> Pool:
-        """Our streams for a protocol."""
+        """The pool of our streams for a protocol."""
         if protocol not in self._pools:
             self._pools[protocol] = Pool(self.muxed.open_stream, protocol)
         return self._pools[protocol]
@@ -109,7 +109,7 @@ class Connections:
             self._notify(ConnectionChange(connection.peer_id, True, connection.addr))
 
     def end(self, connection: Connection) -> None:
-        """Closes and removes a connection. May be called again."""
+        """Closes and removes a connection. Idempotent."""
         connection.tcp.socket.close()
         if not connection.live:
             return
@@ -140,11 +140,11 @@ class Connections:
         self.end(min(idle, key=lambda c: c.used_at))
 
     def replaceable(self, group: str) -> Connection | None:
-        """Which connection a newcomer of that IP group may replace, if there is no room.
+        """The connection that a new one from this IP group may replace when the table is full.
 
-        The one that has been quiet longest in the largest group: at once if that group is larger
-        than the newcomer's will be, else only after a while, so that newcomers do not replace
-        each other.
+        That is the longest-idle connection of the largest group. It is replaced immediately if its
+        group is larger than the new connection's would be, and otherwise only after _QUIET_S, so
+        that new connections do not keep replacing each other.
         """
         groups: dict[str, list[Connection]] = {}
         for each in self._by_peer.values():
@@ -174,7 +174,7 @@ class Connections:
             self.forget(peer_id)
 
     def offences(self, peer_id: str) -> int:
-        """How many were recently counted."""
+        """The number of a peer's recent protocol violations."""
         return self._offences[peer_id]
 
     def _notify(self, change: ConnectionChange) -> None:
@@ -186,9 +186,9 @@ class Connections:
 
 
 def watch_for_death(tcp: trio.SocketStream) -> None:
-    """Makes the kernel close the connection when the peer's machine is gone or unresponsive."""
+    """Enables TCP keepalive, so that the kernel closes a connection to a dead machine."""
     if tcp.socket.family not in (socket.AF_INET, socket.AF_INET6):
-        return  # it ends on this machine
+        return  # a local socket
     tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in (
         ("TCP_KEEPIDLE", 15),  # s

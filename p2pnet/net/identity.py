@@ -1,4 +1,4 @@
-"""A node's private key and TLS certificate, in files."""
+"""Creates and loads a node's private key and TLS certificate."""
 
 from __future__ import annotations
 
@@ -80,11 +80,9 @@ def load(path: Path) -> KeyPair:
     return KeyPair.from_seed(seed)
 
 
-# The server's TLS certificate
-#
-# It is self-signed, and its name means nothing: callers trust only the certificate in the
-# peer's signed advert (DESIGN D8). It uses ECDSA P-256 because grpc's TLS refuses Ed25519
-# (NO_COMMON_SIGNATURE_ALGORITHMS).
+# The server's TLS certificate is self-signed, and its name is meaningless: callers pin the
+# certificate from the peer's signed member record (architecture.md, D8). It uses ECDSA P-256
+# because gRPC's TLS refuses Ed25519 (NO_COMMON_SIGNATURE_ALGORITHMS).
 
 SERVER_NAME = "p2pnet"
 CERTIFICATE_BYTES_MAX = 4096

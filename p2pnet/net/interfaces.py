@@ -1,8 +1,8 @@
-"""This machine's addresses: which of them others can dial, and in which order they should try.
+"""Lists this machine's addresses that other peers can dial, in order of preference.
 
-The address of the default route comes first: it is the one in the network that others share with
-this machine. Bridges to containers and virtual machines are left out, as they lead nowhere from
-outside, and look the same on every machine that has them.
+The default route's address comes first, because it is on the network that peers share with this
+machine. Bridges to containers and virtual machines are omitted: they are unreachable from outside,
+and have the same addresses on every machine.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ from p2pnet.net.multiaddr import is_loopback, of_socket, parse
 IPAddress = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
-_ROUTES = {4: Path("/proc/net/route"), 6: Path("/proc/net/ipv6_route")}  # of Linux
+_ROUTES = {4: Path("/proc/net/route"), 6: Path("/proc/net/ipv6_route")}  # Linux only
 _IP6_FLAGS = Path("/proc/net/if_inet6")
-# Temporary and deprecated ones (RFC 8981) would change every day, failed ones are another's.
-_PASSING = 0x01 | 0x20 | 0x08
-_REJECTED = 0x200  # RTF_REJECT: a route that leads nowhere
+# Temporary and deprecated addresses (RFC 8981) change daily, and those that failed duplicate
+# address detection belong to another machine.
+_TRANSIENT = 0x01 | 0x20 | 0x08
+_REJECTED = 0x200  # RTF_REJECT: an unreachable route
 
-# As Docker, Podman, Kubernetes, LXC, libvirt, VMware and VirtualBox name them.
+# The interface names of Docker, Podman, Kubernetes, LXC, libvirt, VMware and VirtualBox.
 _INTERNAL = re.compile(
     r"docker\d+|docker_gwbridge|br-[0-9a-f]{12}|podman\d+|cni[\d-].*|flannel.*|cali.*|kube-.*"
     r"|(lxc|lxd|inc?us|vir)br\d+|veth.*|vnet\d+|vmnet\d+|vboxnet\d+"
@@ -35,7 +36,7 @@ _INTERNAL = re.compile(
 
 
 def everywhere() -> tuple[str, ...]:
-    """What to listen on to be reached at all of this machine's addresses, at a free port."""
+    """The multiaddrs for listening on all of this machine's addresses, on a free port."""
     try:
         socket.socket(socket.AF_INET6).close()
     except OSError:  # a kernel without IPv6
@@ -44,15 +45,20 @@ def everywhere() -> tuple[str, ...]:
 
 
 def reachable_addrs(bound: Iterable[tuple[str, int]]) -> tuple[str, ...]:
-    """The multiaddrs at which others may reach the bound (host, port) pairs, the best first.
+    """The multiaddrs at which peers may reach the bound (host, port) pairs, best first.
 
-    A wildcard (0.0.0.0 or ::) becomes the machine's addresses: loopback only if there is no
-    other, and never link-local ones, which mean nothing without their interface.
+    A wildcard (0.0.0.0 or ::) expands to the machine's addresses. Loopback is included only if
+    there is no other, and link-local addresses never, since they need an interface name.
     """
     given = [(ipaddress.ip_address(host), port) for host, port in bound]
     exact = [(ip, port) for ip, port in given if not ip.is_unspecified]
     wild = [(ip, port) for ip, port in given if ip.is_unspecified]
-    found = [(ip, port) for ip in machine_ips() for it, port in wild if it.version == ip.version]
+    found = [
+        (ip, port)
+        for ip in machine_ips()
+        for wildcard, port in wild
+        if wildcard.version == ip.version
+    ]
     if wild and not found:
         any_ip, port = wild[0]
         found = [(ipaddress.ip_address("127.0.0.1" if any_ip.version == 4 else "::1"), port)]
@@ -60,17 +66,17 @@ def reachable_addrs(bound: Iterable[tuple[str, int]]) -> tuple[str, ...]:
 
 
 def machine_ips() -> list[IPAddress]:
-    """This machine's addresses for others, those of the default routes first."""
-    ways_out = {
+    """This machine's externally usable IP addresses, those of the default routes first."""
+    default_interfaces = {
         version: default_interface(version, read_kernel(_ROUTES[version])) for version in (4, 6)
     }
-    passing = passing_ip6(read_kernel(_IP6_FLAGS))
+    transient = passing_ip6(read_kernel(_IP6_FLAGS))
     first: list[IPAddress] = []
     others: list[IPAddress] = []
-    for name, ip in sorted(_all_ips(), key=lambda it: it[0]):
-        if ip.is_loopback or ip.is_link_local or ip in passing:
+    for name, ip in sorted(_all_ips(), key=lambda entry: entry[0]):
+        if ip.is_loopback or ip.is_link_local or ip in transient:
             continue
-        if name == ways_out[ip.version]:
+        if name == default_interfaces[ip.version]:
             first.append(ip)
         elif not _INTERNAL.fullmatch(name):
             others.append(ip)
@@ -78,10 +84,10 @@ def machine_ips() -> list[IPAddress]:
 
 
 def default_interface(version: int, routes: str) -> str:
-    """Through which interface Linux reaches the internet; "" if it does not.
+    """The interface of Linux's default route; "" if there is none.
 
     Args:
-        routes: the text of /proc/net/route for IPv4, of /proc/net/ipv6_route for IPv6.
+        routes: the text of /proc/net/route for IPv4, or of /proc/net/ipv6_route for IPv6.
     """
     found: list[tuple[int, str]] = []
     for fields in map(str.split, routes.splitlines()):
@@ -97,15 +103,15 @@ def default_interface(version: int, routes: str) -> str:
 
 
 def passing_ip6(flags: str) -> frozenset[IPAddress]:
-    """IPv6 addresses that this machine soon has no more, from Linux's /proc/net/if_inet6."""
+    """The temporary, deprecated and failed IPv6 addresses in the text of /proc/net/if_inet6."""
     rows = [line.split() for line in flags.splitlines()]
     return frozenset(
-        ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _PASSING
+        ipaddress.IPv6Address(int(row[0], 16)) for row in rows if int(row[4], 16) & _TRANSIENT
     )
 
 
 def in_our_networks(host: str) -> bool:
-    """Whether an IP address belongs to a network that this machine is in, too; not loopback."""
+    """Whether an IP address is in one of this machine's subnets, excluding loopback."""
     ip = ipaddress.ip_address(host)
     if ip.is_loopback:
         return False
@@ -119,7 +125,7 @@ def in_our_networks(host: str) -> bool:
 
 
 def is_our_host(host: str) -> bool:
-    """Whether an address leads to this machine itself."""
+    """Whether an address is one of this machine's own."""
     try:
         ip = ipaddress.ip_address(host)
     except ValueError:  # a name
@@ -128,7 +134,7 @@ def is_our_host(host: str) -> bool:
 
 
 def is_offline(addrs: Iterable[str]) -> bool:
-    """Whether these multiaddrs lead nowhere but to this machine."""
+    """Whether all of these multiaddrs are loopback addresses."""
     return all(is_loopback(parse(addr).host) for addr in addrs)
 
 

@@ -1,10 +1,10 @@
 """The only module that uses py-libp2p: Noise and yamux over TCP, identify and ping.
 
-It uses py-libp2p's handshake and identify message, but not its host and swarm, whose
-defects have no workaround: a handler that raises stops the host, inbound connections
-keep their slots until the node stops, a silent peer blocks `connect()` and `close()`
-forever, and callers cannot choose which addresses are dialled. `swarm.Swarm` replaces
-them, `muxed` the muxer.
+It uses py-libp2p's Noise handshake and identify message, but not its host and swarm, whose defects
+have no workaround: a handler that raises stops the host, inbound connections keep their slots until
+the node stops, an unresponsive peer blocks `connect()` and `close()` forever, and callers cannot
+choose which addresses are dialled. `swarm.Swarm` replaces them, and `muxed_connection` replaces the
+muxer.
 """
 
 from __future__ import annotations
@@ -34,10 +34,11 @@ from p2pnet.v1.session_pb2 import Credentials
 
 
 @contextmanager
-def _modules_alone(name: str) -> Iterator[None]:
-    """In it, a package's modules are loaded without its `__init__`, which loads all of them.
+def _deferred_init(name: str) -> Iterator[None]:
+    """Lets a package's submodules be imported without running its `__init__`.
 
-    That runs when somebody else in this process first asks the package itself for something.
+    The `__init__` is deferred until someone accesses an attribute of the package itself.
+    tests/net/test_libp2p_import.py fails if libp2p changes in a way that makes this unsafe.
     """
     spec = importlib.util.find_spec(name)
     if name not in sys.modules and spec is not None and spec.loader is not None:
@@ -55,8 +56,8 @@ def _modules_alone(name: str) -> Iterator[None]:
     yield
 
 
-with _modules_alone("libp2p"):  # its QUIC, HTTP and DHT would take 26 MiB and 0.25 s of every node
-    import libp2p.transport  # noqa: F401  # first: the others import each other in a circle
+with _deferred_init("libp2p"):  # its `__init__` would cost every node 26 MiB and 0.25 s
+    import libp2p.transport  # noqa: F401  # first, to resolve an import cycle
     from libp2p.crypto.ed25519 import create_new_key_pair
     from libp2p.crypto.x25519 import create_new_key_pair as create_x25519
     from libp2p.identity.identify.pb.identify_pb2 import Identify
@@ -74,13 +75,13 @@ _IDENTIFY_S = 10.0
 _ADDRS_MAX = 16  # kept per peer
 _PROTOCOLS_MAX = 1024
 _PROTOCOL_CHARS_MAX = 16 << 10  # over all protocols of a peer
-_TURNED_AWAY_S = 1.0
-_TOLD_MAX = 100  # peers that refuse this node
+_REFUSAL_S = 1.0
+_LOGGED_MAX = 100  # remembered peers whose refusal was logged
 _AGENT = "p2pnet"
 _YAMUX = "/yamux/1.0.0"
 _IDENTIFY = "/ipfs/id/1.0.0"
 _PUSH = "/ipfs/id/push/1.0.0"
-_PUSH_AFTER_S = 0.2  # what changes at the same time is told at once
+_PUSH_AFTER_S = 0.2  # debounces changes into one identify push
 _PING = "/ipfs/ping/1.0.0"
 _ED25519_PUBLIC_KEY_PREFIX = bytes.fromhex("08011220")  # libp2p's PublicKey protobuf
 
@@ -122,42 +123,42 @@ class _Tcp(TrioTCPStream):
 
 
 class _Noise(PatternXX):
-    """One handshake, in which both sides also show their credentials."""
+    """One Noise XX handshake, in which both sides also send their credentials."""
 
     def __init__(self, keys: Any, static: Any, shown: bytes) -> None:
         super().__init__(ID.from_pubkey(keys.public_key), keys.private_key, static)
-        self._shown = shown
-        self._heard = b""
-        self.peer_static = b""  # the peer's key for this handshake, new in each of its runs
+        self._credentials_data = shown
+        self._payload = b""
+        self.peer_static = b""  # the peer's static Noise key, which is new in each of its runs
 
     def make_handshake_payload(
         self, extensions: NoiseExtensions | None = None
     ) -> NoiseHandshakePayload:
-        """Adds ours; peers that know nothing of it ignore it."""
-        if self._shown:
-            extensions = NoiseExtensions(early_data=self._shown)
+        """Adds our credentials as early data, which other libp2p peers ignore."""
+        if self._credentials_data:
+            extensions = NoiseExtensions(early_data=self._credentials_data)
         return super().make_handshake_payload(extensions)
 
     def create_noise_state(self, prologue: bytes | None = None) -> Any:
-        """Keeps what the peer says last: the library only takes its key from that."""
+        """Captures the peer's last handshake payload, of which the library keeps only the key."""
         state = super().create_noise_state(prologue)
         read = state.read_message
 
-        def reading(data: bytes) -> bytes:
-            handshake = state.noise_protocol.handshake_state  # is gone after the last message
-            self._heard = bytes(read(data))
+        def read_message_hook(data: bytes) -> bytes:
+            handshake = state.noise_protocol.handshake_state  # deleted after the last message
+            self._payload = bytes(read(data))
             self.peer_static = getattr(handshake.rs, "public_bytes", b"")  # not known at first
-            return self._heard
+            return self._payload
 
-        state.read_message = reading
+        state.read_message = read_message_hook
         return state
 
     def credentials(self) -> Sequence[bytes]:
-        """The credentials that the peer has shown."""
-        shown = NoiseHandshakePayload.deserialize(self._heard).get_early_data() or b""
+        """The credentials that the peer has sent."""
+        shown = NoiseHandshakePayload.deserialize(self._payload).get_early_data() or b""
         try:
             return list(Credentials.FromString(shown).credentials)
-        except DecodeError:  # of other software
+        except DecodeError:  # early data of other software
             return ()
 
 
@@ -177,8 +178,8 @@ class _Upgrader:
         static = create_x25519()
         self._static = static.private_key
         self._own_static = static.public_key.to_bytes()
-        self._shown = Credentials(credentials=credentials).SerializeToString()
-        self._told: dict[str, str] = {}
+        self._credentials_data = Credentials(credentials=credentials).SerializeToString()
+        self._logged: dict[str, str] = {}
         self._me = keypair.peer_id
 
     async def __call__(self, tcp: trio.SocketStream, peer_id: str | None) -> MuxedConnection:
@@ -186,60 +187,60 @@ class _Upgrader:
         stream = _Tcp(tcp, NOISE if initiator else "")
         raw = RawConnection(stream, initiator)
         secure: Any
-        noise = _Noise(self._keys, self._static, self._shown)
+        noise = _Noise(self._keys, self._static, self._credentials_data)
         if peer_id is not None:
             secure = await noise.handshake_outbound(raw, ID.from_base58(peer_id))
         else:
-            stream.ahead = (await _settled(stream, NOISE)).unparsed()
+            stream.ahead = (await _accept_protocol(stream, NOISE)).unparsed()
             secure = await noise.handshake_inbound(raw)
         remote = secure.get_remote_peer().to_base58()
         if remote == self._me:
-            raise UnreachableError(self._ourselves(tcp, noise.peer_static))
-        # From here on only the keys of the library's session are used: see `muxed`.
+            raise UnreachableError(self._explain_own_identity(tcp, noise.peer_static))
+        # From here on only the keys of the library's session are used; see `muxed_connection`.
         channel = SecureChannel(tcp, stream.ahead, secure.conn.noise_state)
         if self._refuses is not None and (why := self._refuses(remote, noise.credentials())):
-            with trio.move_on_after(_TURNED_AWAY_S):
+            with trio.move_on_after(_REFUSAL_S):
                 await channel.write(refusal(why))
-                await tcp.receive_some()  # unread, a closed socket could drop what we have sent
+                await tcp.receive_some()  # closing with unread data could discard our reply
             raise RefusedError(f"peer {short(remote)} was refused: {why}")
         if not self._admits(remote):
             raise RefusedError(f"peer {short(remote)} is not a member of this closed swarm")
         try:
-            talk = await (propose if initiator else _settled)(channel, _YAMUX)
+            talk = await (propose if initiator else _accept_protocol)(channel, _YAMUX)
         except RefusedError as error:
-            if self._told.get(remote) != str(error):
-                keep_latest(self._told, remote, str(error), _TOLD_MAX)
+            if self._logged.get(remote) != str(error):
+                keep_latest(self._logged, remote, str(error), _LOGGED_MAX)
                 _log.warning("peer %s refuses this node: %s", short(remote), error)
             raise
         return MuxedConnection(channel, remote, initiator=initiator, ahead=talk.unparsed())
 
-    def _ourselves(self, tcp: trio.SocketStream, static: bytes) -> str:
-        """What it means that a peer has proven our own identity; warns if it is another node."""
+    def _explain_own_identity(self, tcp: trio.SocketStream, static: bytes) -> str:
+        """Explains why a peer has our own identity; warns if it is a different node."""
         if static == self._own_static:
             return "a node does not connect to itself"
         host = multiaddr.parse(multiaddr.of_socket(*tcp.socket.getpeername()[:2])).host
         why = copy_of_us(host)
-        if host not in self._told:
-            keep_latest(self._told, host, why, _TOLD_MAX)
+        if host not in self._logged:
+            keep_latest(self._logged, host, why, _LOGGED_MAX)
             _log.warning("%s", why)
         return why
 
 
-async def _settled(stream: ByteStream, protocol: str) -> Conversation:
+async def _accept_protocol(stream: ByteStream, protocol: str) -> Conversation:
     """The server's side of `propose`."""
     talk = Conversation(stream)
     if await settle(talk, (protocol,)) is None:
-        raise UnreachableError("the peer hung up")
+        raise UnreachableError("the peer closed the connection")
     return talk
 
 
 class Libp2pNetwork(Swarm):
     """A `network.Network` of libp2p peers. Created by `open_network`."""
 
-    _telling = False  # whether a change is about to be pushed
+    _push_scheduled = False  # whether an identify push is scheduled
 
     async def connect(self, peer_id: str, addrs: Sequence[str], *, timeout_s: float) -> None:
-        """See `Network.connect`. Also asks the peer for its protocols, in the background."""
+        """See `Network.connect`. Also runs identify in the background."""
         known = self._connections.best(peer_id) is not None
         await super().connect(peer_id, addrs, timeout_s=timeout_s)
         if not known and (connection := self._connections.best(peer_id)) is not None:
@@ -259,14 +260,14 @@ class Libp2pNetwork(Swarm):
         return connection.identity.addrs if connection and connection.identity else ()
 
     async def ping(self, peer_id: str, size_bytes: int, *, timeout_s: float) -> bool:
-        """Whether a connected peer echoes so many bytes, a multiple of 32, in time.
+        """Whether a connected peer echoes `size_bytes`, a multiple of 32, within the timeout.
 
         Raises:
-            UnreachableError: the connection ends, or the peer does not speak libp2p's ping.
+            UnreachableError: the connection ends, or the peer does not support libp2p's ping.
         """
         if (connection := self._connections.best(peer_id)) is None:
             raise UnreachableError(f"peer {short(peer_id)} is not connected")
-        with trio.move_on_after(timeout_s) as patience:
+        with trio.move_on_after(timeout_s) as timeout:
             stream = await connection.muxed.open_stream()
             try:
                 echo = await propose(stream, _PING)
@@ -277,40 +278,40 @@ class Libp2pNetwork(Swarm):
                 raise UnreachableError(f"peer {short(peer_id)}: {error}") from error
             finally:
                 await stream.reset()
-        return not patience.cancelled_caught
+        return not timeout.cancelled_caught
 
     def serve_libp2p(self) -> None:
-        """Serves the protocols of every libp2p peer (github.com/libp2p/specs: identify, ping)."""
+        """Serves the standard protocols identify, identify/push and ping (libp2p/specs)."""
         self._handlers[_IDENTIFY] = self._identify_us
         self._handlers[_PUSH] = self._identity_pushed
         self._handlers[_PING] = _echo
 
     def serve(self, protocol: str, handler: Handler) -> None:
-        """See `Network.serve`. Peers that are connected already are told."""
+        """See `Network.serve`. Connected peers are notified by identify/push."""
         super().serve(protocol, handler)
-        self._changed()
+        self._schedule_push()
 
     def refresh_addrs(self) -> bool:
-        """See `Swarm.refresh_addrs`. Connected peers are told."""
+        """See `Swarm.refresh_addrs`. Connected peers are notified by identify/push."""
         changed = super().refresh_addrs()
         if changed:
-            self._changed()
+            self._schedule_push()
         return changed
 
     def announce_relays(self, relays: Sequence[str]) -> None:
-        """See `Swarm.announce_relays`. Connected peers are told."""
+        """See `Swarm.announce_relays`. Connected peers are notified by identify/push."""
         super().announce_relays(relays)
-        self._changed()
+        self._schedule_push()
 
-    def _changed(self) -> None:
-        if not self._telling and self.connected():
-            self._telling = True
+    def _schedule_push(self) -> None:
+        if not self._push_scheduled and self.connected():
+            self._push_scheduled = True
             self._nursery.start_soon(self._push_to_all)
 
     async def _push_to_all(self) -> None:
-        """Pushes our identity: stock peers ask only once, and may go on taking us for a client."""
+        """Sends identify/push. Stock peers ask only once, and would keep taking us for a client."""
         await trio.sleep(_PUSH_AFTER_S)
-        self._telling = False
+        self._push_scheduled = False
         for peer_id in self.connected():
             if (connection := self._connections.best(peer_id)) is not None:
                 self._nursery.start_soon(self._push_identity, connection)
@@ -326,19 +327,19 @@ class Libp2pNetwork(Swarm):
                 except BaseException:
                     await stream.reset()
                     raise
-            except RemoteError as error:  # not every peer knows of it
+            except RemoteError as error:  # not every peer supports it
                 _log.debug("identify/push failed for peer %s: %s", short(connection.peer_id), error)
 
     async def _identity_pushed(self, talk: Conversation, peer_id: str) -> None:
         connection = self._connections.best(peer_id)
-        said = await _read_identity(talk, peer_id)
+        pushed = await _read_identity(talk, peer_id)
         if connection is None:
             return
-        if (known := connection.identity) is not None:  # a push may have only what has changed
-            protocols, addrs = said.protocols or known.protocols, said.addrs or known.addrs
+        if (known := connection.identity) is not None:  # a push may contain only the changed fields
+            protocols, addrs = pushed.protocols or known.protocols, pushed.addrs or known.addrs
             connection.identity = Identity(protocols, addrs)
-        elif said.protocols:  # else we still have to ask
-            connection.identity = said
+        elif pushed.protocols:  # otherwise a full identify is still needed
+            connection.identity = pushed
 
     async def _identify_us(self, talk: Conversation, peer_id: str) -> None:
         await talk.stream.write(self._identity_for(self._connections.best(peer_id)))
@@ -356,7 +357,7 @@ class Libp2pNetwork(Swarm):
 
 
 async def _identify(connection: Connection, timeout_s: float) -> None:
-    """Asks a peer for its identify message, unless it is known."""
+    """Requests a peer's identify message, unless it is already known."""
     if connection.identity is not None:
         return
     with trio.move_on_after(timeout_s):
@@ -392,7 +393,7 @@ async def _read_identity(talk: Conversation, peer_id: str) -> Identity:
 
 
 async def _echo(talk: Conversation, peer_id: str) -> None:
-    """Echoes all that has arrived at once, so that large packets are tested in both directions."""
+    """Serves ping, echoing all received data at once to test large packets in both directions."""
     data = talk.unparsed()
     while data or (data := await talk.stream.read()):
         await talk.stream.write(data)
@@ -420,13 +421,13 @@ async def open_network(
             dials.
         announce: addresses to announce instead of those listened on, such as a router's.
         connections_max: all connections.
-        inbound_connections_max: the number of connections from which on inbound ones are
+        inbound_connections_max: with this many connections open, inbound ones are
             refused, so that this node can always dial.
         silence_s: a peer that leaves a request unanswered and has sent no byte for this
             long is disconnected and forgotten.
         admits: decides who may connect, and to whom this node connects.
-        refuses: says why a peer may not connect, by the credentials that it shows.
-        credentials: those that this node shows.
+        refuses: returns why a peer with the given credentials may not connect.
+        credentials: the credentials that this node presents.
 
     Raises:
         ResourceError: cannot listen: the port is taken, or the address is not this machine's.

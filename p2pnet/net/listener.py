@@ -1,8 +1,8 @@
-"""Accepts connections to libp2p's port, and ends some of them where too many prove nothing.
+"""Accepts connections on the libp2p port, and sheds load when too many are unauthenticated.
 
-A task for each would take a third of a millisecond, and so an honest newcomer behind thousands of
-others a second. So all that wait are accepted at once, and most are ended before a task begins.
-Runs on trio.
+Starting a task per connection costs a third of a millisecond, which would delay an honest peer
+behind thousands of others by a second. So all pending connections are accepted in one batch, and
+the excess is closed before any task starts. Runs on trio.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from p2pnet.net.connection_limits import group_of, surplus
 
 _HANDSHAKE_S = 10.0
 _HANDSHAKES_MAX = 256  # connections that are not yet authenticated
-_AT_ONCE = 512  # that are accepted before others go on
-_NO_FILES_S = 0.1  # until there may be some again
+_BATCH_MAX = 512  # accepted per batch, before other tasks get to run
+_NO_FILES_S = 0.1  # the pause after running out of file descriptors
 
 _log = logging.getLogger(__name__)
 
@@ -35,62 +35,62 @@ class _Handshake:
 
 
 class Newcomers:
-    """Connections without a proven peer. `serve` gets each that may go on."""
+    """The inbound connections that are not yet authenticated. Accepted ones go to `serve`."""
 
     def __init__(
         self, nursery: trio.Nursery, serve: Callable[[trio.SocketStream], Awaitable[None]]
     ) -> None:
         self._nursery = nursery
         self._serve = serve
-        self._begun: list[_Handshake] = []  # the oldest first
+        self._handshakes: list[_Handshake] = []  # oldest first
 
     @contextmanager
     def handshake(self, group: str) -> Iterator[None]:
-        """Ends the block if it takes too long, or others need the place."""
+        """Tracks a handshake: the block is cancelled if it times out or its slot is needed."""
         scope = trio.CancelScope(deadline=trio.current_time() + _HANDSHAKE_S)
         handshake = _Handshake(group, scope)
-        self._begun.append(handshake)
+        self._handshakes.append(handshake)
         try:
             with scope:
                 yield
         finally:
-            self._begun.remove(handshake)
+            self._handshakes.remove(handshake)
 
     async def accept(self, listener: trio.SocketListener) -> None:
         """Accepts connections until cancelled."""
-        with listener.socket, socket.socket(fileno=os.dup(listener.socket.fileno())) as door:
-            door.setblocking(False)
+        with listener.socket, socket.socket(fileno=os.dup(listener.socket.fileno())) as server:
+            server.setblocking(False)
             while True:
-                await trio.lowlevel.wait_readable(door.fileno())
-                came: list[tuple[socket.socket, str]] = []
+                await trio.lowlevel.wait_readable(server.fileno())
+                accepted: list[tuple[socket.socket, str]] = []
                 try:
-                    while len(came) < _AT_ONCE:
-                        caller, (host, *_) = door.accept()
-                        came.append((caller, group_of(host)))
+                    while len(accepted) < _BATCH_MAX:
+                        caller, (host, *_) = server.accept()
+                        accepted.append((caller, group_of(host)))
                 except BlockingIOError:
                     pass
-                except OSError as error:  # it has gone, or this process has too many files
+                except OSError as error:  # the caller disconnected, or file descriptors ran out
                     _log.debug("a connection was not accepted: %r", error)
-                    await trio.sleep(0 if came else _NO_FILES_S)
-                for caller in self._choose(came):
+                    await trio.sleep(0 if accepted else _NO_FILES_S)
+                for caller in self._shed(accepted):
                     stream = trio.SocketStream(trio.socket.from_stdlib_socket(caller))
                     self._nursery.start_soon(self._serve_one, stream)
                 await trio.lowlevel.checkpoint()
 
-    def _choose(self, came: Sequence[tuple[socket.socket, str]]) -> list[socket.socket]:
-        """Closes connections if too many shake hands at a time; returns the new ones to keep."""
-        begun = self._begun
+    def _shed(self, accepted: Sequence[tuple[socket.socket, str]]) -> list[socket.socket]:
+        """Closes connections if there are too many handshakes; returns the new ones to keep."""
+        handshakes = self._handshakes
         ended: set[int] = set()
-        if len(begun) + len(came) > _HANDSHAKES_MAX:
-            # Many at a time, so that thousands that come at once cost little each.
-            groups = [it.group for it in begun] + [group for _, group in came]
+        if len(handshakes) + len(accepted) > _HANDSHAKES_MAX:
+            # Evict in bulk, so that a flood of thousands costs little per connection.
+            groups = [pending.group for pending in handshakes] + [group for _, group in accepted]
             ended = set(surplus(groups, _HANDSHAKES_MAX * 3 // 4))
-        for place, handshake in enumerate(begun):
-            if place in ended:
+        for index, handshake in enumerate(handshakes):
+            if index in ended:
                 handshake.scope.cancel()
         left: list[socket.socket] = []
-        for place, (caller, _) in enumerate(came, start=len(begun)):
-            if place in ended:
+        for index, (caller, _) in enumerate(accepted, start=len(handshakes)):
+            if index in ended:
                 caller.close()
             else:
                 left.append(caller)

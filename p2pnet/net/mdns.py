@@ -1,7 +1,7 @@
-"""Finds libp2p peers on the local network, and is found there, by libp2p's mDNS.
+"""Peer discovery on the local network by libp2p's mDNS, over IPv4 and IPv6.
 
-github.com/libp2p/specs/blob/master/discovery/mdns.md, over IPv4 and IPv6. The only module that
-uses zeroconf, which bounds what it remembers, and has threads of its own. Runs on trio.
+See github.com/libp2p/specs/blob/master/discovery/mdns.md. This is the only module that uses
+zeroconf, which bounds its cache and has its own threads. Runs on trio.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
 
 SERVICE = "_p2p._udp.local."
-ADDRS_MAX = 8  # of a peer
+ADDRS_MAX = 8  # per peer
 ASK_MS = 1000.0
 _KEY = b"dnsaddr"
 
@@ -28,10 +28,10 @@ _log = logging.getLogger(__name__)
 
 
 def local_addrs(addrs: Iterable[str]) -> tuple[str, ...]:
-    """The addresses within a local network, as of a home, an office or a laboratory.
+    """Selects the addresses on a local network, such as a home, an office or a laboratory.
 
-    Neither loopback nor public ones: multicast is unwelcome in a computing centre. But at home,
-    too, IPv6 has public addresses: they count if none of IPv4 is public.
+    Loopback and public addresses are excluded, because multicast is unwelcome in data centres. But
+    home networks have public IPv6 addresses too, so those count if no IPv4 address is public.
     """
     ips = {addr: ipaddress.ip_address(parse(addr).host) for addr in addrs}
     public = any(ip.version == 4 and ip.is_global for ip in ips.values())
@@ -43,23 +43,24 @@ def local_addrs(addrs: Iterable[str]) -> tuple[str, ...]:
 
 
 def to_text(peer_id: str, addrs: Sequence[str]) -> bytes:
-    """The TXT record of a peer: strings with a byte for their length."""
+    """Encodes a peer's TXT record as length-prefixed strings."""
     texts = [_KEY + f"={addr}/p2p/{peer_id}".encode() for addr in addrs[:ADDRS_MAX]]
     return b"".join(bytes([len(text)]) + text for text in texts)
 
 
 def from_text(text: bytes) -> PeerInfo:
-    """Reads a peer's TXT record; what cannot be dialled is left out.
+    """Parses a peer's TXT record, skipping addresses that cannot be dialled.
 
     Raises:
-        MalformedError: it has no address, or those of several peers.
+        MalformedError: the record has no address, or addresses of several peers.
     """
-    found: dict[str, str] = {}  # where -> peer id
+    found: dict[str, str] = {}  # multiaddr -> peer id
     while text:
         size, text = text[0], text[1:]
         key, _, value = text[:size].partition(b"=")
         text = text[size:]
-        if key.startswith(_KEY) and len(found) < ADDRS_MAX:  # py-libp2p counts: dnsaddr2, ...
+        # py-libp2p numbers its keys: dnsaddr2, ...
+        if key.startswith(_KEY) and len(found) < ADDRS_MAX:
             try:
                 end = parse(value.decode(errors="replace"))
             except MalformedError:  # another transport
@@ -71,15 +72,15 @@ def from_text(text: bytes) -> PeerInfo:
 
 
 class _Listener(ServiceListener):
-    """Reads what zeroconf finds, on its thread."""
+    """Receives zeroconf's results, on zeroconf's thread."""
 
     def __init__(self, found: Callable[[PeerInfo], None]) -> None:
         self._found = found
 
     def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """A peer has answered, perhaps once more: some take a new name for each answer.
+        """Handles a peer's response. Some peers use a new name for each response.
 
-        What it says is usually known by now.
+        The TXT record is usually in zeroconf's cache by now.
         """
         info = ServiceInfo(type_, name)
         try:
@@ -89,18 +90,18 @@ class _Listener(ServiceListener):
             _log.debug("%s on the local network: %s", name[:80], error)
 
     def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """Peers with other addresses come under another name."""
+        """Does nothing: a peer whose addresses change uses a new name."""
 
     def remove_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """Whether a peer has gone is for the membership to find out."""
+        """Does nothing: the failure detector decides whether a peer is gone."""
 
 
 class Lan:
-    """Finds nodes on all local networks of this machine, also when these change.
+    """Discovers nodes on all local networks of this machine, following network changes.
 
     Args:
-        addrs: all multiaddrs on which this node listens now.
-        found: told of each peer there.
+        addrs: returns the multiaddrs on which this node currently listens.
+        found: called with each discovered peer.
     """
 
     def __init__(
@@ -113,11 +114,11 @@ class Lan:
 
     @property
     def has_any(self) -> bool:
-        """Whether there is a local network, so that somebody can be found."""
+        """Whether this machine is on a local network, where peers could be discovered."""
         return bool(local_addrs(self._addrs()))
 
     def addrs_changed(self) -> None:
-        """This machine's addresses have changed."""
+        """Restarts discovery, because this machine's addresses have changed."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -137,20 +138,20 @@ class Lan:
 async def open_lan(
     peer_id: str, addrs: Sequence[str], found: Callable[[PeerInfo], None]
 ) -> AsyncIterator[None]:
-    """While the block runs, others find us at `addrs`, and `found` is told of them.
+    """While the block runs, advertises this node at `addrs` and calls `found` for each peer.
 
-    Also of another node with our own peer id.
+    `found` is also called for another node that has our own peer id.
 
     Args:
-        addrs: from `local_addrs`; multicast goes only into the networks of these.
+        addrs: the result of `local_addrs`; multicast is sent only to their networks.
 
     Raises:
-        ResourceError: multicast is not possible here.
+        ResourceError: multicast is not available.
     """
     token = trio.lowlevel.current_trio_token()
-    logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # others' mistakes
+    logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # it logs other hosts' errors
 
-    def tell(peer: PeerInfo) -> None:
+    def report(peer: PeerInfo) -> None:
         try:
             if peer.peer_id != peer_id or not set(peer.addrs) <= set(addrs):
                 token.run_sync_soon(found, peer)
@@ -161,8 +162,8 @@ async def open_lan(
         hosts = [parse(addr).host for addr in addrs]
         zeroconf = Zeroconf(interfaces=hosts, use_asyncio=False)
         try:
-            ServiceBrowser(zeroconf, SERVICE, _Listener(tell))
-            name = secrets.token_hex(16)  # says nothing, and so cannot be taken already
+            ServiceBrowser(zeroconf, SERVICE, _Listener(report))
+            name = secrets.token_hex(16)  # random, so it reveals nothing and cannot collide
             port = parse(addrs[0]).port
             info = ServiceInfo(
                 SERVICE, f"{name}.{SERVICE}", port, properties=to_text(peer_id, addrs),
@@ -177,9 +178,9 @@ async def open_lan(
     try:
         zeroconf = await trio.to_thread.run_sync(start)
     except (OSError, Error) as error:
-        raise ResourceError(f"no search of the local network: {error}") from error
+        raise ResourceError(f"cannot search the local network: {error}") from error
     try:
         yield
     finally:
-        with trio.CancelScope(shield=True):  # it says goodbye, in less than a second
+        with trio.CancelScope(shield=True):  # sends mDNS goodbye packets, in under a second
             await trio.to_thread.run_sync(zeroconf.close)

@@ -1,7 +1,7 @@
-"""A connection that carries streams: yamux over Noise over TCP.
+"""A multiplexed connection: yamux over Noise over TCP.
 
-Runs on trio; independent of libp2p. Written data is queued and sent from the queue, so
-a cancelled writer never leaves half a frame behind.
+Runs on trio and does not import libp2p. Written data goes through a queue, so a cancelled writer
+never leaves half a frame behind.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from p2pnet.net.yamux import STREAMS_MAX, GoneAway, Opened, Stream, Yamux
 _READ_BYTES = 64 << 10
 _PLAIN_BYTES_MAX = 65_535 - 16  # in a Noise message, whose length has two bytes
 _LENGTH_BYTES = 2
-_WRITE_S = 10.0  # a peer that accepts nothing for this long is gone, or done with a stream
-_BACKLOG_BYTES = 64 << 10  # unsent bytes from which on writers wait
+_WRITE_S = 10.0  # a peer that accepts no data for this long is dead, or ignores the stream
+_BACKLOG_BYTES = 64 << 10  # writers wait while this many bytes are unsent
 
 
 class Cipher(Protocol):
@@ -46,7 +46,7 @@ class SecureChannel:
         self._unsent = b""
 
     async def read(self) -> bytes:
-        """All that has arrived, at least one byte; b"" at the end."""
+        """Returns all data that has arrived, at least one byte; b"" at EOF."""
         plain = b""
         while not plain:
             while (message := self._message()) is not None:
@@ -66,14 +66,14 @@ class SecureChannel:
         await self.flush()
 
     def busy(self) -> bool:
-        """Whether something is left to `flush`."""
+        """Whether data is left to `flush`."""
         return bool(self._unsent)
 
     def post(self, data: bytes) -> None:
-        """Sends as much of `data` as the kernel accepts immediately, which is usually all.
+        """Sends as much of `data` as the kernel accepts immediately, which is usually all of it.
 
-        This saves a small message two turns of the event loop, a third of its cost.
-        Must not be called while `busy`.
+        For a small message this saves two event loop iterations, a third of its cost. Must not be
+        called while `busy`.
         """
         messages: list[bytes] = []
         for at in range(0, len(data), _PLAIN_BYTES_MAX):
@@ -111,7 +111,7 @@ class SecureChannel:
 
 
 class MuxedConnection:
-    """Streams over a secure channel. `ahead`: bytes already read from that."""
+    """Multiplexes streams over a secure channel. `ahead` has bytes already read from it."""
 
     def __init__(
         self, channel: SecureChannel, peer_id: str, *, initiator: bool, ahead: bytes = b""
@@ -138,7 +138,7 @@ class MuxedConnection:
         return self._channel.heard_at
 
     async def run(self) -> None:
-        """Carries the streams until the connection ends."""
+        """Reads and writes the streams' frames until the connection ends."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._write_all)
@@ -183,7 +183,7 @@ class MuxedConnection:
                     self._handle(self._stream(event.stream))
                 elif (stream := self._streams.get(event.stream.stream_id)) is not None:
                     stream.changed.unpark_all()
-            self._kick()
+            self._send_queued()
             data = b""
 
     def _handle(self, stream: MuxedStream) -> None:
@@ -198,10 +198,10 @@ class MuxedConnection:
                 await self._writer.park()
             with trio.fail_after(_WRITE_S):
                 await self._channel.flush()
-            self._kick()
+            self._send_queued()
             self._room.unpark_all()
 
-    def _kick(self) -> None:
+    def _send_queued(self) -> None:
         """Sends what is queued, unless the writing task is busy with earlier data."""
         if self._yamux.outgoing_bytes and not self._channel.busy():
             self._channel.post(self._yamux.outgoing())
@@ -215,7 +215,7 @@ class MuxedConnection:
     # For MuxedStream
 
     async def send(self, stream: MuxedStream, data: bytes) -> None:
-        """Sends all of `data`; waits for capacity in the queue and for the peer's credit."""
+        """Sends all of `data`; waits for capacity in the queue and in the flow-control window."""
         left = memoryview(data)
         while left:
             if self._ended or not stream.writable():
@@ -225,7 +225,7 @@ class MuxedConnection:
                 continue
             size = self._yamux.write(stream.state, left[:_BACKLOG_BYTES])
             left = left[size:]
-            self._kick()
+            self._send_queued()
             if not size:
                 with trio.move_on_after(_WRITE_S) as scope:
                     await stream.changed.park()
@@ -235,13 +235,13 @@ class MuxedConnection:
     def receive(self, stream: MuxedStream) -> bytes:
         """Removes and returns what has arrived on a stream."""
         data = self._yamux.read(stream.state, _READ_BYTES)
-        self._kick()
+        self._send_queued()
         return data
 
     def finish(self, stream: MuxedStream) -> None:
         """Ends our side of a stream."""
         self._yamux.finish(stream.state)
-        self._kick()
+        self._send_queued()
 
     def end(self, stream: MuxedStream) -> None:
         """Aborts a stream in both directions."""
@@ -249,11 +249,11 @@ class MuxedConnection:
         if self._streams.get(stream.state.stream_id) is stream:
             del self._streams[stream.state.stream_id]
         stream.changed.unpark_all()
-        self._kick()
+        self._send_queued()
 
 
 class MuxedStream:
-    """A `streams.ByteStream`. `state` belongs to the connection."""
+    """One stream of a `MuxedConnection`; a `streams.ByteStream`. The connection owns `state`."""
 
     def __init__(self, connection: MuxedConnection, state: Stream) -> None:
         self.state = state
@@ -287,7 +287,7 @@ class MuxedStream:
         self._connection.end(self)
 
     def writable(self) -> bool:
-        """Whether our side is open. The peer's credit may still be used up."""
+        """Whether our side is open. The flow-control window may still be exhausted."""
         return not (self.state.is_reset or self.state.finished_here)
 
     def usable(self) -> bool:

@@ -1,6 +1,6 @@
-"""The interface for short requests between peers, used by the DHT and the gossip.
+"""The request-response interface between peers, used by the DHT and by gossip.
 
-Implemented by `libp2p.Libp2pNetwork`, and in memory for tests. Runs on trio.
+`libp2p.Libp2pNetwork` implements it; tests also have an in-memory one. Runs on trio.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-# A handler gets the authenticated peer id and one message, and returns the reply, or
-# None for no reply (as to kad-dht's ADD_PROVIDER). If it raises a RemoteError, the stream
-# is reset and the peer gets an offence, except for a RefusedError, which honest peers
-# can cause too. Exceptions never stop the node.
+# A handler gets the authenticated peer id and one message, and returns the reply, or None for no
+# reply (as for kad-dht's ADD_PROVIDER). If it raises a RemoteError, the stream is reset and a
+# protocol violation is counted against the peer, except for RefusedError, which honest peers can
+# cause too. Exceptions never stop the node.
 Handler = Callable[[str, bytes], Awaitable[bytes | None]]
 
 MESSAGE_BYTES_MAX = 1 << 20
-# After which a peer's next address is dialled, too: RFC 8305's Connection Attempt Delay.
+# Happy Eyeballs' Connection Attempt Delay (RFC 8305): then a peer's next address is dialled too.
 NEXT_DIAL_S = 0.25
 
 
@@ -38,7 +38,7 @@ class ConnectionChange:
 
 
 def copy_of_us(where: str) -> str:
-    """What to tell the user if another node has proven this node's identity."""
+    """The warning for the user when another node has authenticated with this node's identity."""
     return (
         f"another node runs with this node's identity, at {where}: its data directory is a copy of "
         "this one's, and each undoes what the other does; stop one of them, and start it again "

@@ -1,9 +1,9 @@
 """Requests and replies over a connection's streams, for clients and servers.
 
-A stream starts with multistream-select (github.com/multiformats/multistream-select),
-whose lines are framed like our messages. The client sends its lines together with its
-first message, and reuses the stream: opening one costs several times as much as a
-request. Independent of libp2p; runs on trio.
+A stream starts with multistream-select (github.com/multiformats/multistream-select), whose lines
+are framed like our messages. The client sends its lines together with its first message, and reuses
+the stream, because opening one costs several times as much as a request. Runs on trio and does not
+import libp2p.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from p2pnet.net.varint import Unframer, frame
 
 _MULTISTREAM = "/multistream/1.0.0"
 _NOT_AVAILABLE = "na"
-_REFUSED = "/p2pnet/refused/1.0.0 "  # in the place of the first line, then why
+_REFUSED = "/p2pnet/refused/1.0.0 "  # replaces the first line; the reason follows
 _WHY_CHARS_MAX = 200
 _LINE_BYTES_MAX = 1024
 _PROPOSALS_MAX = 16  # protocols that a peer may ask for on one stream
@@ -32,7 +32,7 @@ _STREAMS_PER_PROTOCOL = 8
 
 
 class NotSpokenError(MalformedError):
-    """The peer does not speak the protocol. This does not count against it."""
+    """The peer does not support the protocol. This is not a protocol violation."""
 
 
 class ByteStream(Protocol):
@@ -55,7 +55,7 @@ class ByteStream(Protocol):
 
 
 class Conversation:
-    """A stream, read as multistream lines, as messages, or as plain bytes."""
+    """A buffered reader of a stream, for multistream lines, messages or raw bytes."""
 
     def __init__(self, stream: ByteStream) -> None:
         self.stream = stream
@@ -122,7 +122,7 @@ StreamHandler = Callable[[Conversation, str], Awaitable[None]]
 
 
 def answering(handler: Handler) -> StreamHandler:
-    """A stream handler that answers each message with a `Handler`."""
+    """Wraps a `Handler` in a stream handler that answers each message."""
 
     async def serve(talk: Conversation, peer_id: str) -> None:
         while (message := await talk.message(_IDLE_S)) is not None:
@@ -149,9 +149,9 @@ async def answer(stream: ByteStream, peer_id: str, handlers: Mapping[str, Stream
 
 
 async def settle(talk: Conversation, spoken: Container[str]) -> str | None:
-    """Negotiates as the server: the first protocol in `spoken` that the peer proposes.
+    """Negotiates as the server; returns the first proposed protocol that is in `spoken`.
 
-    None if it ends the stream without one.
+    Returns None if the peer ends the stream without proposing one.
 
     Raises:
         MalformedError: not multistream-select, or too many unknown protocols.
@@ -196,7 +196,7 @@ def proposal(protocol: str) -> bytes:
 
 
 async def agreed(talk: Conversation, protocol: str) -> None:
-    """Waits until the peer has agreed to a `proposal`; raises as `propose` does."""
+    """Waits until the peer has accepted a `proposal`; raises like `propose`."""
     for expected in (_MULTISTREAM, protocol):
         got = await talk.line()
         if got is None:
@@ -207,9 +207,9 @@ async def agreed(talk: Conversation, protocol: str) -> None:
 
 
 class Pool:
-    """One connection's streams for one protocol, reused between requests.
+    """A pool of one connection's streams for one protocol, reused between requests.
 
-    A stream carries one request at a time. A caller of `ask` must hold a `slot`; if it is
+    A stream carries one request at a time. A caller of `ask` must hold a `slot`; if the caller is
     cancelled, only its own stream ends.
     """
 
@@ -223,7 +223,7 @@ class Pool:
     async def slot(self) -> AsyncIterator[None]:
         """Permission for one request; waits while all slots are taken."""
         try:
-            self._slots.acquire_nowait()  # saves a turn of the event loop
+            self._slots.acquire_nowait()  # saves an event loop iteration
         except trio.WouldBlock:
             await self._slots.acquire()
         try:
@@ -297,12 +297,12 @@ async def _end(talk: Conversation) -> bytes:
 
 
 def refusal(why: str) -> bytes:
-    """Tells a peer why it may not connect: a line in the place of the first one."""
+    """The line that replaces the multistream header to tell a peer why it may not connect."""
     return _framed(_REFUSED + why[:_WHY_CHARS_MAX])
 
 
 def _check_refusal(line: str) -> None:
-    """Raises RefusedError if the peer says why it refuses this one."""
+    """Raises RefusedError if the line is a `refusal`."""
     if line.startswith(_REFUSED):
         raise RefusedError(printable(line.removeprefix(_REFUSED)[:_WHY_CHARS_MAX]))
 

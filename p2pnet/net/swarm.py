@@ -1,8 +1,8 @@
-"""Connections to peers: dials, listens, sends requests and serves them.
+"""The libp2p swarm: dials and accepts connections, and sends and serves requests.
 
-The name is libp2p's, but this module does not depend on it: `Upgrade` turns a TCP
-connection into an authenticated, muxed one. Every task belongs to one nursery, every
-wait has a deadline, and an error on one stream or connection does not affect others.
+This module does not import libp2p: an `Upgrade` turns a TCP connection into an authenticated,
+multiplexed one. Every task belongs to one nursery, every wait has a deadline, and an error on one
+stream or connection does not affect others.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ from p2pnet.net.streams import ByteStream, NotSpokenError, StreamHandler, answer
 
 _log = logging.getLogger(__name__)
 
-_DIAL_S = 5.0  # an outgoing one has at least as long
-_AGAIN_S = 1.0  # when TCP sends a lost SYN again, and then after 2 s, 4 s: a new one is sooner
-_STREAMS_MAX = 4096  # served at a time, over all peers ...
-_CONNECTION_STREAMS_MAX = 32  # ... and of each connection
+_DIAL_S = 5.0  # the minimum timeout of a dial
+_REDIAL_S = 1.0  # TCP resends a lost SYN after 1, 2 and 4 s; by then a new dial is faster
+_STREAMS_MAX = 4096  # served concurrently, over all peers
+_CONNECTION_STREAMS_MAX = 32  # served concurrently, per connection
 _LINGER_S = 5.0  # for the peer to close its side of a stream too
 
 
 class Upgrade(Protocol):
-    """The handshake."""
+    """The security and muxer handshake of a new connection."""
 
     async def __call__(self, tcp: trio.SocketStream, peer_id: str | None) -> MuxedConnection:
         """Authenticates the peer and returns the muxed connection.
@@ -63,24 +63,24 @@ class Upgrade(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Dial:
-    """An attempt to connect with an address.
+    """An attempt to connect to one address.
 
-    It goes on when the next address is tried (as in RFC 8305), or whoever asked gives up: a relay
-    on the other side of the world takes longer than a probe may last.
+    It continues when the next address is tried (Happy Eyeballs, RFC 8305) or the caller gives up:
+    reaching a distant relay can take longer than a failure detector's probe may last.
     """
 
     peer_id: str
     addr: str
-    begun_at: float
+    started_at: float
     scope: trio.CancelScope = field(default_factory=lambda: trio.CancelScope(deadline=-math.inf))
     over: trio.Event = field(default_factory=trio.Event)
-    accepted: bool = False  # by somebody; the handshake follows
+    accepted: bool = False  # TCP has connected; the handshake follows
     why: str = ""
 
     @property
     def failure(self) -> str:
-        """Why there is no connection."""
-        return self.why or f"no answer within {trio.current_time() - self.begun_at:.1f} s"
+        """The reason why the attempt has not produced a connection."""
+        return self.why or f"no answer within {trio.current_time() - self.started_at:.1f} s"
 
 
 class Swarm:
@@ -107,13 +107,13 @@ class Swarm:
         self._silence_s = silence_s
         self._connections = Connections(connections_max)
         self._handlers: dict[str, StreamHandler] = {}
-        self._dials: dict[_Dial, None] = {}  # the oldest first
-        self._newcomers = Newcomers(nursery, self._accept)
-        self._turns: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._dials: dict[_Dial, None] = {}  # oldest first
+        self._handshakes = Newcomers(nursery, self._accept)
+        self._group_locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._answering = 0
         self._addrs: tuple[str, ...] = ()
-        self._bound: list[tuple[str, int]] = []  # empty: addresses to announce were given
-        self._via: tuple[str, ...] = ()
+        self._bound: list[tuple[str, int]] = []  # empty if the addresses to announce were given
+        self._relay_addrs: tuple[str, ...] = ()
         self._plain: dict[bytes, Callable[[trio.SocketStream], Awaitable[None]]] = {}
         self.listening: tuple[tuple[str, int], ...] = ()
         """The (host, port) pairs on which this node accepts connections."""
@@ -125,21 +125,21 @@ class Swarm:
 
     def addrs(self) -> tuple[str, ...]:
         """The multiaddrs at which others may reach us, without /p2p/; none for a client."""
-        return (*self._via, *self._addrs)
+        return (*self._relay_addrs, *self._addrs)
 
     def own_addrs(self) -> tuple[str, ...]:
-        """Those of `addrs` that are this machine's, or were announced, and not a relay's."""
+        """Like `addrs`, without the addresses of relays."""
         return self._addrs
 
     def announce_relays(self, relays: Sequence[str]) -> None:
-        """Announces addresses of relays, too, before this machine's own."""
-        self._via = tuple(relays)
+        """Announces relays' addresses, ahead of this machine's own."""
+        self._relay_addrs = tuple(relays)
 
     def refresh_addrs(self) -> bool:
-        """Reads this machine's addresses again; whether `addrs` has changed.
+        """Reads this machine's addresses again; returns whether `addrs` has changed.
 
-        They change with a new network, a new lease of DHCP or a VPN. Between two networks there
-        may be none but loopback: then the old ones stay.
+        They change with a new network, DHCP lease or VPN. If only loopback is left, as while
+        switching networks, the old addresses are kept.
         """
         found = reachable_addrs(self._bound)
         if not found or found == self._addrs or is_offline(found) > is_offline(self._addrs):
@@ -150,23 +150,23 @@ class Swarm:
     def serve(self, protocol: str, handler: Handler) -> None:
         """Answers `protocol` with `handler` from now on."""
 
-        async def in_turn(peer_id: str, message: bytes) -> bytes | None:
-            # One request of an IP group begins in each turn of the event loop: who asks much at
-            # once waits for itself alone. The lock is held for just one turn.
+        async def fairly_queued(peer_id: str, message: bytes) -> bytes | None:
+            # Fair queueing: each IP group starts one request per event loop iteration, so a group
+            # that sends many delays only itself. The lock is held for just one iteration.
             group = ip_group(peer_id, self.seen_at(peer_id))
-            async with self._turns.setdefault(group, trio.Lock()):
+            async with self._group_locks.setdefault(group, trio.Lock()):
                 pass
             return await handler(peer_id, message)
 
-        self._handlers[protocol] = answering(in_turn)
+        self._handlers[protocol] = answering(fairly_queued)
 
     def serve_plain(
         self, first_byte: bytes, handler: Callable[[trio.SocketStream], Awaitable[None]]
     ) -> None:
-        """Passes connections to `handler` that begin with a byte with which libp2p's never do.
+        """Passes connections that start with `first_byte`, which libp2p never sends, to `handler`.
 
-        So they need no port of their own, which a router or firewall would have to open, too. The
-        handler has as long as a handshake; then the socket is closed, but not a `dup()` of it.
+        Sharing the port avoids opening another in routers and firewalls. The handler has as much
+        time as a handshake; then the socket is closed, but a `dup()` of it stays open.
         """
         self._plain[first_byte] = handler
 
@@ -227,13 +227,13 @@ class Swarm:
     ) -> bytes:
         who = f"peer {short(connection.peer_id)}"
         pool = connection.pool(protocol)
-        begun = False
+        started = False
         reply = b""
         connection.asking += 1
         try:
             with trio.CancelScope(deadline=by) as scope:
                 async with pool.slot():
-                    begun = True
+                    started = True
                     reply = await pool.ask(message, wants_reply=wants_reply)
         except UnreachableError as error:
             if not connection.muxed.alive():  # noticed here first
@@ -248,11 +248,11 @@ class Swarm:
             connection.used_at = trio.current_time()
         if not scope.cancelled_caught:
             return reply
-        if begun:  # otherwise only our own queue was too long
-            self._unanswered(connection)
+        if started:  # otherwise only our own queue was too long
+            self._on_timeout(connection)
         raise UnreachableError(f"{who} did not answer in time")
 
-    def _unanswered(self, connection: Connection) -> None:
+    def _on_timeout(self, connection: Connection) -> None:
         """Handles a request timeout: the peer may be slow, or gone.
 
         A slow peer stays connected: closing the connection would end all other requests
@@ -275,7 +275,7 @@ class Swarm:
                 dial = dials[addr] = self._start_dial(peer_id, addr, timeout_s)
                 with trio.move_on_after(NEXT_DIAL_S):
                     await dial.over.wait()
-                if dial.accepted:  # several handshakes at once would only slow busy machines down
+                if dial.accepted:  # concurrent handshakes would only slow busy machines down
                     left_s = max(0.0, scope.deadline - trio.current_time())
                     with trio.move_on_after(left_s / (len(candidates) - number)):
                         await dial.over.wait()
@@ -287,10 +287,10 @@ class Swarm:
             raise UnreachableError(f"no connection to peer {short(peer_id)}: {why}")
 
     def _start_dial(self, peer_id: str, addr: str, timeout_s: float) -> _Dial:
-        """Dials an address, unless somebody has just done that."""
+        """Starts dialling an address, or joins a dial to it that has just started."""
         now = trio.current_time()
         for dial in self._dials:
-            if (dial.peer_id, dial.addr) == (peer_id, addr) and now < dial.begun_at + _AGAIN_S:
+            if (dial.peer_id, dial.addr) == (peer_id, addr) and now < dial.started_at + _REDIAL_S:
                 break
         else:
             dial = _Dial(peer_id, addr, now)
@@ -319,7 +319,7 @@ class Swarm:
             UnreachableError: no peer answers there, or another one.
             UsageError: the multiaddr is invalid.
         """
-        end = _of_user(addr)
+        end = _parse_user_addr(addr)
         if not end.peer_id:
             raise UsageError(f"{addr} has no peer id: it must end in /p2p/PEER_ID")
         await self.connect(end.peer_id, [end.where], timeout_s=timeout_s)
@@ -341,11 +341,11 @@ class Swarm:
         connection: Connection | None = None
         try:
             watch_for_death(tcp)
-            # The IP address and not the DNS name, which anybody can point anywhere.
+            # Record the IP address, not the DNS name, which anyone can point anywhere.
             host, port = tcp.socket.getpeername()[:2]
             where = multiaddr.of_socket(host, port)
             connection = Connection(tcp, await self._upgrade(tcp, peer_id), where)
-            self._nursery.start_soon(self._carry, connection)
+            self._nursery.start_soon(self._run_connection, connection)
             await connection.settled.wait()
         except UnreachableError:
             raise
@@ -363,13 +363,13 @@ class Swarm:
     async def listen(self, listen: Sequence[str], announce: Sequence[str]) -> None:
         """Starts accepting connections; raises ResourceError and UsageError.
 
-        Where any port will do, it is the same at all addresses if possible: peers that tell
-        whether they can dial us know only one of these.
+        With port 0, all addresses get the same port if possible, because the peers that test our
+        reachability know only one of them.
         """
         listeners: list[trio.SocketListener] = []
         try:
             for addr in listen:
-                end = _of_user(addr)
+                end = _parse_user_addr(addr)
                 port = end.port or (listeners[0].socket.getsockname()[1] if listeners else 0)
                 try:
                     listeners += await _listeners(end.host, port, or_any=not end.port)
@@ -378,13 +378,15 @@ class Swarm:
             bound = [listener.socket.getsockname()[:2] for listener in listeners]
             self._bound = [] if announce else bound
             self.listening = tuple(bound)
-            self._addrs = tuple(_of_user(a).where for a in announce) or reachable_addrs(bound)
+            self._addrs = tuple(_parse_user_addr(a).where for a in announce) or reachable_addrs(
+                bound
+            )
         except BaseException:
             for listener in listeners:
                 listener.socket.close()
             raise
         for listener in listeners:
-            self._nursery.start_soon(self._newcomers.accept, listener)
+            self._nursery.start_soon(self._handshakes.accept, listener)
 
     def close(self) -> None:
         """Ends every connection and task."""
@@ -397,13 +399,13 @@ class Swarm:
         try:
             host, port = tcp.socket.getpeername()[:2]
         except OSError:
-            return  # it has ended already
+            return  # already disconnected
         group = group_of(host)
         if not self._has_room(group):
             return
         muxed: MuxedConnection | None = None
         try:
-            with self._newcomers.handshake(group):
+            with self._handshakes.handshake(group):
                 watch_for_death(tcp)
                 if handler := self._plain.get(await tcp.socket.recv(1, socket.MSG_PEEK)):
                     await handler(tcp)
@@ -414,10 +416,10 @@ class Swarm:
         if muxed is None:
             return
         if self._connections.admits(muxed.peer_id) and self._has_room(group, make=True):
-            await self._carry(Connection(tcp, muxed, multiaddr.of_socket(host, port)))
+            await self._run_connection(Connection(tcp, muxed, multiaddr.of_socket(host, port)))
 
     def _has_room(self, group: str, *, make: bool = False) -> bool:
-        """Whether an inbound connection may come; if `make`, one that it replaces is ended."""
+        """Whether an inbound connection fits. If `make`, closes the one that it replaces."""
         if len(self._connections) < self._inbound_connections_max:
             return True
         replaced = self._connections.replaceable(group)
@@ -425,7 +427,7 @@ class Swarm:
             self._connections.end(replaced)
         return replaced is not None
 
-    async def _carry(self, connection: Connection) -> None:
+    async def _run_connection(self, connection: Connection) -> None:
         """Runs a connection until it ends, and serves the streams that the peer opens."""
         try:
             async with trio.open_nursery() as nursery:
@@ -490,7 +492,7 @@ class Swarm:
 
 
 async def _listeners(host: str, port: int, *, or_any: bool) -> list[trio.SocketListener]:
-    """Listens on a port; if `or_any`, on another one where that is taken."""
+    """Listens on a port; if that is taken and `or_any` is set, on a free one."""
     try:
         return list(await trio.open_tcp_listeners(port, host=host))
     except OSError:
@@ -499,7 +501,7 @@ async def _listeners(host: str, port: int, *, or_any: bool) -> list[trio.SocketL
     return list(await trio.open_tcp_listeners(0, host=host))
 
 
-def _of_user(addr: str) -> multiaddr.Endpoint:
+def _parse_user_addr(addr: str) -> multiaddr.Endpoint:
     try:
         return multiaddr.parse(addr)
     except MalformedError as error:

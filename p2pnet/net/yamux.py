@@ -1,12 +1,12 @@
-"""yamux: many streams over one connection. Pure: bytes in, events and bytes out.
+"""The yamux stream multiplexer. Sans-I/O: bytes in, events and bytes out.
 
 Implements github.com/hashicorp/yamux/blob/master/spec.md as libp2p uses it
-(github.com/libp2p/specs/tree/master/yamux): frames with headers of 12 bytes, and a
-credit of 256 KiB per stream and direction, which is renewed when half of it is used.
-The caller reads and writes the connection, and wakes tasks that wait for a stream.
+(github.com/libp2p/specs/tree/master/yamux): 12-byte frame headers, and a flow-control window of 256
+KiB per stream and direction, which is updated when half of it is used. The caller reads and writes
+the connection, and wakes the tasks that wait for a stream.
 
-py-libp2p's muxer sends a credit frame for every read, and breaks the connection when a
-write is cancelled; requests take a quarter of the time with this one.
+py-libp2p's muxer sends a window update for every read, and breaks the connection when a write is
+cancelled. Requests take a quarter of the time with this one.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ UNREAD_BYTES_MAX = 4 << 20  # over all streams of a connection; a stream with mo
 OUTGOING_BYTES_MAX = 1 << 20  # a peer that does not read our answers is disconnected
 STREAMS_MAX = 256  # opened by the peer; more are reset
 _DATA_BYTES_MAX = 65_507  # fills one Noise message with its header
-_CREDIT_MAX = 1 << 32
+_WINDOW_MAX = 1 << 32
 
 _HEADER = struct.Struct("!BBHII")  # version, type, flags, stream, length
-_DATA, _CREDIT, _PING, _GO_AWAY = range(4)
+_DATA, _WINDOW_UPDATE, _PING, _GO_AWAY = range(4)
 _SYN, _ACK, _FIN, _RST = 1, 2, 4, 8
 
 
@@ -34,13 +34,13 @@ class Stream:
     """The state of one stream. Only `Yamux` changes it."""
 
     stream_id: int
-    finished_here: bool = False  # we write no more
-    finished_there: bool = False  # the peer writes no more
+    finished_here: bool = False  # we have sent FIN
+    finished_there: bool = False  # the peer has sent FIN
     is_reset: bool = False  # aborted by either side
     _inbox: bytearray = field(default_factory=bytearray)
-    _may_send: int = WINDOW_BYTES
-    _may_receive: int = WINDOW_BYTES
-    _consumed: int = 0  # read since the last renewal of the peer's credit
+    _send_window: int = WINDOW_BYTES
+    _receive_window: int = WINDOW_BYTES
+    _consumed: int = 0  # bytes read since the last window update
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """A stream has data to read, new credit for writing, or has ended."""
+    """A stream has data to read or a larger send window, or has ended."""
 
     stream: Stream
 
@@ -71,7 +71,7 @@ class Yamux:
     def __init__(self, *, initiator: bool) -> None:
         self._next_id = 1 if initiator else 2
         self._streams: dict[int, Stream] = {}
-        self._of_peer = 0  # streams that the peer has opened
+        self._inbound = 0  # streams that the peer has opened
         self._incoming = bytearray()
         self._outgoing = bytearray()
         self._unread = 0
@@ -101,7 +101,7 @@ class Yamux:
                 self._stream_frame(stream_id, flags, 0, bytes(self._incoming[body:at]), events)
                 continue
             at = body
-            if kind == _CREDIT:
+            if kind == _WINDOW_UPDATE:
                 self._stream_frame(stream_id, flags, length, b"", events)
             elif kind == _GO_AWAY:
                 events.append(GoneAway())
@@ -129,15 +129,15 @@ class Yamux:
         """Opens a stream to the peer."""
         stream = self._streams[self._next_id] = Stream(self._next_id)
         self._next_id += 2
-        self._queue(_CREDIT, _SYN, stream.stream_id, 0)
+        self._queue(_WINDOW_UPDATE, _SYN, stream.stream_id, 0)
         return stream
 
     def write(self, stream: Stream, data: memoryview) -> int:
-        """Queues as much of `data` as the peer's credit allows; returns the number of bytes."""
+        """Queues as much of `data` as the send window allows; returns the number of bytes."""
         if stream.is_reset or stream.finished_here:
             raise ValueError("write to a stream that has ended")
-        size = min(len(data), stream._may_send)
-        stream._may_send -= size
+        size = min(len(data), stream._send_window)
+        stream._send_window -= size
         for at in range(0, size, _DATA_BYTES_MAX):
             piece = data[at : min(at + _DATA_BYTES_MAX, size)]
             self._queue(_DATA, 0, stream.stream_id, len(piece))
@@ -153,8 +153,8 @@ class Yamux:
         stream._consumed += len(data)
         live = not (stream.finished_there or stream.is_reset)
         if live and stream._consumed >= WINDOW_BYTES // 2:
-            self._queue(_CREDIT, 0, stream.stream_id, stream._consumed)
-            stream._may_receive += stream._consumed
+            self._queue(_WINDOW_UPDATE, 0, stream.stream_id, stream._consumed)
+            stream._receive_window += stream._consumed
             stream._consumed = 0
         return data
 
@@ -162,14 +162,14 @@ class Yamux:
         """Ends our side of a stream."""
         if not (stream.finished_here or stream.is_reset):
             stream.finished_here = True
-            self._queue(_CREDIT, _FIN, stream.stream_id, 0)
+            self._queue(_WINDOW_UPDATE, _FIN, stream.stream_id, 0)
             self._forget_if_over(stream)
 
     def reset(self, stream: Stream) -> None:
         """Aborts a stream in both directions; unread data is lost."""
         over = stream.is_reset or (stream.finished_here and stream.finished_there)
         if not over:
-            self._queue(_CREDIT, _RST, stream.stream_id, 0)
+            self._queue(_WINDOW_UPDATE, _RST, stream.stream_id, 0)
         stream.is_reset = True
         self._unread -= len(stream._inbox)
         stream._inbox.clear()
@@ -180,10 +180,10 @@ class Yamux:
         for stream_id, stream in self._streams.items():
             assert stream.stream_id == stream_id
             assert not stream.is_reset
-            assert 0 <= stream._may_receive <= WINDOW_BYTES
-            assert stream._may_send >= 0
-            assert stream._may_receive + len(stream._inbox) + stream._consumed <= WINDOW_BYTES
-        assert 0 <= self._of_peer <= STREAMS_MAX
+            assert 0 <= stream._receive_window <= WINDOW_BYTES
+            assert stream._send_window >= 0
+            assert stream._receive_window + len(stream._inbox) + stream._consumed <= WINDOW_BYTES
+        assert 0 <= self._inbound <= STREAMS_MAX
         assert 0 <= self._unread <= UNREAD_BYTES_MAX
 
     # Frames
@@ -203,16 +203,16 @@ class Yamux:
             stream.is_reset = True
             self._forget(stream)
         elif data and not stream.finished_there:
-            stream._may_receive -= len(data)
-            if stream._may_receive < 0:
+            stream._receive_window -= len(data)
+            if stream._receive_window < 0:
                 raise MalformedError("the peer sent more than its credit")
             if self._unread + len(data) > UNREAD_BYTES_MAX:
-                self.reset(stream)  # the peer did nothing wrong: its windows allow more
+                self.reset(stream)  # not a protocol violation: the peer's windows allow more
             else:
                 self._unread += len(data)
                 stream._inbox += data
-        stream._may_send += credit
-        if stream._may_send > _CREDIT_MAX:
+        stream._send_window += credit
+        if stream._send_window > _WINDOW_MAX:
             raise MalformedError("the peer granted too much credit")
         if flags & _FIN and not stream.is_reset:
             stream.finished_there = True
@@ -222,12 +222,12 @@ class Yamux:
     def _opened(self, stream_id: int) -> Stream | None:
         if not stream_id or stream_id % 2 == self._next_id % 2 or stream_id in self._streams:
             raise MalformedError(f"the peer opened a stream with the invalid id {stream_id}")
-        if self._of_peer >= STREAMS_MAX:
-            self._queue(_CREDIT, _RST, stream_id, 0)
+        if self._inbound >= STREAMS_MAX:
+            self._queue(_WINDOW_UPDATE, _RST, stream_id, 0)
             return None
         stream = self._streams[stream_id] = Stream(stream_id)
-        self._of_peer += 1
-        self._queue(_CREDIT, _ACK, stream_id, 0)
+        self._inbound += 1
+        self._queue(_WINDOW_UPDATE, _ACK, stream_id, 0)
         return stream
 
     def _forget_if_over(self, stream: Stream) -> None:
@@ -239,7 +239,7 @@ class Yamux:
         # Another stream may have its id by now.
         if self._streams.get(stream.stream_id) is stream:
             del self._streams[stream.stream_id]
-            self._of_peer -= stream.stream_id % 2 != self._next_id % 2
+            self._inbound -= stream.stream_id % 2 != self._next_id % 2
 
     def _queue(self, kind: int, flags: int, stream_id: int, length: int) -> None:
         self._outgoing += _HEADER.pack(0, kind, flags, stream_id, length)

@@ -1,4 +1,4 @@
-"""Keeps the lists that this node has seen on its disk, and in the DHT while too few others do."""
+"""Persists the signed lists that this node knows, and republishes those with too few copies."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from p2pnet.records.service import SIGNED_BYTES_MAX, Service, parse_signed
 from p2pnet.records.validators import open_record
 from p2pnet.v1 import common_pb2, records_pb2
 
-# Nodes that know a list keep it in the DHT, but only as many as needed. Others look so often that
-# they see that a keeper has gone before its record expires.
+# Nodes that know a list republish it in the DHT, but only as many nodes as needed. The others check
+# often enough to notice that a publisher has left before its record expires.
 COPIES_MIN = 4
 COPIES_MAX = 12
 KEPT_TTL_S = 3600
 PUBLISHED_TTL_S = 24 * 3600
 CHECK_S = 300.0  # plus up to 50 % jitter
-PAST_CHECKS = 12  # lists that only tell a charter's history are looked for so much less often
+PAST_CHECKS = 12  # a charter's historical lists are checked this many times less often
 _SAVE_S = 2.0
 
 _KIND = b"serv"
@@ -94,9 +94,10 @@ class NodeDht(Dht):
 
 
 class ListStoreShell:
-    """Stores `lists`. Files: `<directory>/<service id>` has the newest list of a service.
+    """Saves and republishes the lists in a list store. Runs on trio.
 
-    Older ones that count as well are in `<service id>.1` and so on. Runs on trio.
+    A service's newest list is in `<directory>/<service id>`. Older lists that must be kept too are
+    in `<service id>.1` and so on.
     """
 
     def __init__(
@@ -109,7 +110,7 @@ class ListStoreShell:
         rng: random.Random,
         wall_ms: Callable[[], int],
     ) -> None:
-        """Reads the files. One that cannot be read is left as it is, and named in `unreadable`."""
+        """Loads the files. An unreadable file is left untouched and recorded in `unreadable`."""
         self._dht = dht
         self.known = lists
         self._keypair = keypair
@@ -117,29 +118,29 @@ class ListStoreShell:
         self._rng = rng
         self._wall_ms = wall_ms
         self._records = OwnRecords(keypair)
-        self._kept: dict[str, bytes] = {}  # our own record in the DHT: by service, the list's bytes
-        self._said = ""
-        self.unreadable: dict[str, LocalError] = {}  # by service: why
+        self._kept: dict[str, bytes] = {}  # service id -> payload of the list that we republish
+        self._last_error = ""
+        self.unreadable: dict[str, LocalError] = {}  # by service id
         for file in () if directory is None else finished_files(directory):
             try:
                 data = read_whole(file, _FILE_BYTES_MAX) or b""
                 known = proposals.open_any(parse_signed(unseal(_KIND, _VERSION, data)))
                 lists.add_at(file.name.partition(".")[0], known)
             except (LocalError, RemoteError) as error:
-                cure = "delete it to start with the list in the DHT"
-                why = unusable(file, error, f"cannot use {file}: {error}; {cure}")
+                advice = "delete it to start with the list in the DHT"
+                why = unusable(file, error, f"cannot use {file}: {error}; {advice}")
                 self.unreadable[file.name.partition(".")[0]] = why
                 logger.warning("%s", why)
         lists.changed.clear()
 
     async def run(self) -> None:
-        """Writes what changes, and renews what too few others do, until cancelled."""
+        """Saves changes and republishes lists with too few copies, until cancelled."""
         checks: dict[str, float] = {}
         while True:
             self.known.forget_lapsed(self._wall_ms())
             await self.save()
             known = dict.fromkeys(self.known.services())
-            for gone in [it for it in self._kept if it not in known]:
+            for gone in [service_id for service_id in self._kept if service_id not in known]:
                 self._dht.unkeep(service_key(gone))
                 del self._kept[gone]
             checks = {service_id: checks.get(service_id, 0.0) for service_id in known}
@@ -152,31 +153,31 @@ class ListStoreShell:
             await trio.sleep(_SAVE_S)
 
     def lacking(self, key: bytes, found: Sequence[OpenRecord]) -> list[OpenRecord]:
-        """The lists under a key that count, but were not found in the DHT, as records of ours."""
-        there = list(map(_payload, found))
-        known = [it for it in self.known.under(key) if it.payload not in there]
+        """The known lists under a key that are missing from `found`, as records signed by us."""
+        payloads = list(map(_payload, found))
+        known = [service for service in self.known.under(key) if service.payload not in payloads]
         return [
-            open_record(self.sign(key, it, KEPT_TTL_S), key, self._wall_ms(), is_ours=True)
-            for it in known
+            open_record(self.sign(key, service, KEPT_TTL_S), key, self._wall_ms(), is_ours=True)
+            for service in known
         ]
 
     def sign(self, key: bytes, known: Service, ttl_s: int) -> common_pb2.Signed:
-        """A record of ours that carries a list, with all signatures that are known."""
+        """Signs a DHT record that carries a list with all its known signatures."""
         ranks, copy = ranks_by_key(known), self.known.copy_of(known)
-        if key in (of_copy := ranks_by_key(copy)):  # else it was decided, and is elsewhere
+        if key in (of_copy := ranks_by_key(copy)):  # otherwise it was decided and has other keys
             ranks, known = of_copy, copy
         body = known.signed.SerializeToString(deterministic=True)
         return self._records.sign(
             key, SERVICE, term=ranks[key], ttl_s=ttl_s, now_ms=self._wall_ms(), body=body
         )
 
-    # In the DHT
+    # Republishing
 
     async def publish(self, signed: records_pb2.SignedService) -> None:
-        """Puts a new list into the DHT; renews it from now on, also after a failure.
+        """Publishes a new list in the DHT, and keeps renewing it even if this attempt fails.
 
         Raises:
-            UnreachableError: no peer has stored it so far.
+            UnreachableError: no peer has stored it yet.
         """
         self.known.add(signed)
         known = self.known.copy_of(proposals.open_any(signed))
@@ -198,7 +199,7 @@ class ListStoreShell:
         self.renew(service_id, found)
 
     def renew(self, service_id: str, found: Sequence[OpenRecord]) -> None:
-        """Keeps a list in the DHT, or no longer, depending on how many others were found to."""
+        """Starts or stops republishing a list, depending on how many other peers do."""
         key, me = service_key(service_id), self._keypair.peer_id
         others = [
             _payload(record)
@@ -206,11 +207,11 @@ class ListStoreShell:
             if record.author != me and record.expires_in_s > KEPT_TTL_S / 2
         ]
         known = self.known.of(service_id)
-        rarest = min(known, key=lambda it: others.count(it.payload), default=None)
+        rarest = min(known, key=lambda service: others.count(service.payload), default=None)
         if rarest is None:
             return
-        if self._kept.get(service_id, b"") not in (b"", *(it.payload for it in known)):
-            self._dht.unkeep(key)  # it was replaced, or decided
+        if self._kept.get(service_id, b"") not in (b"", *(service.payload for service in known)):
+            self._dht.unkeep(key)  # the list was replaced, or the proposal decided
             del self._kept[service_id]
         copies, kept = others.count(rarest.payload), self._kept.get(service_id)
         if copies < COPIES_MIN and kept != rarest.payload:
@@ -220,11 +221,13 @@ class ListStoreShell:
             self._dht.unkeep(key)
             del self._kept[service_id]
 
-    # On disk
+    # Persistence
 
     async def save(self) -> None:
-        """Writes what has changed; the next call retries what fails."""
-        changed = [it for it in self.known.changed if it not in self.unreadable]
+        """Writes the changed lists to disk. The next call retries failed writes."""
+        changed = [
+            service_id for service_id in self.known.changed if service_id not in self.unreadable
+        ]
         if self._directory is None or not changed:
             return
         for service_id in changed:
@@ -232,9 +235,9 @@ class ListStoreShell:
             try:
                 await trio.to_thread.run_sync(self._write, self._directory, service_id, known)
             except (OSError, ResourceError) as error:
-                if self._said != str(error):
+                if self._last_error != str(error):
                     logger.warning("the list of a service could not be stored: %s", error)
-                self._said = str(error)
+                self._last_error = str(error)
                 return
             if self.known.of(service_id) == known:
                 self.known.changed.pop(service_id, None)
@@ -251,6 +254,6 @@ class ListStoreShell:
 
 
 def _payload(record: OpenRecord) -> bytes:
-    """What governors have signed; b"" in a record of another kind."""
+    """The signed payload of the list in a record; b"" for other kinds of record."""
     content = record.content
     return content.payload if isinstance(content, records_pb2.SignedService) else b""

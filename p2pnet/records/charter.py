@@ -1,13 +1,14 @@
-"""Charters: what a community decides of a model, by governors who can change. Pure.
+"""Charters: a community's decisions about a model, signed by replaceable governors. Sans-I/O.
 
-A charter is a service (`p2pnet.records.service`) whose list says more: who may use the model, what
-it is trained on, and which weights are released. Each decision is a new list, which names the one
-before by its digest. Its version is the time when it was proposed: so no two are alike by chance,
-and of two decisions that did not know of each other the later one holds.
+A charter is a service (`p2pnet.records.service`) whose list also states who may use the model, what
+it is trained on, and which weights are released. Each decision is a new list that contains the
+digest of the previous one, so the lists form a hash chain. A list's version is the time of its
+proposal: versions do not collide by chance, and of two concurrent decisions the later one wins.
 
-Governors change as the root keys of The Update Framework do (theupdateframework.github.io, "5.3
-Update the root role"): the first list of new ones needs the threshold of those before, too. It is
-found under the ids of both, so who follows the old ones goes on with the new ones.
+Governors are rotated like the root keys of The Update Framework (theupdateframework.github.io, "5.3
+Update the root role"): the first list of new governors must also meet the threshold of the previous
+ones. That list is stored under the ids of both sets, so followers of the old governors find the new
+ones.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from p2pnet.v1.records_pb2 import Charter, Governors, Origin, Release, ServiceMa
 PAYLOAD_BYTES_MAX = 12 << 10  # with the signatures of 32 governors it fits into a DHT record
 DATASETS_MAX = 16
 WHY_CHARS_MAX = 200
-CREDITS_MAX = 64  # hosts whose work before a fork is remembered
+CREDITS_MAX = 64  # hosts whose credits a fork carries over
 LAPSE_MS_MAX = 90 * 86400 * 1000
 LAPSE_MS = 14 * 86400 * 1000
 VERSION_MAX = 2**53  # milliseconds
@@ -36,7 +37,7 @@ _DIGEST_CHARS = 64
 
 
 def check(manifest: ServiceManifest) -> None:
-    """Raises MalformedError if a charter's own part is out of range."""
+    """Raises MalformedError if a charter-specific field of the manifest is invalid."""
     charter = manifest.charter
     is_first = begins(manifest)
     if manifest.ByteSize() > PAYLOAD_BYTES_MAX:
@@ -44,9 +45,9 @@ def check(manifest: ServiceManifest) -> None:
     if manifest.version != manifest.issued_at_ms or manifest.version >= VERSION_MAX:
         raise MalformedError("a charter's version is not the time when it was proposed")
     if not 1 <= charter.begun_at_ms <= manifest.version:
-        raise MalformedError("a charter does not say since when it has its governors")
+        raise MalformedError("a charter has an invalid start time for its governors")
     if len(charter.previous) != (32 if not is_first or charter.origin.charter_id else 0):
-        raise MalformedError("a charter does not name the list before it")
+        raise MalformedError("a charter lacks the digest of its previous list")
     if charter.HasField("before"):
         _check_before(manifest, charter.before)
     if charter.proposer not in (*manifest.governors, *charter.before.keys):
@@ -62,7 +63,7 @@ def check(manifest: ServiceManifest) -> None:
 
 
 def begins(manifest: ServiceManifest) -> bool:
-    """Whether it is the first list of a charter."""
+    """Whether the manifest is the first list of a charter."""
     charter = manifest.charter
     return bool(charter.begun_at_ms == manifest.version and not charter.HasField("before"))
 
@@ -72,13 +73,13 @@ def _check_before(manifest: ServiceManifest, before: Governors) -> None:
         raise MalformedError("a charter's new governors begin with their first list")
     known = list(before.keys)
     if known != sorted(set(known)) or any(len(key) != _KEY_BYTES for key in known):
-        raise MalformedError("a charter's governors before must be keys, sorted and unique")
+        raise MalformedError("a charter's previous governors must be keys, sorted and unique")
     if not 1 <= before.threshold <= len(known):
-        raise MalformedError("a charter's threshold before is out of range")
+        raise MalformedError("a charter's previous threshold is out of range")
     if not 1 <= before.begun_at_ms < manifest.charter.begun_at_ms:
-        raise MalformedError("a charter's new governors begin after those before")
+        raise MalformedError("a charter's new governors must start after the previous ones")
     if (known, before.threshold) == (list(manifest.governors), manifest.threshold):
-        raise MalformedError("a charter's new governors are those before")
+        raise MalformedError("a charter's new governors are the same as the previous ones")
 
 
 def _check_use(charter: Charter) -> None:
@@ -104,7 +105,7 @@ def _check_origin(origin: Origin, *, is_first: bool) -> None:
     if not origin.ByteSize():
         return
     if not is_first or len(origin.credits) > CREDITS_MAX:
-        raise MalformedError("only the first list of a fork says where it comes from")
+        raise MalformedError("only the first list of a fork may have an origin")
     check_network_id(origin.network_id)
     if origin.charter_id:
         check_network_id(origin.charter_id)
@@ -113,23 +114,23 @@ def _check_origin(origin: Origin, *, is_first: bool) -> None:
 
 
 def access_of(charter: Charter) -> Access:
-    """Who may use the model."""
+    """The charter's access rules: who may train, run and export the model."""
     return Access(charter.train or ANYONE, charter.infer or ANYONE, charter.export or ANYONE)
 
 
-# Writing lists
+# Creating lists
 
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What a proposal changes; None and () leave things as they are.
+    """The changes that a proposal makes. None and () mean no change.
 
     Attributes:
-        add, remove: governors' public keys. Who is added may also submit networks.
-        access: by use, as in a spec.
-        datasets: ids of what the model is trained on, instead of those before.
-        networks, drop: ids of networks that volunteers host, or no longer.
-        release_key: P-256, compressed.
+        add, remove: governors' public keys. An added governor may also submit networks.
+        access: access rules by kind of use, as in a spec.
+        datasets: ids of the training datasets; replaces the previous ones.
+        networks, drop: ids of networks that volunteers should start or stop hosting.
+        release_key: a compressed P-256 public key.
     """
 
     add: tuple[bytes, ...] = ()
@@ -155,17 +156,17 @@ def following(
     why: str = "",
     lapse_ms: int = LAPSE_MS,
 ) -> ServiceManifest:
-    """The list that would replace another one, with some changes.
+    """Builds the list that would succeed `payload`, with `changes` applied.
 
     Raises:
-        SpecError: invalid access.
+        SpecError: the access rules are invalid.
     """
     manifest = ServiceManifest.FromString(payload)
     charter = manifest.charter
     before = Governors(
         threshold=manifest.threshold, keys=manifest.governors, begun_at_ms=charter.begun_at_ms
     )
-    # Later than the list before, whatever this machine's clock says.
+    # The version must increase even if this machine's clock is behind.
     manifest.issued_at_ms = manifest.version = max(now_ms, manifest.version + 1)
     charter.previous, charter.proposer, charter.why = keys.sha256(payload), proposer, why
     charter.lapses_at_ms = manifest.issued_at_ms + lapse_ms
@@ -184,7 +185,7 @@ def following(
 
 
 def apply(manifest: ServiceManifest, changes: Changes) -> None:
-    """Changes all but the governors; raises SpecError for invalid access."""
+    """Applies all changes except those to governors; raises SpecError for invalid access rules."""
     charter = manifest.charter
     access = access_of(charter).changed(changes.access or {})
     charter.train, charter.infer, charter.export = (
@@ -193,7 +194,7 @@ def apply(manifest: ServiceManifest, changes: Changes) -> None:
     if changes.datasets is not None:
         _replace(charter.datasets, changes.datasets)
     networks = {*manifest.networks, *changes.networks} - {*changes.drop}
-    if changes.release is not None:  # volunteers host it instead of the one before
+    if changes.release is not None:  # volunteers host the new release instead of the old one
         networks -= {charter.release.network_id}
         networks |= {changes.release.network_id, changes.release.of}
         charter.release.CopyFrom(changes.release)
@@ -208,11 +209,11 @@ def _replace(field: Any, values: Iterable[Any]) -> None:
     field.extend(values)
 
 
-# For people
+# Display
 
 
 def shown(manifest: ServiceManifest) -> dict[str, Any]:
-    """What a charter says, without what only its signatures need."""
+    """The charter's content as a dict, without the fields that only serve its signatures."""
     charter = manifest.charter
     access = access_of(charter).shown()
     return {
@@ -228,13 +229,13 @@ def shown(manifest: ServiceManifest) -> dict[str, Any]:
 
 
 def release_shown(release: Release) -> dict[str, Any]:
-    """What a charter says of a release."""
+    """A release as a dict."""
     fields = "model_digest", "name", "network_id", "of", "step"
     return {key: getattr(release, key) for key in fields}
 
 
 def differences(was: bytes | None, payload: bytes) -> dict[str, tuple[Any, Any]]:
-    """What a list changes, by what `shown` calls it: as it is, and as it would be."""
+    """The keys of `shown` whose values differ between two lists, each with (old, new) values."""
     now = shown(ServiceManifest.FromString(payload))
     before = dict.fromkeys(now) if was is None else shown(ServiceManifest.FromString(was))
     return {key: (before[key], now[key]) for key in now if before[key] != now[key]}

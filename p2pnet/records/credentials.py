@@ -1,9 +1,9 @@
-"""Credentials: an authority states that it knows who runs a host, which is then checked less. Pure.
+"""Credentials: an authority's signed statement that it knows who runs a host. Sans-I/O.
 
-A host carries its credentials in its advert. What an authority has revoked is a service's list
-(`p2pnet.records.service`) of the name REVOKED, signed by the authority alone: its `owners` are the
-keys of these hosts. Peers that have seen it never forget it
-(`p2pnet.records.list_store`).
+Results of such hosts are verified less often. A host carries its credentials in its member record.
+An authority's revocation list is a service list (`p2pnet.records.service`) named REVOKED and signed
+by the authority alone; its `owners` are the keys of the revoked hosts. Peers never forget a
+revocation list (`p2pnet.records.list_store`).
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import REVOKED, open_service, service_id_of
 from p2pnet.v1 import common_pb2, gossip_pb2, records_pb2
 
-CREDENTIALS_MAX = 4  # of a host
+CREDENTIALS_MAX = 4  # per host
 BYTES_MAX = 512
 FILE_BYTES_MAX = 4 << 10
 
 
 def issue(authority: KeyPair, peer_id: str, issued_at_ms: int, valid_ms: int) -> common_pb2.Signed:
-    """A credential for a host. Raises MalformedError if `peer_id` is none."""
+    """Issues a credential for a host. Raises MalformedError if `peer_id` is invalid."""
     keys.public_key_of(peer_id)
     credential = gossip_pb2.Credential(
         peer_id=peer_id, issued_at_ms=issued_at_ms, expires_at_ms=issued_at_ms + valid_ms
@@ -44,11 +44,11 @@ def issue(authority: KeyPair, peer_id: str, issued_at_ms: int, valid_ms: int) ->
 
 @lru_cache(maxsize=8192)
 def open_credential(data: bytes, peer_id: str) -> tuple[str, int]:
-    """The authority of a host's credential, and when it expires, in ms since 1970.
+    """Verifies a host's credential; returns its authority and its expiry in Unix milliseconds.
 
     Raises:
-        MalformedError: it is none.
-        ForgedError: it is invalid, or another host's.
+        MalformedError: the data is not a credential.
+        ForgedError: the signature is invalid, or the credential belongs to another host.
     """
     signed = parse_message(common_pb2.Signed, data)
     credential = parse_canonical(gossip_pb2.Credential, signed.payload, BYTES_MAX)
@@ -59,7 +59,7 @@ def open_credential(data: bytes, peer_id: str) -> tuple[str, int]:
 
 
 def authorities_of(credentials: Sequence[bytes], peer_id: str, now_ms: int) -> tuple[str, ...]:
-    """The authorities that vouch for a host now; invalid credentials do not count."""
+    """The authorities that currently vouch for a host. Invalid credentials are ignored."""
     found: dict[str, None] = {}
     for data in credentials[:CREDENTIALS_MAX]:
         try:
@@ -88,12 +88,12 @@ def read_credential(path: Path) -> bytes:
 
 
 def revocations_id(authority: str) -> str:
-    """The id of the list of what an authority has revoked."""
+    """The id of an authority's revocation list."""
     return service_id_of(REVOKED, 1, [keys.public_key_of(authority)])
 
 
 def revoked(authority: str, found: Sequence[OpenRecord]) -> frozenset[str]:
-    """The peer ids that any of these lists names: see `p2pnet.records.list_store`."""
+    """The peer ids in any version of the authority's revocation list among these records."""
     list_id = revocations_id(authority)
     lists = [
         open_service(record.content)

@@ -1,7 +1,8 @@
-"""Datasets: training data that peers keep, as a signed statement of its owner names it. Pure.
+"""Dataset descriptors: an owner's signed description of training data on peers. Sans-I/O.
 
-Samples are divided into parts, each a file of its own with its digest: so it may come from anybody.
-Who keeps all parts says so in the DHT, under the dataset's id and name.
+Samples are split into dataset shards (`parts` on the wire). Each is a file identified by its
+digest, so it can be fetched from any peer. A holder of all shards publishes a DHT record under the
+dataset's id and under its name.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ DTYPES = ("float32", "int64", "uint8")
 
 @dataclass(frozen=True, slots=True)
 class OpenDataset:
-    """A valid dataset, with its id and its signed form."""
+    """A verified dataset descriptor, with its id and its signed form."""
 
     dataset_id: str
     about: records_pb2.Dataset
@@ -35,7 +36,7 @@ class OpenDataset:
 
     @property
     def keys(self) -> tuple[bytes, ...]:
-        """Where the DHT has who keeps it."""
+        """The DHT keys under which the dataset's holders publish their records."""
         by_name = (dataset_name_key(self.about.name),) if self.about.name else ()
         return (dataset_key(self.dataset_id), *by_name)
 
@@ -53,7 +54,7 @@ def sign_dataset(
     now_ms: int,
     expires_at_ms: int = 0,
 ) -> OpenDataset:
-    """A new dataset; raises MalformedError if a value is out of range."""
+    """Creates and signs a dataset descriptor; raises MalformedError if a value is out of range."""
     about = records_pb2.Dataset(
         owner=owner.public_key,
         name=name,
@@ -70,11 +71,11 @@ def sign_dataset(
 
 
 def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
-    """Opens and checks a dataset.
+    """Parses and verifies a dataset descriptor.
 
     Raises:
         ForgedError: it is not signed by its owner.
-        MalformedError: it is none, or a value is out of range.
+        MalformedError: it cannot be parsed, or a value is out of range.
     """
     about = parse_canonical(records_pb2.Dataset, signed.payload, PAYLOAD_BYTES_MAX)
     keys.verify(keys.DATASET, signed)
@@ -97,16 +98,16 @@ def open_dataset(signed: common_pb2.Signed) -> OpenDataset:
 
 
 def sign_drop(owner: KeyPair, dataset_id: str) -> common_pb2.Signed:
-    """The owner's statement that nobody needs to keep a dataset any more."""
+    """Signs the owner's statement that holders may delete a dataset."""
     drop = records_pb2.DatasetDrop(dataset_id=dataset_id)
     return owner.sign(keys.DATASET_DROP, drop.SerializeToString(deterministic=True))
 
 
 def open_drop(signed: common_pb2.Signed) -> tuple[str, bytes]:
-    """The id of the dataset that is given up, and the public key of who has signed that.
+    """Verifies a `sign_drop` statement; returns the dataset's id and the signer's public key.
 
     Raises:
-        ForgedError, MalformedError: it is no such statement.
+        ForgedError, MalformedError: the statement is invalid.
     """
     drop = parse_canonical(records_pb2.DatasetDrop, signed.payload, 128)
     keys.verify(keys.DATASET_DROP, signed)

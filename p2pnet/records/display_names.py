@@ -1,8 +1,8 @@
-"""The names by which peers want to be credited. Pure.
+"""The names under which peers want to be credited. Sans-I/O.
 
-Each is a signed list (`p2pnet.records.service`) of which the peer is the only governor: so it is
-kept and found as all lists are, and the newest counts. Nobody else can say it, but two may say the
-same.
+A name is a signed list (`p2pnet.records.service`) whose only governor is the peer. So it is stored
+and found like any other list, and the newest version wins. Only the peer can set its name, but
+names need not be unique.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from p2pnet.v1.records_pb2 import ServiceManifest, SignedService
 
 
 def list_id(peer_id: str) -> str:
-    """Where the name of a peer is found."""
+    """The id of the list that contains a peer's name."""
     return service.service_id_of(service.CHOSEN_NAME, 1, [keys.public_key_of(peer_id)])
 
 
 def choose(peer: KeyPair, name: str, now_ms: int) -> SignedService:
-    """The peer's word; "": it wants to be left out. Raises UsageError for an invalid name."""
+    """Signs a peer's name; "" opts out of the credits. Raises UsageError for an invalid name."""
     manifest = ServiceManifest(
         name=service.CHOSEN_NAME, version=now_ms, threshold=1, governors=[peer.public_key],
         issued_at_ms=now_ms, says=name,

@@ -1,8 +1,8 @@
-"""Keys, positions and distances. Pure.
+"""The Kademlia key space: keys, positions and the XOR metric. Sans-I/O.
 
-A DHT key is sent as a peer id's multihash bytes, or as the sha2-256 multihash of a path. Its
-*position* is the SHA-256 of those bytes as a 256-bit number, and the distance of two positions
-is their XOR (Maymounkov and Mazieres 2002; github.com/libp2p/specs/tree/master/kad-dht).
+A DHT key is a peer id's multihash, or the sha2-256 multihash of a path. Its *position* is the
+SHA-256 of those bytes as a 256-bit number, and the distance between two positions is their XOR
+(Maymounkov and Mazieres 2002; github.com/libp2p/specs/tree/master/kad-dht).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def vnode_key(network_id: str, vnode: str) -> bytes:
     return record_key(f"/p2pnet/{network_id}/{vnode}")
 
 
-@lru_cache(maxsize=4096)  # asked of each record whenever records are merged
+@lru_cache(maxsize=4096)  # called for each record in every merge
 def network_key(network_id: str) -> bytes:
     """The key of a network's record, by its id."""
     return record_key(f"/p2pnet/net/{network_id}")
@@ -49,12 +49,12 @@ def service_key(service_id: str) -> bytes:
 
 
 def dataset_key(dataset_id: str) -> bytes:
-    """The key of the records of who keeps a dataset."""
+    """The key of the records of a dataset's holders, by the dataset's id."""
     return record_key(f"/p2pnet/data/{dataset_id}")
 
 
 def dataset_name_key(name: str) -> bytes:
-    """The key of the same records, by the dataset's name."""
+    """The key of the records of a dataset's holders, by the dataset's name."""
     return record_key(f"/p2pnet/data-name/{name}")
 
 
@@ -75,7 +75,7 @@ def peer_position(peer_id: str) -> int:
 
 
 def by_distance(key: bytes, peers: Iterable[str]) -> list[str]:
-    """Peer ids, those nearest to a key first."""
+    """Sorts peer ids by XOR distance to a key, closest first."""
     target = position(key)
     return sorted(peers, key=lambda peer_id: peer_position(peer_id) ^ target)
 
@@ -91,11 +91,10 @@ def cid_of(key: bytes) -> str:
 
 
 def key_of_cid(text: str) -> bytes:
-    """The key in a CID over a sha2-256 multihash: version 1 in base32 or
-    base58, or version 0 ("Qm...").
+    """Extracts the sha2-256 multihash from a CIDv1 in base32 or base58, or a CIDv0 ("Qm...").
 
     Raises:
-        UsageError: not such a CID.
+        UsageError: the text is not such a CID.
     """
     try:
         if text.startswith("Qm"):

@@ -1,11 +1,12 @@
-"""The lists of services that this node has seen. Governors' signatures do not expire. Pure.
+"""Stores the signed service lists that this node has seen. Sans-I/O.
 
-The records that carry lists in the DHT expire when all who renew them are away; the lists do not.
-Of a service the newest list counts. But whom an authority has revoked stays revoked: an older list
-is kept while it names somebody whom newer ones lack, as after the authority has lost its own.
+The DHT records that carry a list expire when everyone who renews them is offline, but governors'
+signatures do not expire, so every peer keeps the lists. For a service, the newest list is in force.
+Revocations are permanent, however: an older revocation list is kept while it names a peer that the
+newer ones lack, for example after the authority has lost its copy.
 
-Of a charter every list is known for good, each by its digest; and lists that contradict the newest,
-so that everybody sees it. Its proposals are here, too, until they lapse
+For a charter, every list is kept under its digest, as are lists that conflict with the newest, so
+that everyone can see the conflict. Proposals are kept until they lapse
 (`p2pnet.records.proposals`).
 """
 
@@ -33,21 +34,23 @@ from p2pnet.records.service import (
 )
 from p2pnet.v1 import common_pb2, records_pb2
 
-OURS_MAX = 256  # services that this node has asked for
-OTHERS_MAX = 1024  # that it has only stored for others
-REVOCATIONS_MAX = 8  # lists of one authority that lack each other's entries
-CLASHES_MAX = 2  # lists of a charter that contradict its newest
+OURS_MAX = 256  # services that this node has looked up
+OTHERS_MAX = 1024  # services that it only stores for other peers
+REVOCATIONS_MAX = 8  # lists of one authority that each have entries the others lack
+CLASHES_MAX = 2  # lists of a charter that conflict with its newest
 
 
-def merge(place: str, lists: Iterable[Service]) -> tuple[Service, ...]:
-    """Those lists with one id that count, newest first; of twins the first one given."""
-    ranked = sorted(lists, key=lambda it: -proposals.places(it).get(place, 0))
+def merge(list_id: str, lists: Iterable[Service]) -> tuple[Service, ...]:
+    """Selects the lists to keep under one id, newest first. Among equal ranks, input order wins."""
+    ranked = sorted(lists, key=lambda known: -proposals.places(known).get(list_id, 0))
     newest, *older = ranked
     if missing(newest):
         return tuple(proposals.latest(ranked))
     if newest.charter is not None:
         at_least = newest.version
-        clashing = [it for it in older if it.version >= at_least or it.before_id == place]
+        clashing = [
+            known for known in older if known.version >= at_least or known.before_id == list_id
+        ]
         return (newest, *clashing[:CLASHES_MAX])
     kept = [newest]
     if newest.name == REVOKED:
@@ -61,34 +64,34 @@ def _owners(lists: Iterable[Service]) -> set[bytes]:
     return {owner for each in lists for owner in each.owners}
 
 
-@lru_cache(maxsize=64)  # it is asked with each message of a closed swarm
+@lru_cache(maxsize=64)  # called for each message in a closed swarm
 def _peer_ids(keys: tuple[tuple[bytes, ...], ...]) -> frozenset[str]:
     return frozenset(peer_id_of(key) for each in keys for key in each)
 
 
 class Lists:
-    """What is known of each service."""
+    """The known lists by id, in bounded tables."""
 
     def __init__(self) -> None:
         self._ours: dict[str, tuple[Service, ...]] = {}
         self._others: FairTable[str, tuple[Service, ...]] = FairTable(OTHERS_MAX)
         self._by_key: dict[bytes, str] = {}
-        self.changed: dict[str, None] = {}  # services that are not on disk as they are here
+        self.changed: dict[str, None] = {}  # ids with changes that are not saved yet
 
     def services(self) -> list[str]:
         """The ids of all known services."""
         return list(self._by_key.values())
 
     def of(self, service_id: str) -> tuple[Service, ...]:
-        """A service's lists that count, newest first."""
+        """The lists kept under an id, newest first."""
         return self._ours.get(service_id) or self._others.get(service_id) or ()
 
     def under(self, key: bytes) -> tuple[Service, ...]:
-        """The same, by the service's key in the DHT."""
+        """Like `of`, by DHT key."""
         return self.of(self._by_key.get(key, ""))
 
     def newest(self, service_id: str) -> Newest:
-        """What is known of a service, as it looks to who follows it from its beginning."""
+        """A service's current state, found by following its changes of governors from the start."""
         newest, looked = Newest(service_id), ""
         while looked != newest.found_by:
             looked = newest.found_by
@@ -97,22 +100,22 @@ class Lists:
         return newest
 
     def copy_of(self, known: Service) -> Service:
-        """The same list or proposal, with all signatures that are known."""
-        for place in (
+        """The stored copy of a list or proposal, which has all known signatures."""
+        for list_id in (
             *proposals.places(known),
             proposals.version_id(known.payload),
         ):
-            for it in self.of(place):
-                if it.payload == known.payload:
-                    return it
+            for stored in self.of(list_id):
+                if stored.payload == known.payload:
+                    return stored
         return known
 
-    def is_past(self, place: str) -> bool:
-        """Whether it is the id of a single list of a charter, which never changes."""
-        return any(proposals.version_id(it.payload) == place for it in self.of(place))
+    def is_past(self, list_id: str) -> bool:
+        """Whether the id is the content address of one list of a charter, which never changes."""
+        return any(proposals.version_id(known.payload) == list_id for known in self.of(list_id))
 
     def history(self, last: Service) -> list[Service]:
-        """A charter's lists up to this one, the latest first, as far as they are known."""
+        """The known part of a charter's hash chain that ends in `last`, newest first."""
         lists = [last]
         while lists[-1].charter is not None and lists[-1].charter.previous:
             found = self.of(proposals.id_of(lists[-1].charter.previous))
@@ -122,11 +125,11 @@ class Lists:
         return lists
 
     def owners(self, service_id: str) -> frozenset[str]:
-        """The peer ids of all owners whom these lists name. Any thread may call it."""
-        return _peer_ids(tuple(it.owners for it in self.of(service_id)))
+        """The peer ids of the owners in all lists under an id. Thread-safe."""
+        return _peer_ids(tuple(known.owners for known in self.of(service_id)))
 
     def add_found(self, records: Iterable[OpenRecord], source: str = "") -> None:
-        """Adds the lists in checked records; `source`: see `add`."""
+        """Adds the lists in verified records. For `source`, see `add`."""
         for record in records:
             if isinstance(record.content, records_pb2.SignedService):
                 self.add(record.content, source)
@@ -139,65 +142,65 @@ class Lists:
                 self.add(proposals.open_any(parse_signed(record.body)).signed, source)
 
     def add(self, signed: records_pb2.SignedService, source: str = "") -> bool:
-        """Adds a list; returns whether it says anything new.
+        """Verifies and adds a list; returns whether the store changed.
 
-        `source`: whom it is charged to, as in `FairTable`; "": this node has asked for the service,
-        and never forgets it. Raises ForgedError, MalformedError as `open_service`.
+        The list is charged to `source`, as in `FairTable`. "" means that this node looked the
+        service up itself, and never evicts it. Raises like `open_service`.
         """
-        said = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
-        there = (it for it in self.of(id_in(said)) if it.payload == signed.payload)
-        known = next(there, None) or proposals.open_any(signed)
+        manifest = parse_canonical(records_pb2.ServiceManifest, signed.payload, PAYLOAD_BYTES_MAX)
+        copies = (stored for stored in self.of(id_in(manifest)) if stored.payload == signed.payload)
+        known = next(copies, None) or proposals.open_any(signed)
         if missing(known):
             known = self._joined(known)
         if known.charter is not None and not missing(known):
-            self._keep(proposals.board_of(known), lambda it: it.payload != signed.payload)
-        new = [self.add_at(place, known, source) for place in proposals.places(known)]
+            self._keep(proposals.board_of(known), lambda stored: stored.payload != signed.payload)
+        new = [self.add_at(list_id, known, source) for list_id in proposals.places(known)]
         return any(new)
 
-    def add_at(self, place: str, known: Service, source: str = "") -> bool:
-        """As `add`, under one of the ids that a list has."""
-        before = merged = self.of(place)
-        others = [it for it in before if it.payload != known.payload]
+    def add_at(self, list_id: str, known: Service, source: str = "") -> bool:
+        """Like `add`, for a verified list and one of its ids."""
+        before = merged = self.of(list_id)
+        others = [stored for stored in before if stored.payload != known.payload]
         if len(others) == len(before) or (missing(known) and known not in before):
-            merged = merge(place, [*others, known])
-        if place in self._ours or (not source and len(self._ours) < OURS_MAX):
-            self._others.pop(place)
-            self._ours[place] = merged
+            merged = merge(list_id, [*others, known])
+        if list_id in self._ours or (not source and len(self._ours) < OURS_MAX):
+            self._others.pop(list_id)
+            self._ours[list_id] = merged
         elif merged != before:
-            gone = self._others.put(place, merged, source)
+            gone = self._others.put(list_id, merged, source)
             if gone is not None:
                 self._by_key.pop(service_key(gone), None)
                 self.changed[gone] = None
-                if gone == place:
+                if gone == list_id:
                     return False
-        self._by_key[service_key(place)] = place
+        self._by_key[service_key(list_id)] = list_id
         if merged != before:
-            self.changed[place] = None
+            self.changed[list_id] = None
         return merged != before
 
     def _joined(self, proposal: Service) -> Service:
-        """A proposal with all signatures that are known, perhaps enough."""
-        for it in self.of(proposals.board_of(proposal)):
-            if it.payload == proposal.payload:
-                proposal = proposals.open_any(proposals.joined(it.signed, proposal.signed))
+        """Merges a proposal with the stored copy's signatures, which may complete it."""
+        for stored in self.of(proposals.board_of(proposal)):
+            if stored.payload == proposal.payload:
+                proposal = proposals.open_any(proposals.joined(stored.signed, proposal.signed))
         return proposal
 
     def forget_lapsed(self, now_ms: int) -> None:
-        """Forgets the proposals that were not decided in time."""
-        for place in self.services():
-            self._keep(place, lambda it: not proposals.has_lapsed(it, now_ms))
+        """Removes the proposals that expired before they were decided."""
+        for list_id in self.services():
+            self._keep(list_id, lambda known: not proposals.has_lapsed(known, now_ms))
 
-    def _keep(self, place: str, counts: Callable[[Service], bool]) -> None:
-        """Forgets the others with that id."""
-        before = self.of(place)
-        if len(kept := tuple(it for it in before if counts(it))) == len(before):
+    def _keep(self, list_id: str, counts: Callable[[Service], bool]) -> None:
+        """Keeps only the lists under an id that satisfy `counts`."""
+        before = self.of(list_id)
+        if len(kept := tuple(known for known in before if counts(known))) == len(before):
             return
-        self.changed[place] = None
+        self.changed[list_id] = None
         if not kept:
-            self._ours.pop(place, None)
-            self._others.pop(place)
-            del self._by_key[service_key(place)]
-        elif place in self._ours:
-            self._ours[place] = kept
+            self._ours.pop(list_id, None)
+            self._others.pop(list_id)
+            del self._by_key[service_key(list_id)]
+        elif list_id in self._ours:
+            self._ours[list_id] = kept
         else:
-            self._others.put(place, kept, "")  # charged to its source, as before
+            self._others.put(list_id, kept, "")  # stays charged to its first source

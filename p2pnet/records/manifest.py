@@ -1,4 +1,4 @@
-"""Manifests: the terms that a network's owner signs; creating and checking them."""
+"""Creates and validates manifests: the terms under which an owner lets a network run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def network_id_of(signed_manifest: common_pb2.Signed) -> str:
 
 
 def is_network_id(text: str) -> bool:
-    """Whether it is 32 hexadecimal digits."""
+    """Whether the text has the form of a network id: 32 hexadecimal digits."""
     return _NETWORK_ID.fullmatch(text) is not None
 
 
@@ -63,24 +63,24 @@ def open_manifest(signed: common_pb2.Signed) -> records_pb2.Manifest:
     check_log_replicas(manifest.keepers)
     check_state_url(manifest.state_url)
     if manifest.keepers and manifest.state_url:
-        raise MalformedError("a manifest names both keepers and a store for the log")
+        raise MalformedError("a manifest names both log replicas and a store for the log")
     if not 0 <= manifest.limits.expires_at_ms <= _WALL_MS_MAX:
-        raise MalformedError("a manifest's end is out of range")
+        raise MalformedError("a manifest's expiry is out of range")
     return manifest
 
 
 def check_log_replicas(log_replicas: Sequence[str]) -> None:
-    """Raises MalformedError unless these are at most 9 peer ids, sorted and unique."""
+    """Raises MalformedError unless the log replicas are at most 9 peer ids, sorted and unique."""
     if len(log_replicas) > LOG_REPLICAS_MAX or sorted(dict.fromkeys(log_replicas)) != list(
         log_replicas
     ):
-        raise MalformedError(f"a log has up to {LOG_REPLICAS_MAX} keepers, sorted, each once")
+        raise MalformedError(f"a log has up to {LOG_REPLICAS_MAX} replicas, sorted and unique")
     for peer_id in log_replicas:
         keys.public_key_of(peer_id)
 
 
 def check_state_url(url: str) -> None:
-    """Raises MalformedError unless it is a file:// or s3:// URL, or "" (the log is on peers)."""
+    """Raises MalformedError unless `url` is a file:// or s3:// URL, or "" for a log on peers."""
     if not url:
         return
     if len(url) > STATE_URL_CHARS_MAX or not url.isprintable():
@@ -90,7 +90,7 @@ def check_state_url(url: str) -> None:
 
 
 def grants(manifest: records_pb2.Manifest, peer_id: str) -> bool:
-    """Whether the owner lets that peer orchestrate the network."""
+    """Whether the owner allows a peer to orchestrate the network."""
     return manifest.any_orchestrator or peer_id in manifest.orchestrators
 
 
@@ -105,14 +105,15 @@ def check_name(what: str, name: str, chars_max: int = NAME_CHARS_MAX) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The owner's terms for orchestrators; by default there are none.
+    """The owner's restrictions on orchestrators; by default there are none.
 
     Attributes:
         allow: the peers that may orchestrate; empty: any peer.
-        hosts_max: of the network; claims_max: over its lifetime; 0: no limit.
-        expires_in_s: after this, hosts accept no new VNodes; 0: never.
-        hosts_min: it begins on so many, and has them as long as they are there.
-        pin: the states that it must begin with (`p2pnet.log.frozen`), in place of a random nonce.
+        hosts_max: the most hosts that the network may use; 0: no limit.
+        claims_max: the most claims over the network's lifetime; 0: no limit.
+        expires_in_s: after this time, hosts accept no new VNodes; 0: never.
+        hosts_min: the network starts on this many hosts, and keeps that number while available.
+        pin: identifies the required initial states (`p2pnet.log.frozen`); replaces the nonce.
     """
 
     allow: tuple[str, ...] = ()
@@ -134,16 +135,16 @@ class Terms:
                     f"{error}: `p2pnet members` lists the ids of all members"
                 ) from None
         hosts = self.hosts_min, self.hosts_max
-        for what, number in (*(("hosts", it) for it in hosts), ("claims", self.claims_max)):
+        for what, number in (*(("hosts", count) for count in hosts), ("claims", self.claims_max)):
             if not 0 <= number < 2**32:
                 raise UsageError(f"{number} is not a number of {what}")
         if 0 < self.hosts_max < self.hosts_min:
-            raise UsageError(f"at least {hosts[0]} hosts and at most {hosts[1]} cannot both be")
+            raise UsageError(f"at least {hosts[0]} hosts and at most {hosts[1]} is impossible")
         if not 0 <= self.expires_in_s <= 100 * 365 * 86400:
             raise UsageError("a network ends within 100 years, or never")
 
     def candidates(self, alive: Sequence[str], name: str, first: str) -> list[str]:
-        """Peers to ask to orchestrate: `first` if allowed, then those closest to the name.
+        """The peers to ask to orchestrate: `first` if allowed, then those closest to the name.
 
         Raises:
             UsageError: no allowed peer is alive.
@@ -168,7 +169,7 @@ def new_manifest(
     now_ms: int,
     nonce: bytes,
 ) -> common_pb2.Signed:
-    """The manifest of a new network: its log is on `keepers`, or where `state_url` says."""
+    """Signs the manifest of a new network, whose log is on `log_replicas` or at `state_url`."""
     limits = records_pb2.Limits(
         hosts_min=terms.hosts_min,
         hosts_max=terms.hosts_max,

@@ -1,8 +1,8 @@
-"""Signed records: creating, checking and merging them. Pure.
+"""The envelope of signed DHT records: creating, merging and serialising them. Sans-I/O.
 
-A record is one author's statement under one key. Only (epoch, sequence) decides which of two is
-newer; `issued_at_ms` merely limits how long an old record can be replayed to a peer that has
-never seen a newer one (DESIGN D5).
+A record is one author's statement under one key. Only (term, sequence) decides which of two records
+is newer. `issued_at_ms` merely limits how long an old record can be replayed to a peer that has
+never seen a newer one. `validators` checks the content of each kind.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from p2pnet.v1 import common_pb2, records_pb2
 BODY_BYTES_MAX = 16 << 10
 PAYLOAD_BYTES_MAX = BODY_BYTES_MAX + 256
 SET_BYTES_MAX = 256 << 10
-AUTHORS_MAX = 32  # under one key
+AUTHORS_MAX = 32  # per key
 TTL_S_MAX = 24 * 3600
-REPLAY_MS = 2 * 3600 * 1000  # how wrong wall clocks may be
+REPLAY_MS = 2 * 3600 * 1000  # tolerated skew of wall clocks
 VNODE_CHARS_MAX = 128
 _SET_VERSION = 1
 COUNTER_MAX = (1 << 63) - 1
@@ -41,7 +41,7 @@ Content = (
 
 @dataclass(frozen=True, slots=True)
 class OpenRecord:
-    """A checked record. `content` is its parsed body; `age_s` its age."""
+    """A verified record. `content` is its parsed body."""
 
     key: bytes
     author: str  # peer id
@@ -57,15 +57,16 @@ class OpenRecord:
 
     @property
     def rank(self) -> tuple[int, int, bytes]:
-        """Higher is newer. The payload only decides if an author contradicts itself."""
+        """The sort key; higher is newer. The payload breaks ties if an author equivocates."""
         return (self.term, self.sequence, self.signed.payload)
 
     @property
     def subject(self) -> str | None:
-        """Records with the same key and subject compete: a higher epoch of any author wins.
+        """What the record is about, for fencing: per key and subject, the highest term wins.
 
-        The keys of VNodes and networks belong to one network; under a name there may be several,
-        so the subject is their id. None for services and datasets, which have no claims.
+        The key of a VNode or a network id belongs to one network, so the subject is "". A name may
+        be shared by several networks, so there the subject is the network's id. None for services
+        and datasets, which have no terms.
         """
         if isinstance(self.content, records_pb2.NetworkRecord):
             network_id = self.content.network_id
@@ -74,12 +75,12 @@ class OpenRecord:
 
     @property
     def expires_in_s(self) -> float:
-        """The rest of its lifetime; negative if it has expired."""
+        """The remaining TTL; negative if the record has expired."""
         return self.ttl_s - self.age_s
 
     @property
     def size_bytes(self) -> int:
-        """Its approximate size in a store or a message."""
+        """The record's approximate size in a store or a message."""
         return len(self.signed.payload) + 128
 
 
@@ -121,9 +122,9 @@ def make_record(
 
 
 def next_sequence(last: int, wall_ms: int) -> int:
-    """A sequence number above the last one, and above those used before a restart.
+    """A sequence number above `last` and, being a timestamp, above those used before a restart.
 
-    Unless the clock was ahead then: see `p2pnet.records.sequence_numbers`.
+    For a clock that was ahead before the restart, see `p2pnet.records.sequence_numbers`.
     """
     return max(last + 1, wall_ms)
 
@@ -138,7 +139,7 @@ class OwnRecords:
     def sign(
         self, key: bytes, kind: int, *, term: int, ttl_s: int, now_ms: int, body: bytes
     ) -> common_pb2.Signed:
-        """A record that is issued now, by the wall clock."""
+        """Signs a record that is issued at the wall-clock time `now_ms`."""
         sequence = self._sequence = next_sequence(self._sequence, now_ms)
         return make_record(
             self._keypair, key, kind,
@@ -147,10 +148,10 @@ class OwnRecords:
 
 
 def merge(records: Iterable[OpenRecord]) -> list[OpenRecord]:
-    """The newest record of each author, newest first, at most AUTHORS_MAX; without past epochs.
+    """Keeps the newest record of each author: newest first, at most AUTHORS_MAX, no old terms.
 
-    Of copies of the same record, the greatest age counts: it may only grow. The function is
-    commutative, associative and idempotent, so the order of answers does not matter.
+    Of several copies of a record, the oldest is kept, because an age may only grow. The function is
+    commutative, associative and idempotent, so the order of replies does not matter.
     """
     newest: dict[str, OpenRecord] = {}
     for record in records:
@@ -162,7 +163,7 @@ def merge(records: Iterable[OpenRecord]) -> list[OpenRecord]:
 
 
 def in_date(records: Iterable[OpenRecord]) -> list[OpenRecord]:
-    """Records under one key that are of the newest epoch of their subject (DESIGN D6)."""
+    """Keeps, of the records under one key, those with the highest term of their subject."""
     all_of = list(records)
     highest: dict[str, int] = {}
     for record in all_of:
@@ -172,7 +173,7 @@ def in_date(records: Iterable[OpenRecord]) -> list[OpenRecord]:
 
 
 def serialise_set(records: Iterable[OpenRecord]) -> bytes:
-    """A RecordSet of the newest records that fit into SET_BYTES_MAX."""
+    """Serialises the newest records that fit into SET_BYTES_MAX as a RecordSet."""
     out = records_pb2.RecordSet(version=_SET_VERSION)
     size_bytes = 0
     for record in merge(records):
@@ -184,7 +185,7 @@ def serialise_set(records: Iterable[OpenRecord]) -> bytes:
 
 
 def parse_set(data: bytes) -> list[tuple[common_pb2.Signed, float]]:
-    """The unchecked records of a RecordSet, each with its age in seconds.
+    """Parses a RecordSet into unverified records, each with its age in seconds.
 
     Raises:
         MalformedError: not a RecordSet, too long, or of another version.
@@ -208,9 +209,9 @@ def open_set(
     validate: Validator,
     on_newer: Callable[[], object] = lambda: None,
 ) -> tuple[list[OpenRecord], int]:
-    """The valid, unexpired records of a set, and the number of others.
+    """Returns the valid, unexpired records of a RecordSet, and the number of rejected ones.
 
-    `on_newer` is called for each that only a newer version can read.
+    `on_newer` is called for each record that only a newer p2pnet can read.
 
     Raises:
         MalformedError: not a RecordSet.
@@ -231,7 +232,7 @@ def open_set(
 
 
 def bare(signed: common_pb2.Signed) -> common_pb2.Signed:
-    """A copy without unknown fields that a peer may have added."""
+    """Copies a signed message without any unknown fields that a peer has added."""
     return common_pb2.Signed(
         payload=signed.payload, public_key=signed.public_key, signature=signed.signature
     )

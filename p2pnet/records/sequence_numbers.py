@@ -1,8 +1,9 @@
-"""Numbers this node's records above all that it has given before, whatever its clock said. Pure.
+"""Keeps this node's sequence numbers increasing after its clock was set back. Sans-I/O.
 
-Sequence numbers are times. If the clock was ahead before a restart, holders know higher ones, and
-refuse new records until the clock has caught up. They need no exception from their rule that
-nothing older is taken, which an old record could use, too: a higher number is all that it takes.
+Sequence numbers are timestamps. If the clock was ahead before a restart, DHT record holders know
+higher numbers and refuse new records until the clock catches up. The author recovers by signing
+again with a higher number. Holders thus need no exception from their rule against older records,
+which a replay could exploit.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ _LEAD_MS_MAX = 100 * 365 * 24 * 3600 * 1000
 
 
 def after_refusal(refused: int, wall_ms: int) -> int:
-    """The sequence number with which to try again when holders have refused a record.
+    """The sequence number to retry with after holders have refused a record.
 
-    How far our clock was ahead is unknown, as holders may only remember the number; so the distance
-    to the present doubles with each refusal.
+    It is unknown how far the clock was ahead, because holders may remember only the number. So the
+    lead over the present doubles with each refusal.
     """
     lead_ms = min(max(REPLAY_MS, 2 * (refused - wall_ms)), _LEAD_MS_MAX)
     return max(refused + 1, wall_ms + lead_ms)
@@ -28,19 +29,20 @@ def after_refusal(refused: int, wall_ms: int) -> int:
 
 @dataclass(slots=True)
 class Numbering:
-    """The author's last sequence numbers that are ahead of the clock, by key."""
+    """Tracks, by key, the author's sequence numbers that are ahead of the clock."""
 
     author: KeyPair
     _ahead: dict[bytes, int] = field(default_factory=dict)
 
     def refused(self, record: OpenRecord, wall_ms: int) -> None:
-        """Most holders have refused a record of ours, as if they knew a newer one."""
+        """Notes that most holders refused our record, presumably because they know a newer one."""
         self._ahead[record.key] = after_refusal(record.sequence, wall_ms)
 
     def again(self, record: OpenRecord, known: tuple[int, int]) -> common_pb2.Signed | None:
-        """The same record with a number that is high enough; None: it has one, or is another's.
+        """Signs the record again with a high enough sequence number.
 
-        `known`: the highest (epoch, sequence) that our own store remembers of it.
+        `known` is the highest (term, sequence) that the local store remembers for it. Returns None
+        if the number is high enough already, or the record has another author.
         """
         if record.author != self.author.peer_id:
             return None

@@ -45,12 +45,12 @@ _STANDBYS_MAX = 15
 def open_record(
     signed: common_pb2.Signed, key: bytes, wall_ms: int, *, is_ours: bool = False
 ) -> OpenRecord:
-    """Checks a record that was found under `key`, at that wall-clock time.
+    """Verifies a record that was found under `key` at the wall-clock time `wall_ms`.
 
-    `is_ours`: this process has just signed it, so the signature need not be checked.
+    `is_ours` skips the signature check, for a record that this process has just signed.
 
     Raises:
-        ForgedError: an invalid signature, grant or key, or a replay.
+        ForgedError: the signature, grant or key is invalid, or the record is a replay.
         MalformedError: not a record, or a field is out of range.
     """
     record = parse_canonical(records_pb2.Record, signed.payload, PAYLOAD_BYTES_MAX)
@@ -59,13 +59,13 @@ def open_record(
     if len(record.body) > BODY_BYTES_MAX:
         raise MalformedError(f"a record's body of {len(record.body)} bytes is too long")
     if max(record.epoch, record.sequence) > COUNTER_MAX:
-        raise MalformedError("a record's claim number or sequence has more than 63 bits")
+        raise MalformedError("a record's term or sequence has more than 63 bits")
     author = keys.peer_id_of(signed.public_key) if is_ours else keys.verify(keys.RECORD, signed)
     if record.key != key:
-        raise ForgedError("a record was found under another key than its own")
+        raise ForgedError("a record was found under the wrong key")
     age_ms = wall_ms - record.issued_at_ms
     if not -REPLAY_MS <= age_ms <= record.ttl_s * 1000 + REPLAY_MS:
-        raise ForgedError("a record's time is too long ago or in the future")
+        raise ForgedError("a record's timestamp is too old or in the future")
     if record.kind == ALLOCATION:
         content: Content = _open_allocation(record, author)
     elif record.kind == NETWORK:
@@ -91,15 +91,15 @@ def open_record(
 
 
 def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.Allocation:
-    """The host's signed statement that it runs the VNode for the author in this epoch."""
+    """Verifies a host's signed statement that it runs a VNode for the author in this term."""
     accepted = parse_canonical(common_pb2.Signed, record.body, BODY_BYTES_MAX)
     allocation = parse_canonical(records_pb2.Allocation, accepted.payload, BODY_BYTES_MAX)
     host = keys.verify(keys.ACCEPTANCE, accepted)
     check_name("VNode", allocation.vnode, VNODE_CHARS_MAX)
     _check_texts("addresses", allocation.addrs, _ADDRS_MAX)
-    _check_texts("standbys", allocation.standbys, _STANDBYS_MAX)
+    _check_texts("replicas", allocation.standbys, _STANDBYS_MAX)
     if allocation.host in allocation.standbys:
-        raise MalformedError("an allocation names its host as a further copy")
+        raise MalformedError("an allocation lists its host among the other replicas")
     if len(allocation.role) > NAME_CHARS_MAX:
         raise MalformedError("an allocation's role is too long")
     if not 1 <= allocation.lease_s <= TTL_S_MAX:
@@ -109,7 +109,7 @@ def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.All
     if allocation.claimant != author:
         raise ForgedError("an allocation was not published by its claimant")
     if allocation.epoch != record.epoch:
-        raise ForgedError("an allocation has another claim number than its record")
+        raise ForgedError("an allocation has a different term than its record")
     if record.key != vnode_key(allocation.network_id, allocation.vnode):
         raise ForgedError("an allocation is under another VNode's key")
     _check_manifest(allocation.manifest, allocation.network_id, author, record.epoch)
@@ -117,38 +117,38 @@ def _open_allocation(record: records_pb2.Record, author: str) -> records_pb2.All
 
 
 def _open_network(record: records_pb2.Record, author: str) -> records_pb2.NetworkRecord:
-    """An orchestrator's statement that it runs the network in this epoch."""
+    """Verifies an orchestrator's statement that it runs a network in this term."""
     network = parse_canonical(records_pb2.NetworkRecord, record.body, BODY_BYTES_MAX)
     check_name("network", network.name)
     for vnode in network.vnodes:
         check_name("VNode", vnode, VNODE_CHARS_MAX)
     _check_texts("state URLs", [network.state_url], 1)
-    _check_texts("keepers", network.keepers, _LOG_REPLICAS_MAX)
+    _check_texts("log replicas", network.keepers, _LOG_REPLICAS_MAX)
     if network.orchestrator != author:
         raise ForgedError("a network's record was not published by its orchestrator")
     if network.epoch != record.epoch:
-        raise ForgedError("a network's record has another claim number than its body")
+        raise ForgedError("a network's record has a different term than its body")
     if record.key not in (name_key(network.name), network_key(network.network_id)):
         raise ForgedError("a network's record is under neither its name's nor its id's key")
     manifest = _check_manifest(network.manifest, network.network_id, author, record.epoch)
     if manifest.name != network.name:
-        raise ForgedError("a network's record has another name than its manifest")
+        raise ForgedError("a network's record has a different name than its manifest")
     return network
 
 
 def _open_service(record: records_pb2.Record) -> records_pb2.SignedService:
-    """The list that a service's governors signed, or a proposal; any peer may publish it."""
+    """Verifies a service's signed list, or a proposal. Any peer may publish either."""
     signed = parse_signed(record.body)
     ranks = ranks_by_key(open_any(signed))
     if record.key not in ranks:
-        raise ForgedError("a service's record is under another key than its own")
-    if record.epoch != ranks[record.key]:  # so that holders keep the newest of over 32
-        raise ForgedError("a service's record has another number than its version")
+        raise ForgedError("a service's record is under the wrong key")
+    if record.epoch != ranks[record.key]:  # holders keep the 32 records of highest term
+        raise ForgedError("a service's record has a term that differs from its version")
     return signed
 
 
 def _open_dataset(record: records_pb2.Record) -> OpenDataset:
-    """A dataset that the record's author keeps."""
+    """Verifies the descriptor of a dataset that the record's author holds."""
     found = open_dataset(parse_canonical(common_pb2.Signed, record.body, BODY_BYTES_MAX))
     if record.key not in found.keys:
         raise ForgedError("a dataset's record is under neither its name's nor its id's key")
@@ -163,7 +163,7 @@ def _check_manifest(
     manifest = open_manifest(signed)
     if not grants(manifest, claimant):
         raise ForgedError(f"the network's owner does not let {keys.short(claimant)} orchestrate it")
-    if 0 < manifest.limits.claims_max < term:  # each claim takes one epoch
+    if 0 < manifest.limits.claims_max < term:  # each claim starts one term
         raise ForgedError(f"the network's owner allows only {manifest.limits.claims_max} claims")
     return manifest
 

@@ -259,7 +259,7 @@ def judge_shell(count: int) -> Taken:
 
 
 def _no_signatures(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(keys, "_holds", lambda public_key, signature, message: True)
+    patch.setattr(keys, "_is_valid_signature", lambda public_key, signature, message: True)
 
 
 def _no_countersignature(patch: pytest.MonkeyPatch) -> None:
@@ -311,7 +311,7 @@ def _no_marks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _no_fences(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RecordStore, "_is_over", lambda self, record: False)
+    patch.setattr(RecordStore, "_is_fenced", lambda self, record: False)
     patch.setattr(records, "in_date", list)
 
 

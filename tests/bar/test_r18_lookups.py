@@ -59,7 +59,7 @@ def test_r18_one_kind_of_liar(liars: Mapping[str, float], scale: Any, figure: Fi
 def test_r18_mutant_that_believes_whoever_names_peers_that_do_not_exist(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
-    monkeypatch.setattr(lookup, "_CREDIT", 1_000_000)
+    monkeypatch.setattr(lookup, "_FAILED_REFERRALS_MAX", 1_000_000)
     report = play(1000, 40, INVENTORS, figure)
     assert any("were right" in failure for failure in report.failures)
 

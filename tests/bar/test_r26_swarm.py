@@ -81,7 +81,7 @@ def forgetful() -> Iterator[None]:
 
 @pytest.mark.usefixtures("forgetful")
 def test_r26_mutant_believes_every_signature(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keys, "_holds", lambda *_: True)
+    monkeypatch.setattr(keys, "_is_valid_signature", lambda *_: True)
     assert "never signed" in _caught()
 
 
@@ -91,7 +91,7 @@ def test_r26_mutant_takes_older_records(monkeypatch: pytest.MonkeyPatch) -> None
     def takes_all(store: RecordStore, record: OpenRecord, now: float, source: str = "") -> bool:
         if record.author in store._entries.get(record.key, {}):
             store._remove(record.key, record.author)
-        store._marks.pop((record.key, record.author))
+        store._tombstones.pop((record.key, record.author))
         if record.subject is not None:
             store._fences.pop((record.key, record.subject))
         return put(store, record, now, source)

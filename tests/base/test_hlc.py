@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnet.base.clock import APART_KEPT, Causality
+from p2pnet.base.clock import SKEWED_PEERS_MAX, Causality
 from p2pnet.base.hlc import (
     AHEAD_MS_MAX,
     COUNTER_MAX,
@@ -146,6 +146,6 @@ def test_only_so_many_peers_are_told_of() -> None:
     told: list[str] = []
     causality = Causality(lambda: NOW_MS)
     causality.on_apart = lambda peer_id, ahead_s: told.append(peer_id)
-    for number in range(APART_KEPT + 10):
+    for number in range(SKEWED_PEERS_MAX + 10):
         causality.incoming(str(Timestamp(WALL_MS_MAX, 0)), f"peer {number}")
-    assert len(told) == APART_KEPT
+    assert len(told) == SKEWED_PEERS_MAX

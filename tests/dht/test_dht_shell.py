@@ -233,7 +233,7 @@ async def test_a_record_that_peers_would_refuse_is_our_own_mistake() -> None:
         forged = STRANGER.sign(b"p2pnet/v1/record", allocation_record().payload)
         with pytest.raises(LocalError, match="refuse"):
             await world.dhts[0].put(forged)
-        with pytest.raises(LocalError, match="another key"):
+        with pytest.raises(LocalError, match="key differs"):
             world.dhts[0].keep(record_key("elsewhere"), allocation_record)
 
 

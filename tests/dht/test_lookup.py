@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from dht_samples import keypair
 
-from p2pnet.dht.lookup import _CREDIT, ALPHA, GROUP_NEAREST_MAX, PATHS, Lookup
+from p2pnet.dht.lookup import _FAILED_REFERRALS_MAX, ALPHA, GROUP_NEAREST_MAX, PATHS, Lookup
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position, record_key
 
@@ -38,7 +38,7 @@ def lookup(*, holders: int = 0, narrow: int = 0, shy: frozenset[str] = frozenset
         group_of=group_of,
         holders=holders,
         narrow=narrow,
-        shy=lambda peer_id: peer_id in shy,
+        avoid=lambda peer_id: peer_id in shy,
     )
 
 
@@ -107,7 +107,7 @@ def test_who_names_peers_that_fail_is_believed_no_more() -> None:
         for peer_id in honest[:4]:
             if peer_id not in waiting and not failed:
                 answer(search, peer_id)
-    assert _CREDIT < failed <= _CREDIT + ALPHA
+    assert _FAILED_REFERRALS_MAX < failed <= _FAILED_REFERRALS_MAX + ALPHA
     assert search.done
 
 

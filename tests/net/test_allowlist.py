@@ -52,7 +52,7 @@ def test_a_changed_list_counts_at_once(tmp_path: Path, caplog: pytest.LogCapture
     assert "line 2: 'nobody' is not a peer id" in said[0]
     assert "lists no peer" in said[1]
     assert "cannot read" in said[2]
-    assert all("still counts" in text for text in said)
+    assert all("stays in force" in text for text in said)
 
 
 def test_without_a_list_no_node_starts(tmp_path: Path) -> None:

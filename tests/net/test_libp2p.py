@@ -357,7 +357,7 @@ async def test_a_peer_that_ignores_its_window_loses_the_connection() -> None:
         assert connection is not None
         stream = await connection.muxed.open_stream()
         await stream.write(HELLO + frame(b"/silent\n") + frame(b"now block"))
-        stream.state._may_send = 1 << 30  # type: ignore[attr-defined]
+        stream.state._send_window = 1 << 30  # type: ignore[attr-defined]
         with pytest.raises(UnreachableError):
             await stream.write(bytes(64 << 20))
         await seen.until((b.peer_id, False))

@@ -132,7 +132,7 @@ FORGED: dict[str, Callable[[], common_pb2.Signed]] = {
     "claimed by another": lambda: record(accepted(allocation(GRANT, claimant=STRANGER))),
     "another epoch": lambda: record(accepted(allocation(GRANT, term=2))),
     "another VNode's key": lambda: record(accepted(allocation(GRANT, vnode="fc2"))),
-    "another key": lambda: record(accepted(allocation(GRANT)), key=record_key("elsewhere")),
+    "wrong key": lambda: record(accepted(allocation(GRANT)), key=record_key("elsewhere")),
     "from long ago": lambda: by_hand(issued_at_ms=WALL_MS - 60_000 - REPLAY_MS - 1),
     "from the future": lambda: by_hand(issued_at_ms=WALL_MS + REPLAY_MS + 1),
 }

@@ -1,7 +1,7 @@
-"""What governors do with a charter: they propose, sign and object. Pure.
+"""Governors' actions on a charter: proposing, signing and objecting. Sans-I/O.
 
-A signature cannot be taken back. So governors sign no proposal that does not follow what holds, and
-of two that did not know of each other the later one wins (`p2pnet.records.charter`).
+A signature cannot be withdrawn. Governors therefore only sign proposals that succeed the current
+list, and of two concurrent decisions the later one wins (`p2pnet.records.charter`).
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from p2pnet.records.proposals import board_id, has_lapsed, joined, open_any, ver
 from p2pnet.records.service import Service, check_manifest, missing, objection_terms
 from p2pnet.v1.records_pb2 import Charter, Objection, Origin, ServiceManifest, SignedService
 
-AHEAD_MS_MAX = 3600 * 1000  # how wrong governors' clocks may be
-SHORT = 8  # digits of an id that people type
+AHEAD_MS_MAX = 3600 * 1000  # tolerated clock skew between governors
+SHORT = 8  # length of the id prefix that users type
 
 
 class Stage(StrEnum):
-    """What has become of a proposal."""
+    """The state of a proposal."""
 
     OPEN = "open"
     DECIDED = "decided"
-    REJECTED = "rejected"  # too many governors are against it
-    OVERTAKEN = "overtaken"  # something else was decided
+    REJECTED = "rejected"  # too many governors object
+    OVERTAKEN = "overtaken"  # another proposal was accepted first
     LAPSED = "lapsed"
 
 
@@ -43,11 +43,11 @@ _WHY_NOT = {
 
 
 class Governed:
-    """A charter as one machine knows it.
+    """One machine's view of a charter.
 
     Attributes:
-        newest: its lists, as they look to who follows it from its beginning.
-        proposals: those that its present governors decide, the latest first.
+        newest: the charter's current state, found by following its lists from the first one.
+        proposals: the proposals before its current governors, newest first.
     """
 
     def __init__(self, lists: Lists, charter_id: str) -> None:
@@ -57,15 +57,15 @@ class Governed:
 
     @property
     def standing(self) -> Sequence[Service]:
-        """Its newest list; none before the first, two if governors have contradicted themselves."""
+        """The current list: none before the first is signed, two if governors have equivocated."""
         return self.newest.standing
 
     def stage_of(self, proposal: Service, now_ms: int) -> Stage:
-        """What has become of a proposal."""
+        """The state of a proposal at the given time."""
         assert proposal.charter is not None
         if not missing(proposal):
             return Stage.DECIDED
-        digests = [keys.sha256(it.payload) for it in self.standing]
+        digests = [keys.sha256(current.payload) for current in self.standing]
         if digests and proposal.charter.previous not in digests:
             return Stage.OVERTAKEN
         if has_lapsed(proposal, now_ms):
@@ -76,15 +76,17 @@ class Governed:
         return Stage.OPEN
 
     def find(self, text: str) -> Service:
-        """The proposal whose id begins so; raises NotFoundError."""
-        found = [it for it in self.proposals if version_id(it.payload).startswith(text)]
+        """The proposal whose id starts with `text`; raises NotFoundError."""
+        found = [
+            proposal for proposal in self.proposals if version_id(proposal.payload).startswith(text)
+        ]
         if len(found) != 1:
             what = "several proposals begin" if found else "there is no proposal that begins"
             raise NotFoundError(f"{what} with {text!r}: `p2pnet proposals` lists them")
         return found[0]
 
     def check_governor(self, governor: KeyPair) -> None:
-        """Raises UsageError unless the charter has begun, and this is one of its governors."""
+        """Raises NotFoundError if the charter has no list yet, UsageError for a non-governor."""
         if not self.standing:
             raise NotFoundError(
                 f"there is no charter {self.charter_id} yet: enough of its governors must sign its "
@@ -101,10 +103,10 @@ class Governed:
         why: str = "",
         lapse_ms: int = charters.LAPSE_MS,
     ) -> SignedService:
-        """A new proposal, signed by who makes it.
+        """Creates a proposal, signed by its proposer.
 
         Raises:
-            UsageError: it changes nothing or is invalid, or this is no governor; says why.
+            UsageError: the proposal is invalid or changes nothing, or the key is not a governor's.
         """
         self.check_governor(governor)
         last = self.standing[0]
@@ -114,14 +116,14 @@ class Governed:
         )  # fmt: skip
         payload = _checked(manifest)
         if not charters.differences(last.payload, payload):
-            raise UsageError("this changes nothing: say what is to be different")
+            raise UsageError("this changes nothing: specify at least one change")
         return self.sign(SignedService(payload=payload), governor, now_ms)
 
     def sign(self, signed: SignedService, governor: KeyPair, now_ms: int) -> SignedService:
-        """Adds a governor's signature to a proposal; signing twice changes nothing.
+        """Adds a governor's signature to a proposal. Idempotent.
 
         Raises:
-            UsageError: it is not for this governor to sign, or not now; says why.
+            UsageError: this governor may not sign the proposal, or it is not open.
         """
         proposal, me = services.open_draft(signed), governor.public_key
         if me in proposal.signers:
@@ -130,7 +132,7 @@ class Governed:
         _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
         if (stage := self.stage_of(proposal, now_ms)) is not Stage.OPEN:
             raise UsageError(f"{name} cannot be signed: {_WHY_NOT[stage]}")
-        if proposal.version > now_ms + AHEAD_MS_MAX:  # nothing could replace it until then
+        if proposal.version > now_ms + AHEAD_MS_MAX:  # no list could replace it until that time
             raise UsageError(f"{name} cannot be signed: it is from the future; compare your clocks")
         for other in self.proposals:
             if other.version == proposal.version and me in other.signers:
@@ -154,10 +156,10 @@ def begin(
     origin: Origin | None = None,
     previous: bytes = b"",
 ) -> SignedService:
-    """The first list of a charter, signed by its founder, for the other governors to sign.
+    """Creates a charter's first list, signed by the founder, for the other governors to sign.
 
-    `origin`, `previous`: of a fork, where it comes from, and the digest of the list that it left.
-    Raises UsageError if it is invalid.
+    For a fork, `origin` names its source and `previous` is the digest of the list that it forks
+    from. Raises UsageError if the list is invalid.
     """
     known = sorted(set(governors))
     manifest = ServiceManifest(
@@ -174,11 +176,11 @@ def begin(
 
 
 def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
-    """Adds a governor's word against a proposal.
+    """Adds a governor's signed objection to a proposal.
 
     Raises:
-        UsageError: this is no governor, or has signed it; or it is decided.
-        MalformedError: the reason is empty, or too long.
+        UsageError: the key is not a governor's or has signed the proposal, or it is decided.
+        MalformedError: the reason is empty or too long.
     """
     proposal = open_any(signed)
     _check_governor(proposal.name, [who for _, _, who in proposal.quorums], governor)
@@ -189,7 +191,9 @@ def oppose(signed: SignedService, governor: KeyPair, why: str) -> SignedService:
         )
     by = governor.sign(services.OBJECTION, objection_terms(proposal.payload, why))
     mine = Objection(public_key=by.public_key, why=why, signature=by.signature)
-    said = {it.public_key: it for it in signed.objections} | {by.public_key: mine}
+    said = {objection.public_key: objection for objection in signed.objections} | {
+        by.public_key: mine
+    }
     return SignedService(
         payload=signed.payload,
         signatures=signed.signatures,
@@ -209,5 +213,5 @@ def _check_governor(name: str, sets: Iterable[Sequence[bytes]], governor: KeyPai
     if not any(governor.public_key in who for who in sets):
         raise UsageError(
             f"only its governors decide on {name}, and your key {short(governor.peer_id)} "
-            "is none of theirs: `p2pnet charter show` lists them"
+            "is not a governor's: `p2pnet charter show` lists them"
         )

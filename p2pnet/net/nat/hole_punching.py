@@ -1,12 +1,13 @@
-"""Connections without a relay to peers that nobody can dial, as behind a home router.
+"""Direct connections to peers behind NAT: connection reversal and TCP hole punching.
 
-    called back   we can be dialled: the peer dials us, and we use its connection backwards
-    punched       neither can: both dial at the same moment, so that each router takes the other
-                  side's packets for answers (Ford et al., "Peer-to-Peer Communication Across
-                  Network Address Translators", 2005)
+    connection reversal   this node is dialable: the peer dials it, and the connection is used in
+                          the opposite direction ("called back")
+    hole punching         neither is dialable: both dial simultaneously, so that each NAT takes
+                          the other side's packets for replies ("punched")
 
-Both are arranged over libp2p, by way of a relay if need be. Then bytes pass as if the peer's port
-had been dialled: TLS stays between caller and peer. Runs on trio.
+Both follow Ford et al., "Peer-to-Peer Communication Across Network Address Translators", 2005, and
+are coordinated over libp2p, through a relay if necessary. Bytes then pass as if the peer's port had
+been dialled, so TLS stays end-to-end. Runs on trio.
 """
 
 from __future__ import annotations
@@ -43,33 +44,34 @@ MEET = "/p2pnet/meet/1"
 PLAIN = b"\0"  # the first byte of these connections
 CALLED_BACK, PUNCHED = "called back", "punched"
 MEET_S = 5.0
-AGAIN_S = 0.25  # between tries to punch, of which there are few: the address may be a stranger's
+AGAIN_S = 0.25  # between punching attempts; there are few, as the address may be a third party's
 PUNCHES_MAX = 8
 ADDRS_MAX = 4
-SERVED_MAX = 256  # connections for others
+SERVED_MAX = 256  # connections opened at other peers' request
 PEER_SERVED_MAX = 8
 MIRRORS_MAX = 16
 MIRROR_S = 2.0
 _ID_BYTES = 16
-_NOBODY = bytes(_ID_BYTES)
+_REFLECT_ID = bytes(_ID_BYTES)
 _LINE_BYTES_MAX = 128
 
 
 @dataclass(frozen=True, slots=True)
-class _Hole:
-    """A port of this machine that its router knows, and the multiaddr that others see."""
+class _Mapping:
+    """A NAT mapping: a local port, and its external multiaddr."""
 
     port: int
     outside: str
 
 
 class Meetings:
-    """Opens such connections, and takes part when others ask.
+    """Opens direct connections to peers behind NAT, and serves other peers' requests for them.
 
     Args:
         ports: (host, port) of this node's listeners: libp2p, then gRPC.
-        direct: whether others can dial this node.
-        mirrors: multiaddrs of members that can be dialled, and say how they see us.
+        direct: returns whether other peers can dial this node.
+        mirrors: returns multiaddrs of dialable members, which reflect our external address
+            like STUN servers.
     """
 
     def __init__(
@@ -86,65 +88,68 @@ class Meetings:
         self._ports = ports
         self._direct = direct
         self._mirrors = mirrors
-        self._coming: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
+        self._expected: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
         self._served: Counter[str] = Counter()
         self._mirroring = 0
-        network.serve(MEET, self._asked)
-        network.serve_plain(PLAIN, self._come)
+        network.serve(MEET, self._on_request)
+        network.serve_plain(PLAIN, self._on_connection)
 
     @property
     def served(self) -> int:
-        """How many connections it has opened for others, that still last."""
+        """The number of open connections that other peers requested."""
         return self._served.total()
 
     async def meet(self, peer_id: str, number: int) -> tuple[trio.SocketStream, str]:
-        """A connection with a port of a peer, and which kind it is.
+        """Connects to a peer's listener by index; returns the stream and CALLED_BACK or PUNCHED.
 
         Raises:
-            UnreachableError, MalformedError: there is no such way to it now.
+            UnreachableError, MalformedError: no direct connection is possible now.
         """
         key = os.urandom(_ID_BYTES)
-        meet = self._be_called if self._direct() else self._punch
+        meet = self._reverse if self._direct() else self._punch
         try:
             with trio.fail_after(MEET_S):
                 return await meet(peer_id, reach_pb2.MeetRequest(id=key, number=number))
         except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
-            raise UnreachableError(f"did not meet peer {short(peer_id)}: {error!r}") from error
+            raise UnreachableError(
+                f"no direct connection to peer {short(peer_id)}: {error!r}"
+            ) from error
 
     async def can_punch(self) -> bool:
-        """Whether two members see one port of ours alike, so that others can meet us there."""
+        """Whether two members see one local port at the same address, as punching requires."""
         try:
-            async with self._hole():
+            async with self._open_mapping():
                 return len(self._ip4_mirrors()) > 1
         except UnreachableError:
             return False
 
     async def leads_here(self, host: str, port: int, behind: str = "") -> bool:
-        """Whether a relay's port, or its tunnel to the peer `behind` it, leads to a node."""
+        """Whether a relay's port, or its tunnel to the peer `behind` it, reaches a p2pnet node."""
         try:
             with trio.fail_after(MIRROR_S):
                 async with await tunnel.open_stream(host, port, behind) as stream:
-                    await stream.send_all(PLAIN + _NOBODY)
-                    return bool(await _line(stream))  # says that node's mirror
+                    await stream.send_all(PLAIN + _REFLECT_ID)
+                    return bool(await _read_address(stream))  # that node reflects our address
         except (OSError, UnreachableError, trio.BrokenResourceError, trio.TooSlowError):
             return False
 
     async def meet_at_socket(self, peer_id: str, number: int, path: Path) -> str:
-        """Meets a peer, and connects it with the first program that dials this Unix socket.
+        """Connects to a peer, and splices the stream to the first client of a new Unix socket.
 
-        For gRPC, which opens its connections itself. Returns and raises as `meet`.
+        This is for gRPC, which opens its connections itself. Returns the kind of connection, and
+        raises like `meet`.
         """
         stream, how = await self.meet(peer_id, number)
         _remove(path)
-        door = trio.socket.socket(socket.AF_UNIX)
+        server = trio.socket.socket(socket.AF_UNIX)
         try:
-            await door.bind(os.fspath(path))
-            door.listen(1)
+            await server.bind(os.fspath(path))
+            server.listen(1)
         except OSError as error:
             stream.socket.close()
-            door.close()
+            server.close()
             raise UnreachableError(f"no socket at {path}: {error}") from error
-        self._nursery.start_soon(_connect_program, door, path, stream)
+        self._nursery.start_soon(_splice_first_client, server, path, stream)
         return how
 
     async def _ask(self, peer_id: str, request: reach_pb2.MeetRequest) -> reach_pb2.MeetReply:
@@ -155,34 +160,34 @@ class Meetings:
             raise UnreachableError(f"peer {short(peer_id)}: {reply.refusal[:200]}")
         return reply
 
-    # Called back
+    # Connection reversal
 
-    async def _be_called(
+    async def _reverse(
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
         request.addrs.extend(self._network.addrs()[:ADDRS_MAX])
         send, receive = trio.open_memory_channel[trio.SocketStream](1)
-        self._coming[request.id] = send
+        self._expected[request.id] = send
         try:
             await self._ask(peer_id, request)
             return await receive.receive(), CALLED_BACK
         finally:
-            self._coming.pop(request.id, None)
-            with suppress(trio.WouldBlock):  # it came too late
+            self._expected.pop(request.id, None)
+            with suppress(trio.WouldBlock):  # close a connection that arrived too late
                 receive.receive_nowait().socket.close()
 
-    async def _come(self, stream: trio.SocketStream) -> None:
-        """Handles a connection that does not begin as libp2p's do."""
+    async def _on_connection(self, stream: trio.SocketStream) -> None:
+        """Handles an inbound connection that starts with PLAIN: a reversal or an address query."""
         with trio.move_on_after(MEET_S):
-            key = await _first(stream)
-            if key == _NOBODY:
-                await self._mirror(stream)
-            elif (coming := self._coming.pop(key, None)) is not None:
+            key = await _read_id(stream)
+            if key == _REFLECT_ID:
+                await self._reflect(stream)
+            elif (expected := self._expected.pop(key, None)) is not None:
                 # A copy, as the listener closes its own when this returns.
-                coming.send_nowait(trio.SocketStream(stream.socket.dup()))
+                expected.send_nowait(trio.SocketStream(stream.socket.dup()))
 
-    async def _mirror(self, stream: trio.SocketStream) -> None:
-        """Tells a peer at which address we see it, and keeps the connection while it needs that."""
+    async def _reflect(self, stream: trio.SocketStream) -> None:
+        """Sends a peer its observed address, and keeps the connection open while needed."""
         if self._mirroring < MIRRORS_MAX:
             self._mirroring += 1
             try:
@@ -192,33 +197,33 @@ class Meetings:
             finally:
                 self._mirroring -= 1
 
-    # Punched
+    # Hole punching
 
     async def _punch(
         self, peer_id: str, request: reach_pb2.MeetRequest
     ) -> tuple[trio.SocketStream, str]:
-        async with self._hole() as hole:
-            request.outside = hole.outside
+        async with self._open_mapping() as mapping:
+            request.outside = mapping.outside
             reply = await self._ask(peer_id, request)
-            stream = await _punch(hole.port, _outside(reply.outside))
+            stream = await _punch(mapping.port, _outside(reply.outside))
         try:
-            if await _first(stream) != request.id:
-                raise UnreachableError("somebody else has answered")
+            if await _read_id(stream) != request.id:
+                raise UnreachableError("a different host answered")
         except BaseException:
             stream.socket.close()
             raise
         return stream, PUNCHED
 
     def _ip4_mirrors(self) -> list[Endpoint]:
-        """Only IPv4 has routers that translate addresses."""
+        """The IPv4 reflectors; only IPv4 needs NAT traversal."""
         return [end for end in map(parse, self._mirrors()) if end.kind == "ip4"]
 
     @asynccontextmanager
-    async def _hole(self) -> AsyncIterator[_Hole]:
-        """A port of ours, and how it looks from outside while the block runs.
+    async def _open_mapping(self) -> AsyncIterator[_Mapping]:
+        """Opens a NAT mapping, and keeps it alive while the block runs.
 
         Raises:
-            UnreachableError: nobody can tell, or it looks different from each place.
+            UnreachableError: no member reflects our address, or the NAT is symmetric.
         """
         port, seen = 0, dict[str, None]()
         streams: list[trio.SocketStream] = []
@@ -228,30 +233,32 @@ class Meetings:
                     for mirror in self._ip4_mirrors()[:2]:
                         streams.append(await _connect(port, mirror))
                         port = streams[0].socket.getsockname()[1]
-                        await streams[-1].send_all(PLAIN + _NOBODY)
-                        seen[await _line(streams[-1])] = None
+                        await streams[-1].send_all(PLAIN + _REFLECT_ID)
+                        seen[await _read_address(streams[-1])] = None
             except (OSError, trio.BrokenResourceError, trio.TooSlowError) as error:
-                raise UnreachableError(f"a member does not say how it sees us: {error!r}") from None
+                raise UnreachableError(
+                    f"a member did not report our external address: {error!r}"
+                ) from None
             if len(seen) != 1:
                 raise UnreachableError(
                     "this machine's router gives each connection another port"
                     if seen
-                    else "no member can say how this machine looks from outside"
+                    else "no member can report this machine's external address"
                 )
-            yield _Hole(port, next(iter(seen)))
+            yield _Mapping(port, next(iter(seen)))
         finally:
             for stream in streams:
                 stream.socket.close()
 
-    # For others
+    # Serving other peers
 
-    async def _asked(self, peer_id: str, message: bytes) -> bytes:
+    async def _on_request(self, peer_id: str, message: bytes) -> bytes:
         request = parse_message(reach_pb2.MeetRequest, message)
         if len(request.id) != _ID_BYTES or request.number >= len(self._ports):
-            raise MalformedError("a peer asks to meet in an invalid way")
+            raise MalformedError("a request for a direct connection is invalid")
         reply = reach_pb2.MeetReply()
         if self.served >= SERVED_MAX or self._served[peer_id] >= PEER_SERVED_MAX:
-            reply.refusal = "this peer has as many connections as it can"
+            reply.refusal = "this peer has reached its limit of direct connections"
         else:
             try:
                 reply.outside = await self._nursery.start(self._serve, peer_id, request)
@@ -259,17 +266,17 @@ class Meetings:
                 reply.refusal = str(error)
         return reply.SerializeToString()
 
-    async def _elsewhere(self, addr: str) -> Endpoint:
-        """Where a peer wants to be called back: as with adverts, not on this very machine."""
+    async def _resolve_callback(self, addr: str) -> Endpoint:
+        """Resolves a call-back address, refusing privileged ports and this machine's loopback."""
         end = parse(addr)
         try:
             found = await trio.socket.getaddrinfo(end.host, end.port, type=socket.SOCK_STREAM)
         except OSError as error:
-            raise UnreachableError(f"{end.host} is not known here: {error}") from error
+            raise UnreachableError(f"cannot resolve {end.host}: {error}") from error
         host = str(found[0][4][0])
-        alone = all(_is_here(parse(own).host) for own in self._network.own_addrs())
-        if end.port < 1024 or (_is_here(host) and not alone):
-            raise MalformedError(f"{addr[:80]!r} is no address to call back")
+        alone = all(_is_local(parse(own).host) for own in self._network.own_addrs())
+        if end.port < 1024 or (_is_local(host) and not alone):
+            raise MalformedError(f"{addr[:80]!r} is not an allowed call-back address")
         return replace(end, host=host)
 
     async def _serve(
@@ -278,29 +285,31 @@ class Meetings:
         request: reach_pb2.MeetRequest,
         task_status: TaskStatus[str] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Opens the connection that a peer wants, and joins it with the port that this is for."""
+        """Opens the connection that a peer requested, and splices it to the requested listener."""
         self._served[peer_id] += 1
-        patience = trio.CancelScope()
+        timeout = trio.CancelScope()
         try:
-            with patience:
+            with timeout:
                 if request.addrs:
-                    ends = [await self._elsewhere(addr) for addr in request.addrs[:ADDRS_MAX]]
+                    ends = [
+                        await self._resolve_callback(addr) for addr in request.addrs[:ADDRS_MAX]
+                    ]
                     task_status.started("")
-                    patience.deadline = trio.current_time() + MEET_S
+                    timeout.deadline = trio.current_time() + MEET_S
                     stream = await _dial_any(ends)
                 else:
                     where = _outside(request.outside)
-                    async with self._hole() as hole:
-                        task_status.started(hole.outside)
-                        patience.deadline = trio.current_time() + MEET_S
-                        stream = await _punch(hole.port, where)
+                    async with self._open_mapping() as mapping:
+                        task_status.started(mapping.outside)
+                        timeout.deadline = trio.current_time() + MEET_S
+                        stream = await _punch(mapping.port, where)
                 async with stream:
                     await stream.send_all(PLAIN + request.id)
                     async with await trio.open_tcp_stream(*self._ports[request.number]) as here:
-                        patience.deadline = math.inf
+                        timeout.deadline = math.inf
                         await join(stream, here)
         except (OSError, trio.BrokenResourceError) as error:
-            _log.debug("did not meet peer %s: %r", short(peer_id), error)
+            _log.debug("no direct connection to peer %s: %r", short(peer_id), error)
         finally:
             self._served[peer_id] -= 1
             self._served += Counter()  # drops zeros
@@ -311,13 +320,13 @@ def _remove(path: Path) -> None:
         os.unlink(path)
 
 
-async def _connect_program(
-    door: trio.socket.SocketType, path: Path, stream: trio.SocketStream
+async def _splice_first_client(
+    server: trio.socket.SocketType, path: Path, stream: trio.SocketStream
 ) -> None:
     async with stream:
         caller = None
-        with door, trio.move_on_after(MEET_S):
-            caller, _ = await door.accept()
+        with server, trio.move_on_after(MEET_S):
+            caller, _ = await server.accept()
         _remove(path)
         if caller is not None:
             async with trio.SocketStream(caller) as here:
@@ -325,7 +334,7 @@ async def _connect_program(
 
 
 async def _dial_any(ends: Sequence[Endpoint]) -> trio.SocketStream:
-    """The first of these that answers; each is dialled soon after the one before."""
+    """Connects to the first endpoint that answers, with staggered dials (Happy Eyeballs)."""
     found: list[trio.SocketStream] = []
     failures: list[OSError] = []
 
@@ -351,17 +360,17 @@ async def _dial_any(ends: Sequence[Endpoint]) -> trio.SocketStream:
 
 
 async def _punch(port: int, where: Endpoint) -> trio.SocketStream:
-    """Dials from a port of ours until the other side does the same; raises OSError."""
+    """Dials from a local port until the TCP simultaneous open succeeds; raises OSError."""
     for _ in range(PUNCHES_MAX - 1):
         try:
             return await _connect(port, where)
-        except OSError:  # its router has refused, as the other side had not begun yet
+        except OSError:  # the peer's NAT refused, because the peer has not started dialling yet
             await trio.sleep(AGAIN_S)
     return await _connect(port, where)
 
 
 async def _connect(port: int, where: Endpoint) -> trio.SocketStream:
-    """Dials from a port of ours, 0 for any, which other connections may have, too."""
+    """Dials from a local port (0 for any), which other connections may share."""
     tcp = trio.socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
         for option in ("SO_REUSEADDR", "SO_REUSEPORT"):
@@ -376,40 +385,40 @@ async def _connect(port: int, where: Endpoint) -> trio.SocketStream:
 
 
 def _outside(addr: str) -> Endpoint:
-    """Where a stranger wants to be dialled: never in a network that only we can reach."""
+    """Parses a peer's external address, refusing private ones to prevent request forgery."""
     end = parse(addr)
-    if end.kind != "ip4" or end.port < 1024 or not _is_outside(end.host):
-        raise MalformedError(f"{addr[:80]!r} is no address to meet at")
+    if end.kind != "ip4" or end.port < 1024 or not _is_public(end.host):
+        raise MalformedError(f"{addr[:80]!r} is not an allowed address for hole punching")
     return end
 
 
-def _is_here(host: str) -> bool:
-    """Whether an address leads to this machine, whoever uses it."""
+def _is_local(host: str) -> bool:
+    """Whether an address is loopback or unspecified, and so always means the local machine."""
     try:
         ip = ipaddress.ip_address(host)
-    except ValueError:  # a name, which we announce ourselves
+    except ValueError:  # a DNS name, which this node announces itself
         return False
     ip = getattr(ip, "ipv4_mapped", None) or ip
     return ip.is_loopback or ip.is_unspecified
 
 
-def _is_outside(host: str) -> bool:
+def _is_public(host: str) -> bool:
     return ipaddress.ip_address(host).is_global
 
 
-async def _first(stream: trio.SocketStream) -> bytes:
-    """The id with which a connection begins; less if it ends."""
+async def _read_id(stream: trio.SocketStream) -> bytes:
+    """Reads the id that a connection starts with; shorter if the connection ends first."""
     got = b""
     while len(got) <= _ID_BYTES and (more := await stream.receive_some(_ID_BYTES + 1 - len(got))):
         got += more
     return got.removeprefix(PLAIN)
 
 
-async def _line(stream: trio.SocketStream) -> str:
-    """What a mirror says."""
+async def _read_address(stream: trio.SocketStream) -> str:
+    """Reads the address that a reflector sends."""
     got = b""
     while not got.endswith(b"\n") and len(got) < _LINE_BYTES_MAX:
         if not (more := await stream.receive_some(_LINE_BYTES_MAX - len(got))):
-            raise UnreachableError("a member does not say how this machine looks from outside")
+            raise UnreachableError("a member did not report this machine's external address")
         got += more
     return got.decode(errors="replace").strip()

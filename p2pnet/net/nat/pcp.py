@@ -1,6 +1,6 @@
-"""Asks this machine's router to forward ports, by PCP or NAT-PMP.
+"""A PCP and NAT-PMP client, which asks this machine's router to forward ports.
 
-Nobody else is asked, and only in a private network. Runs on trio.
+Requests go only to the default gateway, and only on a private network. Runs on trio.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from p2pnet.net.nat.port_requests import Port
 T = TypeVar("T")
 
 _ROUTES = Path("/proc/net/route")
-_WAITS_S = (0.25, 0.5, 1.0)  # RFC 6886, section 3.1, but for less long
+_WAITS_S = (0.25, 0.5, 1.0)  # as in RFC 6886, section 3.1, but with fewer retries
 
 
 def find_router() -> str:
@@ -32,12 +32,12 @@ def find_router() -> str:
 
 
 class PcpClient:
-    """Asks the router, wherever it is now.
+    """Requests port mappings from the current default gateway.
 
     Args:
-        find: tells its address, which changes with the network.
-        secret: with the same one, a router keeps what it has mapped before, also
-            after a restart of this node (RFC 6887, section 11.2).
+        find: returns the gateway's address, which changes with the network.
+        secret: derives the mapping nonce. With the same nonce, a router keeps its mappings
+            across a restart of this node (RFC 6887, section 11.2).
     """
 
     def __init__(self, find: Callable[[], str] = find_router, secret: bytes = b"") -> None:
@@ -45,28 +45,28 @@ class PcpClient:
         secret = secret or secrets.token_bytes(requests.NONCE_BYTES)
         self._nonce = sha256(b"p2pnet PCP" + secret)[: requests.NONCE_BYTES]
         self._host = ""
-        self._pmp = False  # it speaks nothing newer
-        self._ours: dict[int, int] = {}  # our ports, and the router's that lead to them
+        self._pmp = False  # whether the router supports only NAT-PMP
+        self._mappings: dict[int, int] = {}  # local port -> external port
 
     async def map(self, ports: Sequence[int], lease_s: int) -> list[Port]:
-        """Maps ports, or renews that.
+        """Creates or renews port mappings.
 
         Raises:
             UnreachableError: there is no such router, or it refuses.
         """
         host = self._find()
         if not host:
-            raise UnreachableError("this machine has no router of a home network")
+            raise UnreachableError("this machine has no home router")
         if host != self._host:
             self._host, self._pmp = host, False
-            self._ours.clear()
-        found = [await self._ask(port, self._ours.get(port, port), lease_s) for port in ports]
-        self._ours = {port: it.number for port, it in zip(ports, found, strict=True)}
+            self._mappings.clear()
+        found = [await self._ask(port, self._mappings.get(port, port), lease_s) for port in ports]
+        self._mappings = {port: mapping.number for port, mapping in zip(ports, found, strict=True)}
         return found
 
     async def close(self) -> None:
-        """Gives the ports back; raises UnreachableError."""
-        ours, self._ours = self._ours, {}
+        """Deletes the mappings; raises UnreachableError."""
+        ours, self._mappings = self._mappings, {}
         for port in ours:
             await self._ask(port, 0, 0)
 
@@ -80,9 +80,11 @@ class PcpClient:
                 return found
             self._pmp = True
         request = requests.ask_pmp(port, outside, lease_s)
-        if not lease_s:  # the answer names no port
+        if not lease_s:  # the reply to a deletion has no port
             return await self._exchange(lambda here: request, lambda answer: Port(0))
-        mapped = await self._exchange(lambda _: request, lambda it: requests.read_pmp(it, port))
+        mapped = await self._exchange(
+            lambda _: request, lambda reply: requests.read_pmp(reply, port)
+        )
         host = await self._exchange(lambda _: requests.PMP_ADDRESS, requests.read_pmp_address)
         return replace(mapped, host=host)
 
@@ -92,10 +94,10 @@ class PcpClient:
         return requests.read_pcp(answer, port, self._nonce) if lease_s else Port(0)
 
     async def _exchange(self, request: Callable[[str], bytes], read: Callable[[bytes], T]) -> T:
-        """Asks until there is an answer that can be read."""
+        """Sends a request with retries until a valid reply arrives."""
         with trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             try:
-                await udp.connect((self._host, requests.PORT))  # so no others' answers come
+                await udp.connect((self._host, requests.PORT))  # filters out other hosts' packets
                 for wait_s in _WAITS_S:
                     await udp.send(request(udp.getsockname()[0]))
                     with trio.move_on_after(wait_s):

@@ -1,7 +1,7 @@
-"""Asks a home router to forward ports to this machine, by PCP, NAT-PMP or UPnP.
+"""Port forwarding on a home router, by PCP, NAT-PMP or UPnP.
 
-The only module that uses miniupnpc (for UPnP), whose calls block, and are made on another thread.
-Runs on trio.
+This is the only module that uses miniupnpc (for UPnP). Its calls block, so they run on a worker
+thread. Runs on trio.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from p2pnet.net.nat.pcp import PcpClient
 
 T = TypeVar("T")
 
-LEASE_S = 3600  # so that nothing of a node that was killed stays for long
+LEASE_S = 3600  # so that a killed node's mappings soon expire
 ANSWER_MS = 1000  # for routers to answer
 CALL_S = 10.0
-TRIES = 4  # of ports that may be taken by another machine at home
+TRIES = 4  # external ports to try, as other machines on the LAN may have taken some
 PORT_MAX = 65535
 
 _log = logging.getLogger(__name__)
@@ -34,9 +34,9 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Mapped:
-    """An address of the router, and its ports that it forwards here, in the order of ours.
+    """The router's external address, and the external ports in the order of the local ones.
 
-    `lease_s`: for how long, unless it is asked again.
+    The mappings last for `lease_s` unless they are renewed.
     """
 
     host: str
@@ -45,50 +45,50 @@ class Mapped:
 
 
 class Router:
-    """This machine's router, if it has one that maps ports.
+    """This machine's router, if it supports port mapping.
 
     Args:
-        addrs: all multiaddrs on which this node listens now.
-        pcp: what to ask by PCP and NAT-PMP, before UPnP.
+        addrs: returns the multiaddrs on which this node currently listens.
+        pcp: the client for PCP and NAT-PMP, which are tried before UPnP.
     """
 
     def __init__(self, addrs: Callable[[], Sequence[str]], pcp: PcpClient | None = None) -> None:
         self._addrs = addrs
         self._pcp = pcp or PcpClient()
         self._upnp = miniupnpc.UPnP()
-        self._ours: dict[int, int] = {}  # the router's ports, and ours behind them
+        self._mappings: dict[int, int] = {}  # external port -> local port
 
     async def map(self, ports: Sequence[int]) -> Mapped:
-        """Maps ports of this machine, or renews that for another hour.
+        """Maps local ports, or renews their mappings for another hour.
 
         Raises:
             UnreachableError: there is no such router, or it refuses.
         """
-        here = self._here()
+        here = self._lan_address()
         try:
             found = await self._pcp.map(ports, LEASE_S)
         except UnreachableError as error:
             _log.info("%s", error)
             return await _call(lambda: self._map(ports, here))
-        lease_s = min(it.lease_s for it in found)
-        return Mapped(_checked(found[0].host), tuple(it.number for it in found), lease_s)
+        lease_s = min(mapping.lease_s for mapping in found)
+        return Mapped(_checked(found[0].host), tuple(mapping.number for mapping in found), lease_s)
 
     async def close(self) -> None:
-        """Has the router close the ports. An error is only logged, as they expire by themselves."""
-        for give_back in (self._pcp.close, partial(_call, self._unmap)):
+        """Deletes the mappings. Errors are only logged, because the leases expire anyway."""
+        for release in (self._pcp.close, partial(_call, self._unmap)):
             try:
-                await give_back()
+                await release()
             except UnreachableError as error:
                 _log.info("%s", error)
 
-    def _here(self) -> str:
+    def _lan_address(self) -> str:
         """This machine's address in its local network."""
         for end in map(parse, local_addrs(self._addrs())):
             if end.kind == "ip4":
                 return end.host
         raise UnreachableError("this machine is not behind a router")
 
-    # On a thread
+    # Blocking UPnP calls
 
     def _map(self, ports: Sequence[int], here: str) -> Mapped:
         self._upnp = miniupnpc.UPnP(multicastif=here, discoverdelay=ANSWER_MS)
@@ -98,16 +98,17 @@ class Router:
         return Mapped(host, tuple(map(self._map_one, ports)))
 
     def _map_one(self, port: int) -> int:
-        """The router's port: the same, or one above that is free."""
+        """Maps one port; returns the external port, which is the same or the next free one."""
         why: Exception | None = None
         for outside in range(port, min(port + TRIES, PORT_MAX + 1)):
-            if self._ours.get(outside, port) != port:  # the router would forget about that one
+            # it would overwrite one of our other mappings
+            if self._mappings.get(outside, port) != port:
                 continue
             try:
                 self._add(outside, port)
-                self._ours[outside] = port
+                self._mappings[outside] = port
                 return outside
-            except Exception as error:  # miniupnpc raises nothing more exact
+            except Exception as error:  # miniupnpc raises plain Exception
                 why = error
         raise UnreachableError(f"this machine's router does not map port {port}: {why}")
 
@@ -121,12 +122,12 @@ class Router:
             self._upnp.addportmapping(outside, "TCP", here, port, "p2pnet", "", 0)
 
     def _unmap(self) -> None:
-        while self._ours:
-            self._upnp.deleteportmapping(self._ours.popitem()[0], "TCP")
+        while self._mappings:
+            self._upnp.deleteportmapping(self._mappings.popitem()[0], "TCP")
 
 
 def _checked(host: str) -> str:
-    """The router's address, if others can reach it there."""
+    """Returns the router's external address; raises UnreachableError if it is not public."""
     if not ipaddress.ip_address(host).is_global:
         raise UnreachableError(f"this machine's router is behind another one, at {host}")
     return host

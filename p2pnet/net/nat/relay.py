@@ -1,11 +1,11 @@
-"""Relays: members that forward connections to peers that nobody can dial, as behind NAT.
+"""Relays: members that forward TCP connections to peers that cannot be dialled, as behind NAT.
 
     caller ──► the relay ══ connection that the peer has opened ══► the peer's own port
 
-The relay only copies bytes, so TLS and Noise stay between caller and peer, and a relay can neither
-read nor change anything. Callers come through a tunnel at its libp2p port
-(`p2pnet.net.nat.tunnel`), or to random ports that it lends to the peer. A firewall usually closes
-those, but any libp2p peer and any earlier version can dial them. Runs on trio.
+The relay only copies bytes, so TLS and Noise stay end-to-end, and a relay can neither read nor
+change anything. Callers arrive through a tunnel on the relay's libp2p port
+(`p2pnet.net.nat.tunnel`), or on random ports that it reserves for the peer. Firewalls usually block
+those ports, but any libp2p peer and any earlier version can dial them. Runs on trio.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from p2pnet.net.swarm import Swarm
 from p2pnet.v1 import reach_pb2
 
 RELAY, RELAYED = "/p2pnet/relay/1", "/p2pnet/relayed/1"
-CALLS_MAX = 128  # connections to a peer at a time
+CALLS_MAX = 128  # concurrent connections to one relayed peer
 MEET_S = 5.0
 CHUNK_BYTES = 256 << 10
-BULK_BYTES = 64 << 10  # at once, from which on more is expected ...
-BULK_OVER_S = 0.1  # ... until nothing has come for so long
+BULK_BYTES = 64 << 10  # a read of this size switches to bulk copying
+BULK_OVER_S = 0.1  # bulk copying ends after this long without data
 _ID_BYTES = 16
-_FETCH = b"\1"  # the first byte of an id, and so of a connection that fetches a caller
-_RATE_MAX = 1 << 40  # that is told
+_PICKUP = b"\1"  # the first byte of a call id, and so of a connection that picks up a caller
+_RATE_MAX = 1 << 40  # the highest rate that is announced
 
 
 class Pace:
-    """Lets so many bytes a second through, over all connections; 0: none.
+    """Limits the total bytes per second over all connections; with 0, nothing may pass.
 
     Attributes:
-        passed_bytes: how many it has let through.
+        passed_bytes: the bytes counted so far.
     """
 
     def __init__(self, bytes_per_s: float) -> None:
@@ -54,29 +54,29 @@ class Pace:
         self._free_at = 0.0
 
     async def wait(self, size_bytes: int) -> None:
-        """Waits until that many more may pass."""
+        """Counts `size_bytes`, and waits until the rate allows them to pass."""
         now = trio.current_time()
         self.passed_bytes += size_bytes
         self._free_at = max(now, self._free_at) + size_bytes / self.bytes_per_s
-        await trio.sleep(max(0.0, self._free_at - now - 0.1))  # bursts of 0.1 s are fine
+        await trio.sleep(max(0.0, self._free_at - now - 0.1))  # allows bursts of 0.1 s
 
 
 @dataclass(slots=True)
-class _Lent:
-    """The ports of one peer."""
+class _Reservation:
+    """The ports reserved for one relayed peer."""
 
-    asked_at: float
+    renewed_at: float
     ports: list[int] = field(default_factory=list)
-    scopes: list[trio.CancelScope] = field(default_factory=list)  # one a port
+    scopes: list[trio.CancelScope] = field(default_factory=list)  # one per port
     calls: int = 0
     over: bool = False
 
 
 class Relay:
-    """Lends this node's ports.
+    """The relay server: reserves ports for peers behind NAT, and forwards their connections.
 
     Args:
-        willing: why this node lends none now; "" if it does.
+        willing: returns why this node currently refuses to relay, or "" if it accepts.
     """
 
     def __init__(
@@ -90,44 +90,46 @@ class Relay:
         self._nursery = nursery
         self._pace = pace
         self._willing = willing
-        self._lent: dict[str, _Lent] = {}
-        self._coming: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
+        self._reservations: dict[str, _Reservation] = {}
+        self._expected: dict[bytes, trio.MemorySendChannel[trio.SocketStream]] = {}
         self._opening = trio.Lock()
-        network.serve(RELAY, self._ask)
+        network.serve(RELAY, self._on_request)
         network.serve_plain(tunnel.CONNECT, self._connect)
-        network.serve_plain(_FETCH, self._come)
+        network.serve_plain(_PICKUP, self._on_pickup)
         network.watch(self._connection_changed)
 
     @property
     def peers(self) -> int:
-        """How many peers it serves."""
-        return len(self._lent)
+        """The number of peers with a reservation."""
+        return len(self._reservations)
 
-    async def _ask(self, peer_id: str, message: bytes) -> bytes:
+    async def _on_request(self, peer_id: str, message: bytes) -> bytes:
         request = parse_message(reach_pb2.RelayRequest, message)
         async with self._opening:
-            reply = await self._lend(peer_id, request.ports)
+            reply = await self._reserve(peer_id, request.ports)
         return reply.SerializeToString()
 
-    async def _lend(self, peer_id: str, ports: int) -> reach_pb2.RelayReply:
-        lent = self._lent.get(peer_id)
+    async def _reserve(self, peer_id: str, ports: int) -> reach_pb2.RelayReply:
+        reservation = self._reservations.get(peer_id)
         now = trio.current_time()
-        if lent is None:
-            if no := refusal(ports, self.peers, self._pace.bytes_per_s) or self._willing():
-                return reach_pb2.RelayReply(refusal=no)
-            lent = self._lent[peer_id] = _Lent(now)
+        if reservation is None:
+            if reason := refusal(ports, self.peers, self._pace.bytes_per_s) or self._willing():
+                return reach_pb2.RelayReply(refusal=reason)
+            reservation = self._reservations[peer_id] = _Reservation(now)
             for number in range(ports):
-                serve = partial(self._call, peer_id, lent, number)
-                lent.scopes.append(trio.CancelScope())
-                lent.ports.append(await self._listen(serve, lent.scopes[-1]))
-            self._nursery.start_soon(self._expire, peer_id, lent)
-        lent.asked_at = now
+                serve = partial(self._call, peer_id, reservation, number)
+                reservation.scopes.append(trio.CancelScope())
+                reservation.ports.append(await self._listen(serve, reservation.scopes[-1]))
+            self._nursery.start_soon(self._expire, peer_id, reservation)
+        reservation.renewed_at = now
         rate = int(min(self._pace.bytes_per_s, _RATE_MAX))
         port = self._own_port(peer_id)
-        return reach_pb2.RelayReply(ports=lent.ports, meet=port, bytes_per_s=rate, tunnels=True)
+        return reach_pb2.RelayReply(
+            ports=reservation.ports, meet=port, bytes_per_s=rate, tunnels=True
+        )
 
     def _own_port(self, peer_id: str) -> int:
-        """The libp2p port that this node announces, for the IP version that a peer uses."""
+        """The libp2p port that this node announces for the IP version that a peer uses."""
         own = [parse(addr) for addr in self._network.own_addrs()]
         seen = self._network.seen_at(peer_id)
         return next((end for end in own if seen.startswith(f"/{end.kind}/")), own[0]).port
@@ -135,14 +137,14 @@ class Relay:
     async def _listen(
         self, serve: Callable[[trio.SocketStream], Awaitable[None]], scope: trio.CancelScope
     ) -> int:
-        """Opens a port on all addresses of this machine at which it can be reached."""
+        """Opens one port on all of this machine's reachable addresses."""
         hosts = dict.fromkeys(parse(addr).host for addr in self._network.addrs())
         listeners: list[trio.SocketListener] = []
         port = 0
         for host in hosts:
             try:
                 listeners += await trio.open_tcp_listeners(port, host=host)
-            except OSError:  # an announced address, of the router before this machine
+            except OSError:  # an announced address that belongs to a router, not to this machine
                 continue
             port = listeners[0].socket.getsockname()[1]
         if not listeners:
@@ -156,79 +158,79 @@ class Relay:
         self._nursery.start_soon(run)
         return port
 
-    async def _expire(self, peer_id: str, lent: _Lent) -> None:
-        """Closes lent ports that nobody has renewed."""
-        while (left_s := lent.asked_at + KEPT_S - trio.current_time()) > 0:
-            if lent.over:
+    async def _expire(self, peer_id: str, reservation: _Reservation) -> None:
+        """Ends a reservation once it is no longer renewed."""
+        while (left_s := reservation.renewed_at + KEPT_S - trio.current_time()) > 0:
+            if reservation.over:
                 break
             await trio.sleep(min(left_s, 5.0))
-        self._end(peer_id, lent)
+        self._end(peer_id, reservation)
 
-    def _end(self, peer_id: str, lent: _Lent) -> None:
-        lent.over = True
-        for scope in lent.scopes:
+    def _end(self, peer_id: str, reservation: _Reservation) -> None:
+        reservation.over = True
+        for scope in reservation.scopes:
             scope.cancel()
-        if self._lent.get(peer_id) is lent:
-            del self._lent[peer_id]
+        if self._reservations.get(peer_id) is reservation:
+            del self._reservations[peer_id]
 
     def _connection_changed(self, change: ConnectionChange) -> None:
-        lent = self._lent.get(change.peer_id)
-        if lent is not None and not change.connected:
-            self._end(change.peer_id, lent)  # it could not be told of callers
+        reservation = self._reservations.get(change.peer_id)
+        if reservation is not None and not change.connected:
+            self._end(change.peer_id, reservation)  # it can no longer be notified of callers
 
     async def _connect(self, caller: trio.SocketStream) -> None:
         """Serves a request for a tunnel."""
         peer_id, number = tunnel.parse_request(await tunnel.read_head(caller))
-        lent = self._lent.get(peer_id)
-        if lent is None or number >= len(lent.ports):
+        reservation = self._reservations.get(peer_id)
+        if reservation is None or number >= len(reservation.ports):
             await caller.send_all(tunnel.NOT_RELAYED)
             return
         await caller.send_all(tunnel.ACCEPTED)
-        self._nursery.start_soon(self._call, peer_id, lent, number, _kept(caller))
+        self._nursery.start_soon(self._call, peer_id, reservation, number, _duplicate(caller))
 
     async def _call(
-        self, peer_id: str, lent: _Lent, number: int, caller: trio.SocketStream
+        self, peer_id: str, reservation: _Reservation, number: int, caller: trio.SocketStream
     ) -> None:
-        """Somebody calls a peer: asks it to fetch the connection, and closes that in the end."""
-        key = _FETCH + os.urandom(_ID_BYTES - len(_FETCH))
+        """Asks the peer to pick up a caller's connection, and splices the two until they end."""
+        key = _PICKUP + os.urandom(_ID_BYTES - len(_PICKUP))
         send, receive = trio.open_memory_channel[trio.SocketStream](1)
-        self._coming[key] = send
-        lent.calls += 1
+        self._expected[key] = send
+        reservation.calls += 1
         try:
-            if lent.calls > CALLS_MAX:
+            if reservation.calls > CALLS_MAX:
                 return
-            with trio.move_on_after(MEET_S) as patience:
+            with trio.move_on_after(MEET_S) as timeout:
                 call = reach_pb2.RelayedCall(id=key, number=number).SerializeToString()
                 await self._network.request(peer_id, RELAYED, call, timeout_s=MEET_S)
                 async with await receive.receive() as peer:
-                    patience.deadline = math.inf
+                    timeout.deadline = math.inf
                     await join(caller, peer, self._pace)
         except (RemoteError, trio.BrokenResourceError, OSError):
             pass  # the caller sees a closed connection
         finally:
-            lent.calls -= 1
-            self._coming.pop(key, None)
+            reservation.calls -= 1
+            self._expected.pop(key, None)
             caller.socket.close()
-            with suppress(trio.WouldBlock):  # it came too late
+            with suppress(trio.WouldBlock):  # close a connection that arrived too late
                 receive.receive_nowait().socket.close()
 
-    async def _come(self, peer: trio.SocketStream) -> None:
-        """A connection that a peer has opened to fetch a caller."""
+    async def _on_pickup(self, peer: trio.SocketStream) -> None:
+        """Handles a connection that a peer has opened to pick up a caller."""
         key = b""
         with trio.move_on_after(MEET_S):
             while len(key) < _ID_BYTES and (more := await peer.receive_some(_ID_BYTES - len(key))):
                 key += more
-        if (coming := self._coming.pop(key, None)) is not None:
-            coming.send_nowait(_kept(peer))
+        if (expected := self._expected.pop(key, None)) is not None:
+            expected.send_nowait(_duplicate(peer))
 
 
-def _kept(stream: trio.SocketStream) -> trio.SocketStream:
-    """A copy of a connection, which stays open when its listener closes the original."""
+def _duplicate(stream: trio.SocketStream) -> trio.SocketStream:
+    """Duplicates a connection, so that it stays open when its listener closes the original."""
     return trio.SocketStream(stream.socket.dup())
 
 
 async def join(one: trio.SocketStream, other: trio.SocketStream, pace: Pace | None = None) -> None:
-    """Copies bytes both ways until both sides have ended, or one is lost."""
+    """Copies bytes in both directions until both sides have ended, or one fails."""
 
     pace = pace or Pace(math.inf)
     for stream in (one, other):
@@ -251,25 +253,25 @@ async def _copy(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) ->
 
 
 async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) -> None:
-    """Lets Linux copy the bytes while there are many: that takes half the time.
+    """Copies bulk data with Linux's zero-copy splice(2), which takes half the time.
 
-    Only then, as it takes two more files for each direction.
+    It is used only during bulk transfers, because it needs two more file descriptors per direction.
     """
     flags = os.SPLICE_F_MOVE | os.SPLICE_F_NONBLOCK
     out, into = os.pipe()
     try:
-        with suppress(OSError):  # this user has too many large pipes: it stays slower
+        with suppress(OSError):  # the user's pipe quota is exhausted; a small pipe is only slower
             fcntl.fcntl(into, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
         while True:
-            with trio.move_on_after(BULK_OVER_S) as patience:
+            with trio.move_on_after(BULK_OVER_S) as timeout:
                 await trio.lowlevel.wait_readable(source.socket.fileno())
-            if patience.cancelled_caught:
+            if timeout.cancelled_caught:
                 return
             try:
                 size = os.splice(source.socket.fileno(), into, CHUNK_BYTES, flags=flags)
             except BlockingIOError:
                 continue
-            except OSError:  # not with this kind of socket, or it is lost, which `_copy` finds out
+            except OSError:  # unsupported socket, or a lost connection, which `_copy` detects
                 return
             if not size:
                 return
@@ -289,33 +291,33 @@ async def _splice(source: trio.SocketStream, to: trio.SocketStream, pace: Pace) 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """How a relay forwards connections to this node.
+    """The route by which one relay forwards connections to this node.
 
     Attributes:
-        ports: those that it lends, in the order of this node's own.
-        meet: its port at which this node fetches callers.
-        tunnels: whether it also opens tunnels at that port.
-        tunnelled: whether callers take these, as the lent ports are closed.
+        ports: the reserved ports, in the order of this node's listeners.
+        meet: the relay's port on which this node picks up callers.
+        tunnels: whether the relay also accepts tunnels on that port.
+        tunnelled: whether callers use the tunnel, because the reserved ports are blocked.
     """
 
     relay: str  # peer id
     host: str
     ports: tuple[int, ...]
     meet: int
-    bytes_per_s: int = 0  # that it lends; 0: it does not say
+    bytes_per_s: int = 0  # the relay's bandwidth limit; 0 if unknown
     tunnels: bool = False
     tunnelled: bool = False
 
     @property
     def addr(self) -> str:
-        """The multiaddr that leads to libp2p of this node."""
+        """The multiaddr that reaches this node's libp2p listener."""
         if self.tunnelled:
             return f"{of_socket(self.host, self.meet)}/p2p/{self.relay}"
         return of_socket(self.host, self.ports[tunnel.LIBP2P])
 
     @property
     def target(self) -> str:
-        """The target that leads to gRPC of this node."""
+        """The gRPC target that reaches this node."""
         if self.tunnelled:
             return f"{tunnel.TARGET_PREFIX}{in_url(self.host)}:{self.meet}"
         return f"{in_url(self.host)}:{self.ports[tunnel.GRPC]}"
@@ -323,7 +325,7 @@ class Way:
 
 @dataclass(slots=True)
 class Relayed:
-    """This node's side: fetches callers from relays, and connects them with its own ports.
+    """The relay client: picks up callers from relays, and connects them to local listeners.
 
     Attributes:
         ports: (host, port) of this node's listeners.
@@ -332,22 +334,22 @@ class Relayed:
     network: Network
     nursery: trio.Nursery
     ports: list[tuple[str, int]]
-    _ways: dict[str, Way] = field(default_factory=dict)
+    _routes: dict[str, Way] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.network.serve(RELAYED, self._called)
+        self.network.serve(RELAYED, self._on_call)
 
     @property
     def ways(self) -> tuple[Way, ...]:
-        """The relays that lead here now."""
-        return tuple(self._ways.values())
+        """The routes of the relays currently in use."""
+        return tuple(self._routes.values())
 
     async def ask(self, relay: str) -> Way:
-        """Asks a connected peer to relay, or to continue.
+        """Requests or renews a reservation at a connected peer.
 
         Raises:
-            UnreachableError: it does not, or cannot be reached.
-            MalformedError: its answer is invalid.
+            UnreachableError: the peer refuses, or cannot be reached.
+            MalformedError: its reply is invalid.
         """
         request = reach_pb2.RelayRequest(ports=len(self.ports)).SerializeToString()
         try:
@@ -357,41 +359,41 @@ class Relayed:
                 raise UnreachableError(f"peer {short(relay)}: {reply.refusal[:200]}")
             ports = tuple(reply.ports)
             if len(ports) != len(self.ports) or not all(
-                0 < it < 65536 for it in (*ports, reply.meet)
+                0 < port < 65536 for port in (*ports, reply.meet)
             ):
                 raise MalformedError(f"relay {short(relay)} names invalid ports")
             host = parse(self.network.seen_at(relay)).host
         except RemoteError:
-            self._ways.pop(relay, None)
+            self._routes.pop(relay, None)
             raise
-        tunnelled = relay in self._ways and self._ways[relay].tunnelled
-        way = Way(relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled)
-        self._ways[relay] = way
-        return way
+        tunnelled = relay in self._routes and self._routes[relay].tunnelled
+        route = Way(relay, host, ports, reply.meet, reply.bytes_per_s, reply.tunnels, tunnelled)
+        self._routes[relay] = route
+        return route
 
     def use_tunnel(self, relay: str) -> None:
-        """Has callers take the tunnel of a relay, instead of the ports that it lends."""
-        self._ways[relay] = replace(self._ways[relay], tunnelled=True)
+        """Makes callers use a relay's tunnel instead of its reserved ports."""
+        self._routes[relay] = replace(self._routes[relay], tunnelled=True)
 
     def leave(self, relay: str) -> None:
         """Stops using a relay, which then closes its ports."""
-        self._ways.pop(relay, None)
+        self._routes.pop(relay, None)
 
-    async def _called(self, peer_id: str, message: bytes) -> bytes:
-        way = self._ways.get(peer_id)
+    async def _on_call(self, peer_id: str, message: bytes) -> bytes:
+        route = self._routes.get(peer_id)
         call = parse_message(reach_pb2.RelayedCall, message)
-        if way is not None and call.number < len(self.ports) and len(call.id) == _ID_BYTES:
-            self.nursery.start_soon(self._fetch, way, call)
+        if route is not None and call.number < len(self.ports) and len(call.id) == _ID_BYTES:
+            self.nursery.start_soon(self._pick_up, route, call)
         return b""
 
-    async def _fetch(self, way: Way, call: reach_pb2.RelayedCall) -> None:
-        patience = trio.CancelScope(deadline=trio.current_time() + MEET_S)
+    async def _pick_up(self, route: Way, call: reach_pb2.RelayedCall) -> None:
+        timeout = trio.CancelScope(deadline=trio.current_time() + MEET_S)
         try:
-            with patience:
-                async with await trio.open_tcp_stream(way.host, way.meet) as caller:
+            with timeout:
+                async with await trio.open_tcp_stream(route.host, route.meet) as caller:
                     await caller.send_all(call.id)
                     async with await trio.open_tcp_stream(*self.ports[call.number]) as here:
-                        patience.deadline = math.inf
+                        timeout.deadline = math.inf
                         await join(caller, here)
         except (OSError, trio.BrokenResourceError):
             pass  # the caller sees a closed connection

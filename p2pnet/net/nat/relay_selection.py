@@ -1,4 +1,4 @@
-"""Which peers a node asks to relay for it, and for how many it relays. Pure."""
+"""Relay policy: which peers a node asks to relay for it, and how many it serves. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from collections.abc import Iterable, Sequence
 
 from p2pnet.errors import MalformedError
 
-RELAYS = 2  # so that nobody notices when one goes
+RELAYS = 2  # so that losing one relay causes no outage
 CANDIDATES_MAX = 8  # asked at a time
 ASK_EVERY_S = 20.0
-SOON_S = 1.0  # as long as there is none
-KEPT_S = 90.0  # without being asked again
+SOON_S = 1.0  # the retry interval while the node has no relay
+KEPT_S = 90.0  # the lifetime of a reservation that is not renewed
 PEERS_MAX = 32  # that one relay serves
-PORTS_MAX = 4  # each
+PORTS_MAX = 4  # per peer
 
 
 def to_ask(using: Sequence[str], others: Iterable[str], rng: random.Random) -> list[str]:
-    """The relays in use, which must be asked again; then others, as long as there are too few."""
+    """The peers to ask in order: the current relays, for renewal, then random candidates."""
     candidates = [peer_id for peer_id in others if peer_id not in using]
     rng.shuffle(candidates)
     return [*using, *candidates[:CANDIDATES_MAX]]
 
 
 def refusal(ports: int, serves: int, bytes_per_s: float) -> str:
-    """Why a relay that serves so many has no ports for one more; "" if it has.
+    """Why a relay that already `serves` that many peers refuses another; "" if it accepts.
 
     Raises:
-        MalformedError: no honest peer asks for so many.
+        MalformedError: no honest peer asks for this number of ports.
     """
     if not 1 <= ports <= PORTS_MAX:
         raise MalformedError(f"a peer asks a relay for {ports} ports")

@@ -2,7 +2,7 @@
 
     CONNECT PEER_ID:1 HTTP/1.1        1: the peer's libp2p listener, 2: its gRPC listener
 
-A relay then needs no other port that a firewall would have to open. The protocol is HTTP because
+So a relay needs no additional port to be opened in its firewall. The protocol is HTTP because
 gRPC opens its connections itself, and can use an HTTP proxy. Runs on trio.
 
 A member record announces a tunnel as the relay's own multiaddr, which ends in the relay's peer id,
@@ -30,7 +30,7 @@ _REQUEST = re.compile(rb"CONNECT ([0-9A-Za-z]{1,128}):([1-9]) HTTP/1\.[01]\r\n")
 
 
 def authority(peer_id: str, listener: int) -> str:
-    """What a CONNECT request names to reach a listener of a peer."""
+    """The target of a CONNECT request for one of a peer's listeners."""
     return f"{peer_id}:{listener + 1}"
 
 
@@ -43,10 +43,10 @@ def parse_request(head: bytes) -> tuple[str, int]:
 
 
 async def read_head(stream: trio.SocketStream) -> bytes:
-    """The head of a request or a response. Nothing follows it until it is answered.
+    """Reads the header of an HTTP request or response. No data follows until it is answered.
 
     Raises:
-        MalformedError: it is incomplete or too long.
+        MalformedError: the header is incomplete or too long.
         trio.BrokenResourceError: the connection is lost.
     """
     head = b""

@@ -1,9 +1,9 @@
-"""Caller sessions: how a caller proves its peer id on a channel (DESIGN D8). Pure.
+"""Challenge-response authentication of gRPC callers (architecture.md, D8). Sans-I/O.
 
-The pinned certificate already authenticates the server. The caller asks for a
-challenge, signs it together with the digest of that certificate (so that the proof
-is useless at other servers), and sends the token that it gets with each call. `now`
-is in seconds; nonces and tokens are random bytes from the shell.
+The pinned certificate already authenticates the server. The caller requests a challenge and signs
+it together with that certificate's digest (channel binding), so the proof is useless at other
+servers. It then sends the resulting session token with each call. `now` is in seconds; nonces and
+tokens are random bytes that the caller of this module supplies.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ NONCES_MAX = 4096
 SESSION_LIFE_S = 3600.0
 SESSIONS_MAX = 4096
 SESSIONS_PER_PEER_MAX = 16
-KEYS_MAX = 4  # that a caller may prove
-TICKETS_MAX = 16  # that it may show
+KEYS_MAX = 4  # keys that one caller may prove
+TICKETS_MAX = 16  # tickets that it may present
 TICKET_BYTES_MAX = 512
 CREDENTIALS_MAX = 4
 
@@ -65,16 +65,16 @@ def make_proof(
     tickets: Sequence[bytes] = (),
     credentials: Sequence[bytes] = (),
 ) -> session_pb2.OpenRequest:
-    """The caller's answer to a challenge of the server with this certificate.
+    """Builds the caller's response to a challenge from the server with this certificate.
 
     Args:
-        also: further keys that the caller proves to hold.
+        also: additional keys whose possession the caller proves.
         tickets: see `p2pnet.log.tickets`.
-        credentials: by which authorities vouch for the first key's peer.
+        credentials: authorities' credentials for the first key's peer.
 
     Raises:
-        MalformedError: invalid nonce length or version range.
-        VersionError: the server speaks none of our versions.
+        MalformedError: the nonce length or the version range is invalid.
+        VersionError: the server supports none of our versions.
     """
     choose_version(versions, challenge.versions)
     if len(challenge.nonce) != SECRET_BYTES:
@@ -111,9 +111,11 @@ class SessionTable:
         admits: Admits = anybody,
         refuses: Refuses | None = None,
     ) -> None:
-        """`admits`: decides by each call whether one of the caller's peer ids may make it.
+        """Creates an empty table.
 
-        `refuses`: says why a caller that is not admitted yet may not call, by what it shows.
+        Args:
+            admits: decides, on every call, whether one of the caller's peer ids may call.
+            refuses: returns why a caller that is not yet admitted is refused, by its credentials.
         """
         self._admits = admits
         self._refuses = refuses
@@ -123,10 +125,11 @@ class SessionTable:
         self._sessions_max = sessions_max
         self._sessions_per_peer_max = sessions_per_peer_max
         self._nonces: OrderedDict[bytes, float] = OrderedDict()  # nonce -> expiry
-        # The caller's peer ids and the session's expiry, by last use.
+        # token -> (the caller's peer ids, expiry), in LRU order
         self._sessions: OrderedDict[bytes, tuple[tuple[str, ...], float]] = OrderedDict()
         self._tokens: dict[str, list[bytes]] = {}  # a peer's tokens, oldest first
-        self._tickets: dict[bytes, tuple[bytes, ...]] = {}  # as callers show them, by token
+        # token -> the tickets that the caller presented
+        self._tickets: dict[bytes, tuple[bytes, ...]] = {}
 
     def challenge(
         self, request: session_pb2.ChallengeRequest, now: float, nonce: bytes
@@ -174,13 +177,15 @@ class SessionTable:
             if why := self._refuses(peer_ids[0], shown):
                 raise RefusedError(why)
         self._remember(token, peer_ids, now)
-        tickets = tuple(it for it in request.tickets[:TICKETS_MAX] if len(it) <= TICKET_BYTES_MAX)
+        tickets = tuple(
+            ticket for ticket in request.tickets[:TICKETS_MAX] if len(ticket) <= TICKET_BYTES_MAX
+        )
         if tickets:
             self._tickets[token] = tickets
         return session_pb2.OpenReply(token=token, version=version, lifetime_s=int(SESSION_LIFE_S))
 
     def caller(self, token: bytes, now: float) -> tuple[str, ...]:
-        """The peer ids that a session's owner has proven, its own first; none: no such session."""
+        """The peer ids that a session has proven, the caller's own first; empty if invalid."""
         peer_ids, until = self._sessions.get(token, ((), now))
         if until > now and any(map(self._admits, peer_ids)):
             self._sessions.move_to_end(token)
@@ -194,7 +199,7 @@ class SessionTable:
         return any(map(self._admits, peer_ids))
 
     def tickets(self, token: bytes) -> tuple[bytes, ...]:
-        """The tickets that a session's owner has shown; nobody has checked them."""
+        """The unverified tickets that a session's caller has presented."""
         return self._tickets.get(token, ())
 
     def check(self) -> None:
@@ -208,11 +213,11 @@ class SessionTable:
             assert 0 < len(tokens) <= self._sessions_per_peer_max
 
     def _remember(self, token: bytes, peer_ids: tuple[str, ...], now: float) -> None:
-        # A peer that opens many sessions only loses its own.
+        # A peer that opens many sessions evicts only its own.
         peer_id = peer_ids[0]
-        mine = self._tokens.get(peer_id, [])
-        if len(mine) >= self._sessions_per_peer_max:
-            self._drop(mine[0])
+        own_tokens = self._tokens.get(peer_id, [])
+        if len(own_tokens) >= self._sessions_per_peer_max:
+            self._drop(own_tokens[0])
         elif len(self._sessions) >= self._sessions_max:
             self._drop(next(iter(self._sessions)))
         self._sessions[token] = (peer_ids, now + SESSION_LIFE_S)

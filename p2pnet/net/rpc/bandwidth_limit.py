@@ -1,7 +1,7 @@
-"""Limits a node's gRPC traffic to the rates that its owner lends: `Bandwidth`.
+"""Limits a node's gRPC traffic to the bandwidth that its owner contributes.
 
-Sending waits before each message, receiving after it, so that gRPC's flow control slows the peer
-down. Runs on the asyncio loop.
+A sender waits before each message. A receiver waits after it, so that gRPC's flow control slows the
+peer down. Runs on the asyncio loop.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from dataclasses import replace
 from p2pnet.base import clock
 from p2pnet.net.rpc.server import Caller, Method, RawRequests
 
-SMALL_BYTES = 8 << 10  # heartbeats and reports count, but do not wait behind tensors
+SMALL_BYTES = 8 << 10  # heartbeats and reports are counted, but never wait behind tensors
 BURST_S = 0.1
 
 
 class Rate:
-    """Bytes a second, over all connections together. Infinity: no limit."""
+    """A leaky bucket for the total bytes per second of all connections; infinity means no limit."""
 
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_at = -math.inf
 
     def pass_on(self, size_bytes: int, now: float) -> float:
-        """Counts a message; returns for how many seconds it must wait."""
+        """Counts a message; returns the seconds that it must wait."""
         self._free_at = max(now, self._free_at) + size_bytes / self._bytes_per_s
         return 0.0 if size_bytes <= SMALL_BYTES else max(0.0, self._free_at - now - BURST_S)
 
 
 class Bandwidth:
-    """What a node may send and receive."""
+    """A node's upload and download limits."""
 
     def __init__(self, up_bytes_per_s: float, down_bytes_per_s: float) -> None:
         self._up, self._down = Rate(up_bytes_per_s), Rate(down_bytes_per_s)
@@ -47,7 +47,7 @@ class Bandwidth:
         await _wait(self._down, size_bytes)
 
     def served(self, method: Method) -> Method:
-        """The same method within these rates."""
+        """Wraps a served method so that its messages obey the limits."""
 
         async def run(
             requests: RawRequests, caller: Caller, write: Callable[[bytes], Awaitable[None]]

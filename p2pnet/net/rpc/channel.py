@@ -79,13 +79,14 @@ class NoSessionError(RefusedError):
 
 
 class Stream(Generic[M]):
-    """An open call with any number of messages in both directions. See `Channel.stream`.
+    """A bidirectional streaming call. See `Channel.stream`.
 
-    Every method raises what `Channel.call` does. After an error, timeout or cancellation
-    the stream is closed.
+    Every method raises like `Channel.call`. After an error, timeout or cancellation, the stream is
+    closed.
 
     Attributes:
-        sends, received: awaited before and after each message, with its size; see `Bandwidth`.
+        sends, received: awaited with a message's size before sending or after receiving it;
+            see `Bandwidth`.
     """
 
     sends: Callable[[int], Awaitable[None]] | None = None
@@ -97,16 +98,16 @@ class Stream(Generic[M]):
         self._call = call
         self._reply_type = reply_type
         self._channel = channel
-        # How the call has ended, by what the peer or gRPC's core says of it.
+        # The call's final status, from the peer or from gRPC's core.
         self._end: grpc.aio.AioRpcError | None = None
         call.add_done_callback(self._note_end)
 
     async def write(self, message: Message) -> None:
-        """Sends one message; waits while the peer accepts no more."""
+        """Sends one message, waiting for flow control if necessary."""
         await self.write_raw(message.SerializeToString())
 
     async def write_raw(self, message: bytes) -> None:
-        """`write` for a message's bytes."""
+        """Like `write`, for an already serialised message."""
         if self.sends is not None:
             await self.sends(len(message))
         await self._channel.guard(self._written(message))
@@ -131,13 +132,13 @@ class Stream(Generic[M]):
         return parse_message(self._reply_type, reply)
 
     async def read_raw(self) -> bytes | None:
-        """`read` for a message's bytes, without a time limit."""
+        """Like `read`, but returns the serialised message and has no timeout."""
         reply = await self._channel.guard(self._next())
         return reply if isinstance(reply, bytes) else None
 
     @property
     def surpassed(self) -> bool:
-        """Whether a new stream to the same peer would take a better way."""
+        """Whether a new stream to the same peer would take a better route."""
         return self._channel.surpassed
 
     def stamp(self) -> str:
@@ -161,7 +162,7 @@ class Stream(Generic[M]):
             await self._call.write(message)
         except grpc.aio.AioRpcError as error:
             await self._raise_reason(error)
-            raise asyncio.InvalidStateError from None  # as it is for all that is written later
+            raise asyncio.InvalidStateError from None  # gRPC raises this for all later writes too
 
     async def _next(self) -> object:
         try:
@@ -174,10 +175,11 @@ class Stream(Generic[M]):
         return reply
 
     async def _raise_reason(self, error: grpc.aio.AioRpcError) -> None:
-        """Raises why the call has ended, unless it was in good order.
+        """Raises the error with which the call ended, unless it ended normally.
 
-        Where a message is on its way meanwhile, gRPC puts that it was not sent in the place
-        of what the peer said, or the other way round, of which it then tells nobody.
+        If a message is in flight when the call ends, gRPC may replace the peer's status with "not
+        sent", or the other way round, without another callback. So this polls for the peer's
+        status.
         """
         if error.details() == _UNSENT:
             until = loop_time() + _REASON_S
@@ -189,12 +191,12 @@ class Stream(Generic[M]):
             raise error
 
     def _note_end(self, call: grpc.aio.StreamStreamCall[bytes, bytes]) -> None:
-        """Called whenever gRPC sets the status, which can be read at once then."""
-        details = _at_once(call.details())
+        """Records the call's status. gRPC has just set it, so reading it does not block."""
+        details = _run_sync(call.details())
         if details != _UNSENT and self._end is None:
-            trailing = _at_once(call.trailing_metadata())
+            trailing = _run_sync(call.trailing_metadata())
             self._end = grpc.aio.AioRpcError(
-                _at_once(call.code()), grpc.aio.Metadata(), trailing, details=details
+                _run_sync(call.code()), grpc.aio.Metadata(), trailing, details=details
             )
 
 
@@ -219,7 +221,7 @@ class Channel:
     ) -> None:
         self.who = who
         self.lost = False  # a call could not reach the server, or timed out
-        self.surpassed = False  # there is a better connection to it
+        self.surpassed = False  # a better connection to the server exists
         self._channel = channel
         self._local = local
         self._causality = causality
@@ -282,7 +284,7 @@ class Channel:
     async def stream(
         self, method: str, reply_type: type[M], *, timeout_s: float, metadata: Metadata = ()
     ) -> AsyncIterator[Stream[M]]:
-        """`open` for `async with`."""
+        """Like `open`, as an async context manager."""
         stream = await self.open(method, reply_type, timeout_s=timeout_s, metadata=metadata)
         try:
             yield stream
@@ -294,7 +296,7 @@ class Channel:
         await self._channel.close()
 
     async def until_broken(self) -> None:
-        """Waits until there is no connection any more; gRPC may open another one."""
+        """Waits until the connection is lost. gRPC may open another one afterwards."""
         while (state := self._channel.get_state()) is grpc.ChannelConnectivity.READY:
             await self._channel.wait_for_state_change(state)
 
@@ -349,7 +351,7 @@ class Channel:
             case grpc.StatusCode.UNAVAILABLE if "CERTIFICATE_VERIFY_FAILED" in detail:
                 return UnreachableError(
                     f"another node answers at {self.who}'s address: "
-                    "its certificate is not the one in the advert"
+                    "its certificate is not the one in its member record"
                 )
             case grpc.StatusCode.UNAVAILABLE:
                 # "failed to connect to all addresses; last error: UNKNOWN: ipv4:...: ...: why"
@@ -377,11 +379,11 @@ _LOCAL_ERRORS: dict[grpc.StatusCode, Callable[[str], P2PNetError]] = {
 _LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 _CLOSED = "this side closed the connection"
 _UNSENT = "Internal error from Core"  # gRPC's details for a call whose last message was not sent
-_REASON_S = 5.0  # for what the peer said to arrive after that
+_REASON_S = 5.0  # how long to wait for the peer's status after that
 
 
 def socket_uri(path: Path) -> str:
-    """gRPC's name of a Unix socket; in a URI, characters such as # and % have another meaning."""
+    """gRPC's URI for a Unix socket, with characters such as # and % escaped."""
     return f"unix:{quote(os.fsencode(path))}"
 
 
@@ -395,13 +397,13 @@ def unix_channel(path: Path) -> Channel:
 
 
 def target_uri(target: str) -> str:
-    """gRPC's URI for a "host:port" from a peer's advert.
+    """gRPC's URI for a "host:port" from a peer's member record.
 
-    Allows only IP addresses and DNS names: gRPC would also accept "unix:..." and load
+    Only IP addresses and DNS names are allowed, because gRPC would also accept "unix:..." and load
     resolvers.
 
     Raises:
-        MalformedError: anything else.
+        MalformedError: the target is anything else.
     """
     match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([A-Za-z0-9.-]+)):([0-9]{1,5})", target)
     if match is None or len(target) > TARGET_CHARS_MAX or not 0 < int(match[3]) < 65536:
@@ -427,19 +429,19 @@ def _method(request: Descriptor) -> tuple[str, type[Message]]:
 
 
 def method_of(request: Asks[M]) -> tuple[str, type[M]]:
-    """The method that takes such requests, as "Service/Method", and what that answers with."""
+    """The method that takes this type of request, as "Service/Method", and its reply type."""
     return cast(tuple[str, type[M]], _method(request.DESCRIPTOR))
 
 
-def _at_once(ready: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that has nothing to wait for."""
+def _run_sync(ready: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never suspends, and returns its result."""
     try:
         ready.send(None)
     except StopIteration as done:
         found: T = done.value
         return found
     ready.close()
-    raise AssertionError("it waits for something")
+    raise AssertionError("the coroutine suspended")
 
 
 def _path(method: str) -> str:

@@ -1,7 +1,7 @@
-"""gRPC calls to peers: dials, authenticates this node, and keeps the channels.
+"""gRPC calls to peers: dials them, authenticates this node, and pools the channels.
 
-`Dialer` is the interface. `TcpDialer` begins at the targets that a peer announces; if these are a
-relay's, it looks for a better way meanwhile, and moves there. Runs on the asyncio loop.
+`Dialer` is the interface. `TcpDialer` starts with the targets that a peer announces. If those are a
+relay's, it looks for a direct route in the background and switches to it. Runs on the asyncio loop.
 """
 
 from __future__ import annotations
@@ -53,32 +53,34 @@ T = TypeVar("T")
 TARGETS_MAX = 8  # tried per peer
 TARGET_S = 3.0  # for each target, from the connection to the open session
 LINKS_MAX = 256  # channels kept
-RISE_FIRST_S = 5.0  # between searches for a way without a relay, doubled each time ...
-RISE_LONGEST_S = 600.0  # ... up to this
+RISE_FIRST_S = 5.0  # the first backoff between searches for a direct route
+RISE_LONGEST_S = 600.0  # the longest backoff
 
 
 @dataclass(frozen=True, slots=True)
 class PeerContact:
-    """How to reach a peer over gRPC: "host:port" targets and its certificate, from its advert."""
+    """A peer's gRPC targets ("host:port") and certificate, from its member record."""
 
     peer_id: str
     targets: tuple[str, ...]
     certificate_der: bytes
-    relays: int = 0  # how many of the targets, the first ones, are its relays
+    relays: int = 0  # how many of the leading targets are relays
 
     def has_moved(self, now: PeerContact) -> bool:
-        """Whether the peer has none of these addresses any more, so that connections are dead."""
+        """Whether the peer has none of these addresses any more, so that connections to it are
+        dead.
+        """
         return bool(now.targets) and not any(target in now.targets for target in self.targets)
 
 
 class Ways(Protocol):
-    """Finds ways to peers that need no relay."""
+    """Finds direct routes to peers that are otherwise reached through a relay."""
 
     def find(self, contact: PeerContact) -> AsyncGenerator[tuple[str, str], None]:
-        """gRPC's URIs, the best first, and what kind of way each is; raises RemoteError."""
+        """Yields (gRPC URI, kind of route), best first; raises RemoteError."""
 
     def way_changed(self, peer_id: str, how: str) -> None:
-        """Calls to the peer go this way from now on; "": through its relays again."""
+        """Notes the kind of route that calls to a peer now take; "" means its relays."""
 
 
 class Dialer(Protocol):
@@ -129,11 +131,12 @@ class TcpDialer:
         credentials: Sequence[bytes] = (),
         bandwidth: Bandwidth | None = None,
     ) -> None:
-        """`also`: further keys that it proves to each peer that it calls.
+        """Creates a dialer that authenticates with `keypair`.
 
-        `tickets`, `credentials`: what it shows them.
-
-        `bandwidth`: for its streams; single calls are small.
+        Args:
+            also: additional keys whose possession it proves to each peer.
+            tickets, credentials: presented to each peer.
+            bandwidth: limits its streams; unary calls are small and not limited.
         """
         self._keypair = keypair
         self._also = also
@@ -145,21 +148,21 @@ class TcpDialer:
         self._links_max = links_max
         self._target_s = target_s
         self._closed = False
-        self._ways: Ways | None = None
+        self._route_finder: Ways | None = None
         # By (peer, certificate), least recently used first. Includes links that are still
         # being dialled, so that concurrent callers share them.
         self._links: OrderedDict[tuple[str, bytes], _Link] = OrderedDict()
-        self._chores: dict[asyncio.Task[None], None] = {}  # closing channels, looking for ways
+        self._background: dict[asyncio.Task[None], None] = {}  # closing channels, finding routes
 
     def show(self, tickets: Sequence[bytes]) -> None:
-        """Shows these tickets from now on, also to peers that it is connected to."""
+        """Presents these tickets from now on, including to connected peers."""
         self._tickets = tickets
         for link in self._links.values():
             link.is_outdated = True
 
-    def use_ways(self, ways: Ways) -> None:
-        """Moves connections away from relays, where it can."""
-        self._ways = ways
+    def use_ways(self, route_finder: Ways) -> None:
+        """Enables switching from relayed to direct connections."""
+        self._route_finder = route_finder
 
     async def call(
         self,
@@ -216,7 +219,7 @@ class TcpDialer:
         for link in list(self._links.values()):
             self._retire(link)
             self._dispose(link)
-        await asyncio.gather(*self._chores, return_exceptions=True)
+        await asyncio.gather(*self._background, return_exceptions=True)
 
     @asynccontextmanager
     async def _linked(self, contact: PeerContact) -> AsyncIterator[_Link]:
@@ -247,14 +250,19 @@ class TcpDialer:
         elif link.retired:
             if not link.users:
                 self._dispose(link)
-        elif self._ways and link.contact.relays and link.dialled.done() and not link.rising:
-            link.rising = self._start(self._find_better_way(link, self._ways))
+        elif (
+            self._route_finder
+            and link.contact.relays
+            and link.dialled.done()
+            and not link.upgrade_task
+        ):
+            link.upgrade_task = self._start(self._upgrade_route(link, self._route_finder))
 
     def _retire(self, link: _Link) -> None:
         """Makes the next call dial again; the channel closes after its last call."""
         link.retired = True
-        if link.rising is not None:
-            link.rising.cancel()
+        if link.upgrade_task is not None:
+            link.upgrade_task.cancel()
         if self._links.get(link.key) is link:
             del self._links[link.key]
         if not link.users:
@@ -266,38 +274,38 @@ class TcpDialer:
             self._start(link.close())
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        chore = asyncio.create_task(work)
-        self._chores[chore] = None
-        chore.add_done_callback(self._chores.pop)
-        return chore
+        background_task = asyncio.create_task(work)
+        self._background[background_task] = None
+        background_task.add_done_callback(self._background.pop)
+        return background_task
 
-    async def _find_better_way(self, low: _Link, ways: Ways) -> None:
-        """Looks for a way that needs no relay; later calls take it for as long as it lasts."""
+    async def _upgrade_route(self, relayed: _Link, route_finder: Ways) -> None:
+        """Looks for a direct route, and uses it for later calls as long as it lasts."""
         backoff = Backoff(RISE_FIRST_S, RISE_LONGEST_S)
-        found = await self._better(low.contact, ways)
+        found = await self._dial_direct(relayed.contact, route_finder)
         while found is None:
             await asyncio.sleep(backoff.failed())
-            found = await self._better(low.contact, ways)
+            found = await self._dial_direct(relayed.contact, route_finder)
         channel, session, how = found
 
         async def ready(contact: PeerContact) -> tuple[Channel, _Session]:
             return channel, session
 
-        high = _Link(low.contact, ready, self._open_session)
-        high.rising, low.rising = low.rising, None
-        low.dialled.result()[0].surpassed = True
-        self._retire(low)
-        self._links[high.key] = high
-        ways.way_changed(low.contact.peer_id, how)
+        direct = _Link(relayed.contact, ready, self._open_session)
+        direct.upgrade_task, relayed.upgrade_task = relayed.upgrade_task, None
+        relayed.dialled.result()[0].surpassed = True
+        self._retire(relayed)
+        self._links[direct.key] = direct
+        route_finder.way_changed(relayed.contact.peer_id, how)
         await channel.until_broken()
-        ways.way_changed(low.contact.peer_id, "")
-        self._retire(high)  # the next call begins at the relay again
+        route_finder.way_changed(relayed.contact.peer_id, "")
+        self._retire(direct)  # the next call starts at the relay again
 
-    async def _better(
-        self, contact: PeerContact, ways: Ways
+    async def _dial_direct(
+        self, contact: PeerContact, route_finder: Ways
     ) -> tuple[Channel, _Session, str] | None:
         try:
-            async with aclosing(ways.find(contact)) as found:
+            async with aclosing(route_finder.find(contact)) as found:
                 async for uri, how in found:
                     try:
                         return *await self._reach(contact, uri, f"({how})"), how
@@ -308,38 +316,39 @@ class TcpDialer:
         return None
 
     async def _dial(self, contact: PeerContact) -> tuple[Channel, _Session]:
-        """Dials a peer's targets until it answers at one.
+        """Dials a peer's targets until one answers.
 
-        The next one is dialled, too, if nothing at an address accepts connections soon (RFC 8305).
-        A handshake may take longer on busy machines, which several at once would only slow down.
+        If a target does not accept a TCP connection soon, the next one is dialled too (Happy
+        Eyeballs, RFC 8305). A handshake gets more time, since concurrent ones would only slow a
+        busy machine down.
 
         Raises:
-            UnreachableError: it answers at none.
-            VersionError, RefusedError: it answers but refuses.
+            UnreachableError: no target answers.
+            VersionError, RefusedError: the peer answers but refuses.
             MalformedError: its certificate is invalid.
         """
         targets = contact.targets[:TARGETS_MAX]
-        tries: list[_Dialling] = []
+        dials: list[_Dialling] = []
         found: _Dialling | None = None
         try:
             for number, target in enumerate(targets, start=1):
-                tries.append(asyncio.create_task(self._reach_target(contact, target)))
+                dials.append(asyncio.create_task(self._reach_target(contact, target)))
                 is_last = number == len(targets)
-                found = await _first(tries, None if is_last else NEXT_DIAL_S)
-                slow = found is None and not tries[-1].done()
+                found = await _first_answer(dials, None if is_last else NEXT_DIAL_S)
+                slow = found is None and not dials[-1].done()
                 if slow and (number <= contact.relays or await _accepts(target)):
-                    found = await _first(tries, self._target_s)
+                    found = await _first_answer(dials, self._target_s)
                 if found is not None:
                     return found.result()
         finally:
-            await asyncio.gather(*(_end(it) for it in tries if it is not found))
-        failures = "; ".join(str(it.exception()) for it in tries)
+            await asyncio.gather(*(_end(task) for task in dials if task is not found))
+        failures = "; ".join(str(task.exception()) for task in dials)
         raise UnreachableError(failures or f"{_who(contact)} has no address for gRPC")
 
     async def _reach_target(self, contact: PeerContact, target: str) -> tuple[Channel, _Session]:
         try:
             uri = target_uri(address := target.removeprefix(tunnel.TARGET_PREFIX))
-        except MalformedError as error:  # the others may be right
+        except MalformedError as error:  # the other targets may be valid
             raise UnreachableError(str(error)) from None
         if address == target:
             return await self._reach(contact, uri, f"at {target}")
@@ -393,23 +402,25 @@ class TcpDialer:
 _Dialling = asyncio.Task[tuple[Channel, _Session]]
 
 
-async def _first(tries: Sequence[_Dialling], timeout_s: float | None) -> _Dialling | None:
-    """The first that gets an answer; None if the newest gets none, or not in time.
+async def _first_answer(dials: Sequence[_Dialling], timeout_s: float | None) -> _Dialling | None:
+    """Waits for the first dial that reaches the peer; None if the newest fails or times out.
 
-    Without `timeout_s`, None only if none of them gets one.
+    Without `timeout_s`, returns None only when all have failed.
     """
-    while going := [it for it in tries if not it.done()]:
-        done, _ = await asyncio.wait(going, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    while pending := [task for task in dials if not task.done()]:
+        done, _ = await asyncio.wait(
+            pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
+        )
         for each in done:
             if not isinstance(each.exception(), UnreachableError):
                 return each
-        if timeout_s is not None and (not done or tries[-1].done()):
+        if timeout_s is not None and (not done or dials[-1].done()):
             break
     return None
 
 
 async def _accepts(target: str) -> bool:
-    """Whether anything accepts connections there soon."""
+    """Whether a target accepts a TCP connection within NEXT_DIAL_S."""
     host, _, port = target.rpartition(":")
     try:
         async with asyncio.timeout(NEXT_DIAL_S):
@@ -442,7 +453,7 @@ class _Link:
         self.users = 0
         self.retired = False  # takes no new calls
         self.disposed = False  # closed, or about to be
-        self.rising: asyncio.Task[None] | None = None  # to a better way, or watching that one
+        self.upgrade_task: asyncio.Task[None] | None = None  # finds a direct route, or watches it
         self.contact = contact
         self._open_session = open_session
         self.is_outdated = False  # the next call opens a new session

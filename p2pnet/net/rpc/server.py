@@ -1,11 +1,11 @@
 """The gRPC server: authenticates callers, limits calls, and converts errors to statuses.
 
-A handler is an `async def`, or an async generator for many replies. It takes messages
-and the caller, and is independent of gRPC.
+A handler is an `async def`, or an async generator if it streams replies. It takes messages and the
+caller, and is independent of gRPC.
 
-With a certificate the server uses TLS and requires a session (DESIGN D8); without one it
-serves a Unix socket that only this user can open. It may be created anywhere; `start`,
-`stop` and all handlers run on the asyncio loop.
+With a certificate the server uses TLS and requires a session (see `authentication`). Without one it
+serves a Unix socket that only this user can open. It may be created on any thread; `start`, `stop`
+and all handlers run on the asyncio loop.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from p2pnet.v1 import common_pb2, session_pb2
 RequestT = TypeVar("RequestT", bound=Message)
 
 RawRequests = AsyncIterator[bytes]
-Write = Callable[[bytes], Awaitable[None]]  # a reply
+Write = Callable[[bytes], Awaitable[None]]  # sends one reply
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
 UNARY_S_MAX = 60.0
@@ -71,11 +71,14 @@ UNARY_S_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The caller, and how long the call may still take.
+    """The context of a call.
 
-    `peer_id` is authenticated; it is "" on the control socket and before a session is open.
-    `causality` is the clock for messages that carry their own timestamps. `also`: further peer ids
-    whose keys it has proven to hold. `tickets`: that it has shown (`p2pnet.log.tickets`).
+    Attributes:
+        peer_id: authenticated; "" on the control socket and before a session is open.
+        timeout_s: how long the call may still take.
+        causality: the clock for messages that carry their own timestamps.
+        also: additional peer ids whose keys the caller has proven to hold.
+        tickets: the tickets that the caller presented (`p2pnet.log.tickets`).
     """
 
     peer_id: str
@@ -86,7 +89,7 @@ class Caller:
 
     @property
     def peer_ids(self) -> tuple[str, ...]:
-        """All peer ids that it has proven."""
+        """All peer ids that the caller has proven."""
         return (self.peer_id, *self.also)
 
 
@@ -103,45 +106,47 @@ Handler = Callable[[Any, Caller], Any]
 
 
 def method_for(handler: Handler, *, timeout_s: float = UNARY_S_MAX) -> Method:
-    """A method that takes and returns what its handler says.
+    """Builds a method from a handler's type annotations.
 
-    That is `async def handler(request: A, caller: Caller) -> B`. With AsyncIterator[A] the caller
-    may send any number of requests, and a handler that yields sends any number of replies. The last
-    one is made of a RefusedError with a code, if B has a `refusal`.
+    The basic form is `async def handler(request: A, caller: Caller) -> B`. With AsyncIterator[A]
+    the client streams requests, and a handler that yields streams replies. If B has a `refusal`
+    field, a RefusedError with a code is sent as the last reply.
     """
-    asked, _, answered = _types_of(getattr(handler, "__func__", handler)).values()
-    takes_many, gives_many = bool(get_args(asked)), bool(get_args(answered))
-    asked, answered = ((get_args(it) or (it,))[0] for it in (asked, answered))
+    request_type, _, reply_class = _types_of(getattr(handler, "__func__", handler)).values()
+    streams_requests, streams_replies = bool(get_args(request_type)), bool(get_args(reply_class))
+    request_type, reply_class = (
+        (get_args(hint) or (hint,))[0] for hint in (request_type, reply_class)
+    )
 
     async def answer(given: object, caller: Caller, write: Write) -> bytes | None:
-        if not gives_many:
-            return _dump(await handler(given, caller), answered)
+        if not streams_replies:
+            return _dump(await handler(given, caller), reply_class)
         async with aclosing(handler(given, caller)) as replies:
             async for reply in replies:
-                await write(_dump(reply, answered))
+                await write(_dump(reply, reply_class))
         return None
 
     async def run(requests: RawRequests, caller: Caller, write: Write) -> bytes | None:
         try:
-            if takes_many:
-                async with aclosing(_each(asked, requests)) as given:
+            if streams_requests:
+                async with aclosing(_each(request_type, requests)) as given:
                     last = await answer(given, caller, write)
             else:
-                last = await answer(await _only(asked, requests), caller, write)
+                last = await answer(await _only(request_type, requests), caller, write)
         except RefusedError as error:
-            if not error.code or "refusal" not in answered.DESCRIPTOR.fields_by_name:
+            if not error.code or "refusal" not in reply_class.DESCRIPTOR.fields_by_name:
                 raise
-            last = answered(refusal=refusal_for(error)).SerializeToString()
-        if last is None or not (takes_many or gives_many):
+            last = reply_class(refusal=refusal_for(error)).SerializeToString()
+        if last is None or not (streams_requests or streams_replies):
             return last
         await write(last)
         return None
 
-    return Method(run, not (takes_many or gives_many), timeout_s)
+    return Method(run, not (streams_requests or streams_replies), timeout_s)
 
 
 def served(*handlers: Handler, timeout_s: float = UNARY_S_MAX) -> dict[str, Method]:
-    """Methods with the names of their handlers: that of `_where_is` is WhereIs."""
+    """Builds methods named after their handlers: `_where_is` serves WhereIs."""
     return {
         "".join(map(str.capitalize, handler.__name__.split("_"))): method_for(
             handler, timeout_s=timeout_s
@@ -150,7 +155,7 @@ def served(*handlers: Handler, timeout_s: float = UNARY_S_MAX) -> dict[str, Meth
     }
 
 
-_types_of = lru_cache(maxsize=256)(get_type_hints)  # simulations make servers by the thousand
+_types_of = lru_cache(maxsize=256)(get_type_hints)  # simulations create thousands of servers
 
 
 def refusal_of(error: Exception) -> tuple[grpc.StatusCode, str]:
@@ -255,14 +260,14 @@ class RpcServer:
         admits: Admits = anybody,
         refuses: Refuses | None = None,
     ) -> None:
-        """`admits`, `refuses`: see `SessionTable`. Streams end once a caller is not admitted."""
+        """For `admits` and `refuses`, see `SessionTable`. Expelled callers' streams end."""
         self._certificate = certificate
-        self._door = _Door(calls_per_peer_max, causality)
+        self._dispatcher = _Dispatcher(calls_per_peer_max, causality)
         if certificate is not None:
-            self._door.sessions = SessionTable(
+            self._dispatcher.sessions = SessionTable(
                 certificate.digest, versions, admits=admits, refuses=refuses
             )
-            self.add("Session", _session_service(self._door.sessions))
+            self.add("Session", _session_service(self._dispatcher.sessions))
         self._calls_max = calls_max
         self._server: grpc.aio.Server | None = None
         self._watching: asyncio.Task[None] | None = None
@@ -270,7 +275,7 @@ class RpcServer:
     def add(self, service: str, methods: Mapping[str, Method]) -> None:
         """Serves `methods` (by name) of the service of that name in package p2pnet.v1."""
         for name, method in methods.items():
-            self._door.methods[f"/p2pnet.v1.{service}/{name}"] = method
+            self._dispatcher.methods[f"/p2pnet.v1.{service}/{name}"] = method
 
     async def start(self, address: str, *other_hosts: str) -> str:
         """Listens on "host:port" and returns it, with the real port for port 0.
@@ -290,7 +295,7 @@ class RpcServer:
             port = server.add_secure_port(address, credentials)
             for host in other_hosts:
                 if {host, address.rpartition(":")[0]} <= _ANY_HOST:
-                    continue  # gRPC takes either for all addresses, of IPv4 and IPv6
+                    continue  # to gRPC, either wildcard means all IPv4 and IPv6 addresses
                 address = f"{host}:{port}"
                 server.add_secure_port(address, credentials)
         except RuntimeError:
@@ -299,8 +304,8 @@ class RpcServer:
                 "this machine; choose another, or port 0 for a free port"
             ) from None
         await server.start()
-        self._door.log_replica = Doorkeeper(port)
-        self._watching = asyncio.create_task(self._door.log_replica.run())
+        self._dispatcher.gate = Doorkeeper(port)
+        self._watching = asyncio.create_task(self._dispatcher.gate.run())
         return f"{address.rpartition(':')[0]}:{port}"
 
     async def start_unix(self, path: Path) -> None:
@@ -334,12 +339,12 @@ class RpcServer:
         if self._server is not None:
             raise RuntimeError("a server listens once")
         self._server = grpc.aio.server(
-            handlers=(self._door,), options=_OPTIONS, maximum_concurrent_rpcs=self._calls_max
+            handlers=(self._dispatcher,), options=_OPTIONS, maximum_concurrent_rpcs=self._calls_max
         )
         return self._server
 
 
-class _Door(grpc.GenericRpcHandler):
+class _Dispatcher(grpc.GenericRpcHandler):
     """Authenticates the caller, then finds the method.
 
     Callers without a session are refused before their request is read.
@@ -351,8 +356,8 @@ class _Door(grpc.GenericRpcHandler):
         self.sessions: SessionTable | None = None
         self._calls_per_peer_max = calls_per_peer_max
         self._calls: dict[str, int] = {}  # in progress, by peer
-        self._turns = Turns()
-        self.log_replica: Doorkeeper | None = None
+        self._throttle = Turns()
+        self.gate: Doorkeeper | None = None
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
@@ -371,7 +376,7 @@ class _Door(grpc.GenericRpcHandler):
                 self._causality.incoming(metadata.get(HLC_METADATA), peer_ids[0])
         if not peer_ids:
             # All kinds of call look alike on the wire; this handler reads nothing.
-            return grpc.stream_stream_rpc_method_handler(_refuse_stranger)
+            return grpc.stream_stream_rpc_method_handler(_refuse_unauthenticated)
         method = self.methods.get(path)
         return None if method is None else self._handler(method, peer_ids, tickets)
 
@@ -381,7 +386,7 @@ class _Door(grpc.GenericRpcHandler):
         who = peer_ids, tickets
 
         async def answer_one(request: bytes, context: Context) -> bytes | None:
-            return await self._answer(method, who, _just(request), context)
+            return await self._answer(method, who, _single(request), context)
 
         async def answer_stream(requests: RawRequests, context: Context) -> None:
             await context.send_initial_metadata(((OPEN_METADATA, "1"), *self._stamp()))
@@ -399,7 +404,7 @@ class _Door(grpc.GenericRpcHandler):
             yield request
 
     def _check_admitted(self, peer_ids: tuple[str, ...]) -> None:
-        """Ends a stream with a caller that may no longer connect, by RefusedError."""
+        """Raises RefusedError, which ends the stream, if the caller is no longer admitted."""
         if self.sessions is not None and not self.sessions.admits(peer_ids):
             raise RefusedError("the caller is no longer a member of this closed swarm")
 
@@ -419,9 +424,9 @@ class _Door(grpc.GenericRpcHandler):
         left_s = context.time_remaining()
         timeout_s = method.timeout_s if left_s is None else min(left_s, method.timeout_s)
         wait_s = 0.0
-        if peer_id and self.log_replica is not None:  # else this user, or who opens a session
-            self.log_replica.proven(context.peer())
-            wait_s = self._turns.wait_s(peer_id, clock.now())
+        if peer_id and self.gate is not None:  # not for the control socket or session setup
+            self.gate.proven(context.peer())
+            wait_s = self._throttle.wait_s(peer_id, clock.now())
         try:
             with self._counted(peer_id):
                 async with asyncio.timeout(timeout_s):
@@ -479,12 +484,12 @@ def _session_service(sessions: SessionTable) -> dict[str, Method]:
     return {"Challenge": method_for(challenge), "Open": method_for(open_session)}
 
 
-async def _refuse_stranger(requests: RawRequests, context: Context) -> None:
+async def _refuse_unauthenticated(requests: RawRequests, context: Context) -> None:
     await context.abort(
         grpc.StatusCode.UNAUTHENTICATED,
         "no session: authenticate with Session.Challenge and Session.Open first",
     )
 
 
-async def _just(request: bytes) -> AsyncIterator[bytes]:
+async def _single(request: bytes) -> AsyncIterator[bytes]:
     yield request

@@ -1,7 +1,7 @@
-"""Delays the calls of a peer that makes very many, so that the calls of others do not wait.
+"""Throttles a peer that makes very many calls, so that other peers' calls do not wait. Sans-I/O.
 
-gRPC hands over calls one at a time, in the order in which they came. So once one caller keeps the
-event loop busy, everybody waits, before anything here could tell whose call is whose. Pure.
+gRPC dispatches calls one at a time, in order of arrival. Once one caller saturates the event loop,
+every caller waits, before this code could even tell the calls apart.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ import math
 
 from p2pnet.base.core import keep_latest
 
-CALLS_PER_S = 200  # of one peer; a machine with 2 busy cores answers three times as many
-BURST = 200  # calls that may come at once, after a pause
-ALONE_S = 10.0  # after which a caller without others need not wait
+CALLS_PER_S = 200  # per peer; a machine with 2 busy cores answers three times as many
+BURST = 200  # calls that may arrive at once after a pause
+ALONE_S = 10.0  # a caller that has been the only one for this long is not throttled
 CALLERS_MAX = 4096
 
 
 class Turns:
-    """When each call may begin: the generic cell rate algorithm (ITU-T I.371)."""
+    """Per-caller rate limits by the generic cell rate algorithm (GCRA, ITU-T I.371)."""
 
     def __init__(self) -> None:
-        self._due: dict[str, float] = {}  # when a caller's next call would come at an even rate
-        self._last = ""  # who called
-        self._shared_at = -math.inf  # when somebody else than before did
+        self._due: dict[str, float] = {}  # each caller's theoretical arrival time
+        self._last = ""  # the most recent caller
+        self._shared_at = -math.inf  # when the caller last changed
 
     def wait_s(self, caller: str, now: float) -> float:
-        """How long a call of `caller` that has come now has to wait."""
+        """The seconds that a call arriving now from `caller` must wait."""
         if caller != self._last:
             self._shared_at = now if self._last else -math.inf
             self._last = caller

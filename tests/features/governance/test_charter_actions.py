@@ -113,7 +113,7 @@ def test_who_was_replaced_decides_nothing_any_more(people: list[Person]) -> None
     newcomer.hears(dora.says())  # it cannot know whose keys were stolen, but that some were
     assert newcomer.sees.newest.clash is not None
     cleo.hears(ann.says())
-    with pytest.raises(UsageError, match="is none of theirs"):
+    with pytest.raises(UsageError, match="is not a governor's"):
         cleo.proposes(LATER_MS + 11 * DAY_MS, threshold=1)
 
 
@@ -283,9 +283,9 @@ def changed(change: Callable[[ServiceManifest], object]) -> ServiceManifest:
 
 BAD: list[tuple[Callable[[ServiceManifest], object], str]] = [
     (lambda it: setattr(it, "version", 5), "not the time"),
-    (lambda it: setattr(it.charter, "begun_at_ms", 0), "since when"),
+    (lambda it: setattr(it.charter, "begun_at_ms", 0), "invalid start time"),
     (lambda it: setattr(it.charter, "begun_at_ms", START_MS), "begin with their first list"),
-    (lambda it: setattr(it.charter, "previous", b"short"), "list before"),
+    (lambda it: setattr(it.charter, "previous", b"short"), "previous list"),
     (lambda it: setattr(it.charter, "proposer", bytes(32)), "not proposed"),
     (lambda it: setattr(it.charter, "lapses_at_ms", LATER_MS), "lapses"),
     (lambda it: setattr(it.charter, "lapses_at_ms", LATER_MS * 2), "lapses"),
@@ -295,10 +295,10 @@ BAD: list[tuple[Callable[[ServiceManifest], object], str]] = [
     (lambda it: it.charter.datasets.extend(["b" * 32, "a" * 32]), "sorted"),
     (lambda it: it.charter.datasets.append("digits"), "network id"),
     (lambda it: it.charter.release.CopyFrom(Release(name="x")), "network id"),
-    (lambda it: setattr(it.charter.before, "threshold", 9), "threshold before"),
+    (lambda it: setattr(it.charter.before, "threshold", 9), "previous threshold"),
     (lambda it: it.charter.before.keys.append(bytes(32)), "sorted and unique"),
-    (lambda it: it.charter.before.ClearField("keys"), "threshold before"),
-    (lambda it: setattr(it.charter.before, "begun_at_ms", LATER_MS), "begin after"),
+    (lambda it: it.charter.before.ClearField("keys"), "previous threshold"),
+    (lambda it: setattr(it.charter.before, "begun_at_ms", LATER_MS), "must start after"),
     (lambda it: it.charter.origin.CopyFrom(Origin(network_id=NETWORK)), "only the first list"),
     (lambda it: it.owners.extend(bytes([9]) * 32 for _ in range(400)), "at most 12 KiB|sorted|64"),
 ]

@@ -73,7 +73,7 @@ async def world() -> AsyncIterator[World]:
 @pytest.fixture
 def outside(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loopback counts as outside."""
-    monkeypatch.setattr(hole_punching, "_is_outside", lambda host: host == "127.0.0.1")
+    monkeypatch.setattr(hole_punching, "_is_public", lambda host: host == "127.0.0.1")
 
 
 async def test_bytes_pass_as_if_the_peer_had_been_dialled() -> None:
@@ -99,7 +99,7 @@ async def test_why_two_machines_at_home_do_not_meet(monkeypatch: pytest.MonkeyPa
         with pytest.raises(UnreachableError, match="another port"):
             await it.meet()
         it.mirrors.clear()
-        with pytest.raises(UnreachableError, match="no member can say"):
+        with pytest.raises(UnreachableError, match="no member can report"):
             await it.meet()
 
 
@@ -145,7 +145,7 @@ async def test_a_peer_serves_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> N
     async with world() as it:
         it.direct = True
         stream, _ = await it.meet()
-        with pytest.raises(UnreachableError, match="as many connections as it can"):
+        with pytest.raises(UnreachableError, match="limit of direct connections"):
             await it.meet()
         await stream.aclose()
         with trio.fail_after(5):

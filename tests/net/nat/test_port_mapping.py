@@ -110,7 +110,7 @@ async def test_answers_of_pcp_and_nat_pmp_are_read() -> None:
     assert requests.read_pmp_address(PMP_ADDRESS) == "11.0.9.9"
     assert requests.speaks_pmp_only(bytes.fromhex("00810001 00000005"))
     for nonce, port in ((bytes(12), 4001), (NONCE, 4003)):
-        with pytest.raises(MalformedError, match="somebody else"):
+        with pytest.raises(MalformedError, match="another request"):
             requests.read_pcp(PCP, port, nonce)
     with pytest.raises(UnreachableError, match="not allowed"):
         requests.read_pcp(PCP[:3] + b"\2" + PCP[4:], 4001, NONCE)
