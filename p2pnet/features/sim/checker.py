@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -18,6 +19,7 @@ from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.v1 import common_pb2, log_pb2
 
+T = TypeVar("T")
 # Maps a step to the SHA-256 of each VNode's state in a fault-free run, or to None if unknown.
 Golden = Callable[[int], Mapping[str, bytes] | None]
 # Maps a step to its loss in a fault-free run, or to None if unknown.
@@ -103,6 +105,10 @@ class Recording:
         """Adds an observation."""
         self.seen.append(observation)
 
+    def of(self, kind: type[T]) -> list[T]:
+        """The observations of one kind."""
+        return [observation for observation in self.seen if isinstance(observation, kind)]
+
 
 @dataclass(frozen=True, slots=True)
 class _Slot:
@@ -130,22 +136,13 @@ def check(
 ) -> list[Violation]:
     """Returns all violations in a recording."""
     slots, found = _log_of(recording)
-    by_kind: dict[type[Observation], list[Observation]] = {}
-    for observation in recording.seen:
-        by_kind.setdefault(type(observation), []).append(observation)
-
-    acknowledged = [o for o in by_kind.get(Acknowledged, ()) if isinstance(o, Acknowledged)]
-    accepted = [o for o in by_kind.get(Accepted, ()) if isinstance(o, Accepted)]
-    saved = [o for o in by_kind.get(Saved, ()) if isinstance(o, Saved)]
-    heard = [o for o in by_kind.get(Heard, ()) if isinstance(o, Heard)]
-    told = [o for o in by_kind.get(ToldCommitted, ()) if isinstance(o, ToldCommitted)]
     return [
         *found,
         *_check_claims(slots),
-        *_check_commits(slots, saved, golden),
-        *_check_acknowledged(slots, acknowledged),
-        *_check_accepted(slots, accepted),
-        *_check_reports(slots, heard, told, loss),
+        *_check_commits(slots, recording.of(Saved), golden),
+        *_check_acknowledged(slots, recording.of(Acknowledged)),
+        *_check_accepted(slots, recording.of(Accepted)),
+        *_check_reports(slots, recording.of(Heard), recording.of(ToldCommitted), loss),
     ]
 
 

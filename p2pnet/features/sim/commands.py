@@ -27,46 +27,25 @@ def _list_scenarios(context: click.Context, _: click.Parameter, wanted: bool) ->
 
 @click.command()
 @click.option("--scenario", "name", default="churn", show_default=True, help="See --list.")
+@click.option("--nodes", type=Integer(1), show_default="the scenario's", help="Number of nodes.")
+@click.option("--seed", type=Integer(0), default=0, show_default=True, help="Determines the run.")
 @click.option(
-    "--nodes", type=Integer(min=1), show_default="the scenario's own", help="Number of nodes."
-)
-@click.option(
-    "--seed",
-    type=Integer(min=0),
-    default=0,
-    show_default=True,
-    help="The same seed gives the same run.",
-)
-@click.option(
-    "--seeds",
-    type=Integer(min=1),
-    default=1,
-    show_default=True,
+    "--seeds", type=Integer(1), default=1, show_default=True,
     help="Run this many consecutive seeds, starting at --seed, and show only failures.",
-)
+)  # fmt: skip
 @click.option(
-    "--option",
-    "options",
-    multiple=True,
-    metavar="KEY=NUMBER",
+    "--option", "options", multiple=True, metavar="KEY=NUMBER",
     help="Set a parameter of the scenario, see --list; repeatable.",
-)
+)  # fmt: skip
 @json_option
 @click.option(
-    "--plot",
-    "plot_file",
-    type=NewFile(),
-    metavar="FILE",
+    "--plot", "plot_file", type=NewFile(), metavar="FILE",
     help="Plot a single run (except `swarm`) to a file such as sim.png. Needs p2pnet[plot].",
-)
+)  # fmt: skip
 @click.option(
-    "--list",
-    is_flag=True,
-    is_eager=True,
-    expose_value=False,
-    callback=_list_scenarios,
+    "--list", is_flag=True, is_eager=True, expose_value=False, callback=_list_scenarios,
     help="List the scenarios and their options.",
-)
+)  # fmt: skip
 def sim(
     name: str,
     nodes: int | None,
@@ -85,9 +64,9 @@ def sim(
     "failures", "replay"}. `trace` is a digest of all events, `failures` is empty if all checks
     passed, and `replay` is the command that repeats the run.
     """
-    from p2pnet.features.sim.scenarios import SCENARIOS
+    from p2pnet.features.sim.scenarios import SCENARIOS, find_scenario
 
-    scenario = SCENARIOS.get(name)
+    scenario = find_scenario(name)
     if scenario is None:
         raise click.UsageError(f"unknown scenario {name!r}; choose one of {', '.join(SCENARIOS)}")
     if plot_file is not None and seeds > 1:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
 
 import numpy as np
-from google.protobuf.message import Message
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_events import StepResult
@@ -17,23 +15,14 @@ from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.checker import Recording
 from p2pnet.features.sim.environment.event_loop import ProcessLoop
 from p2pnet.features.sim.nodes.compute import batch_of, target_of, tensor_of
-from p2pnet.features.sim.nodes.dht_model import Records
-from p2pnet.features.sim.nodes.pnode import contact_of
-from p2pnet.features.sim.nodes.rpc import Dialer
+from p2pnet.features.sim.nodes.session import ClientSession  # noqa: F401
 from p2pnet.features.sim.sample_networks import OWNER
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.new_entries import new_cancellation
-from p2pnet.net.rpc.channel import method_of
-from p2pnet.net.rpc.dialer import PeerContact
-from p2pnet.records.keyspace import name_key, network_key
-from p2pnet.v1 import Asks, common_pb2, control_pb2, orchestrator_pb2
-
-M = TypeVar("M", bound=Message)
+from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 CANCEL_TIMEOUT_S = 5.0
-CONTROL_TIMEOUT_S = 5.0
-_CONTROL_S = 0.001
 _RETRY_S = 0.5
 
 
@@ -120,25 +109,3 @@ async def cancel(job: Job, peer_id: str) -> None:
         )
     except P2PNetError:
         pass  # the caller retries
-
-
-class ClientSession(Session):
-    """A client session whose local node is replaced by `records`."""
-
-    def __init__(self, dialer: Dialer, records: Records) -> None:
-        self._dht = records
-        self._dialer: Any = dialer
-        self._hops: Any = dialer
-        self._contacts, self._located = {}, {}
-
-    async def ask_node(self, request: Asks[M], timeout_s: float = 0.0) -> M:
-        await asyncio.sleep(_CONTROL_S)
-        reply = method_of(request)[1]()
-        if isinstance(request, control_pb2.FindNetworkRequest):
-            for key in (name_key(request.name), network_key(request.name)):
-                found = await self._dht.find(key, CONTROL_TIMEOUT_S)
-                reply.records.extend(record.signed for record in found)  # type: ignore[attr-defined]
-        return reply  # VNode locations come from the orchestrator instead
-
-    async def contact(self, peer_id: str) -> PeerContact:
-        return contact_of(peer_id)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pnet.base import keys
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.scenario import Report, quantile
+from p2pnet.features.sim.scenario import Report, Simulation
 from p2pnet.features.sim.swarm_builder import Peer
 from p2pnet.v1 import common_pb2
 
@@ -20,10 +19,11 @@ _POLL_S = 0.2
 _LOGGED_FIELDS = ("epoch", "slot", "step", "reason", "vnode", "host")
 
 
-class Drill:
-    """Observes a training swarm: measures recovery times and records who commits.
+class Drill(Simulation):
+    """Base class of training scenarios: measures recovery times and records who commits.
 
-    `options` are those of `TrainingSwarm`. Nodes and jobs exist only while `judge` runs.
+    `options` are the scenario's, and `settings` go to `TrainingSwarm`. Nodes and jobs exist only
+    during `play`.
 
     Attributes:
         relocation_s: per lost VNode, the time from its host's death to the next decided step.
@@ -32,11 +32,21 @@ class Drill:
         log: human-readable events.
     """
 
-    def __init__(self, world: World, nodes: int | Sequence[Peer], **options: Any) -> None:
-        # Here, because shells load gRPC, and other scenarios should not wait for that.
+    job: Job
+
+    def __init__(
+        self,
+        world: World,
+        nodes: int | Sequence[Peer],
+        options: Mapping[str, float],
+        **settings: Any,
+    ) -> None:
+        # Imported here because the shells load gRPC, which other scenarios do not need.
         from p2pnet.features.sim.training_swarm import Orchestra
 
-        self.swarm = Orchestra(world, nodes, **options)
+        shared = {key: options[key] for key in ("gossip", "compute_s", "homes") if key in options}
+        self.swarm = Orchestra(world, nodes, **(shared | settings))
+        self.options = options
         self.world = world
         self.relocation_s: list[float] = []
         self.takeover_s: list[float] = []
@@ -112,29 +122,15 @@ class Drill:
 
     # The report
 
-    def play(
-        self, report: Report, play: Callable[[Report], None], options: Mapping[str, float]
-    ) -> None:
-        """Plays a scenario, judges it, and adds its figures."""
-        self.judge(report, lambda: play(report))
-        self.figures(report, log=bool(options["log"]))
-
-    def judge(self, report: Report, play: Callable[[], None]) -> None:
-        """Runs `play` and records all failures, including any exception."""
-        try:
-            with self.swarm.running():
-                play()
-        except Exception as error:
-            where = traceback.extract_tb(error.__traceback__)[-1]
-            report.failures.append(
-                f"at {self.world.now:.3f} s: {type(error).__name__}: {error} "
-                f"({where.filename.rpartition('p2pnet/')[2]}:{where.lineno})"
-            )
+    def evaluate(self, report: Report) -> None:
+        """Plays the scenario, checks its history and adds the common figures."""
+        with report.catching(self.world), self.swarm.running():
+            self.play(report)
         report.failures += self.swarm.uncaught()
         report.failures += [str(violation) for violation in self.swarm.violations()]
         for job in self.swarm.jobs.values():
             report.expect(not job.gave_up, f"a feeder gave up: {job.gave_up}")
-        report.trace = self.world.trace
+        self.add_figures(report)
 
     def finish(self, report: Report, limit_s: float) -> float | None:
         """Waits for all jobs. Returns the elapsed time, or None with a failure on timeout."""
@@ -147,7 +143,7 @@ class Drill:
         )
         return took_s
 
-    def figures(self, report: Report, *, log: bool) -> None:
+    def add_figures(self, report: Report) -> None:
         """Adds the figures common to these scenarios."""
         jobs = self.swarm.jobs.values()
         report.figures |= {
@@ -161,12 +157,9 @@ class Drill:
         }
         for name, values in (("relocation", self.relocation_s), ("takeover", self.takeover_s)):
             if values:
-                report.figures |= {
-                    f"{name} p50 s": quantile(values, 0.5),
-                    f"{name} p99 s": quantile(values, 0.99),
-                }
+                report.add_quantiles(name + " {} s", values)
                 report.series[f"{name} s"] = list(values)
-        if log:
+        if self.options["log"]:
             report.figures |= {
                 f"{at:9.3f} s {number}": what for number, (at, what) in enumerate(self.log)
             }

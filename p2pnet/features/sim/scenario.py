@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnet.errors import UsageError
+from p2pnet.features.sim.environment.world import World
 
 
 @dataclass
@@ -41,6 +44,23 @@ class Report:
         """Records the failure message `otherwise` unless `holds`."""
         if not holds:
             self.failures.append(otherwise)
+
+    def add_quantiles(self, name: str, values: Sequence[float]) -> None:
+        """Adds the median and 99th percentile as figures; "{}" in `name` becomes p50 or p99."""
+        self.figures[name.format("p50")] = quantile(values, 0.5)
+        self.figures[name.format("p99")] = quantile(values, 0.99)
+
+    @contextmanager
+    def catching(self, world: World) -> Iterator[None]:
+        """Records any exception as a failure, with its virtual time and source line."""
+        try:
+            yield
+        except Exception as error:
+            where = traceback.extract_tb(error.__traceback__)[-1]
+            self.failures.append(
+                f"at {world.now:.3f} s: {type(error).__name__}: {error} "
+                f"({where.filename.rpartition('p2pnet/')[2]}:{where.lineno})"
+            )
 
     def as_dict(self) -> dict[str, Any]:
         """The report as JSON."""
@@ -90,6 +110,30 @@ def share(part: int, whole: int) -> float:
     return part / whole if whole else 1.0
 
 
+class Simulation:
+    """Base class for a scenario's state. Subclasses create `world` in their constructor."""
+
+    world: World
+
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        raise NotImplementedError
+
+    def play(self, report: Report) -> None:
+        """Runs the scenario, and adds its figures and failures to the report."""
+        raise NotImplementedError
+
+    @classmethod
+    def run(cls, report: Report, options: Mapping[str, float]) -> None:
+        """The function for `Scenario.run`."""
+        simulation = cls(report.nodes, report.seed, options)
+        simulation.evaluate(report)
+        report.trace = simulation.world.trace
+
+    def evaluate(self, report: Report) -> None:
+        """Calls `play`. Subclasses add the checks that their scenarios share."""
+        self.play(report)
+
+
 @dataclass(frozen=True)
 class Scenario:
     """A named simulation. `run` performs it and fills a `Report`.
@@ -104,6 +148,7 @@ class Scenario:
     nodes_min: int = 2
     nodes_max: int = 20_000
     options: Mapping[str, float] = field(default_factory=dict)
+    alias: str = ""  # an older name that is still accepted
 
     def play(self, nodes: int, seed: int, options: Mapping[str, float] | None = None) -> Report:
         """Runs it once. Raises UsageError for an invalid number of nodes or an unknown option."""

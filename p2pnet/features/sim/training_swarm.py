@@ -25,13 +25,14 @@ from p2pnet.features.sim.environment.event_loop import ProcessLoop, current
 from p2pnet.features.sim.environment.machine import Clock
 from p2pnet.features.sim.environment.nat import connect_homes, send_home
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.job import ClientSession, Job, cancel, feed
+from p2pnet.features.sim.job import Job, cancel, feed
 from p2pnet.features.sim.nodes.compute import Golden, stored
 from p2pnet.features.sim.nodes.dht_model import DhtRecords, HintedRecords, Hints, Records
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.nodes.membership_model import GossipView, Oracle, View
 from p2pnet.features.sim.nodes.pnode import Hashing, ShellNode
 from p2pnet.features.sim.nodes.rpc import Dialer, clocks_of
+from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.features.sim.sample_networks import chain, manifest_of
 from p2pnet.features.sim.swarm_builder import Peer, acquaint_gossip
 from p2pnet.gossip.gossip_events import GossipConfig

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pnet.features.sim.scenarios import SCENARIOS
+from p2pnet.features.sim.scenarios import SCENARIOS, find_scenario
 
 TRACES = Path(__file__).parent / "traces.json"
 SEED = 7
@@ -41,11 +41,14 @@ RUNS: dict[str, tuple[int, dict[str, float]]] = {
 
 def trace(name: str) -> str:
     nodes, options = RUNS[name]
-    return SCENARIOS[name].play(nodes, SEED, options).trace
+    scenario = find_scenario(name)
+    assert scenario is not None
+    return scenario.play(nodes, SEED, options).trace
 
 
 def test_every_scenario_has_its_trace() -> None:
-    assert sorted(RUNS) == sorted(SCENARIOS) == sorted(json.loads(TRACES.read_text()))
+    names = [scenario.alias or scenario.name for scenario in SCENARIOS.values()]
+    assert sorted(RUNS) == sorted(names) == sorted(json.loads(TRACES.read_text()))
 
 
 @pytest.mark.skipif(

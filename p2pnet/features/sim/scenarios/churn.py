@@ -16,7 +16,7 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.safety import nearest
-from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, acquainted
 from p2pnet.gossip.gossip_events import MemberChanged, State
 
@@ -28,7 +28,7 @@ _UNUSED_IDS = 256  # the number of unused ids to look up
 _OFF_S_MIN = 5.0
 
 
-class _Churn:
+class _Churn(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]), count_bytes=True)
@@ -163,10 +163,9 @@ class _Churn:
 
     # Results
 
-    def fill(self, report: Report) -> None:
+    def play(self, report: Report) -> None:
         world = self.world
         world.run_for(self.options["duration_s"])
-        report.trace = world.trace
         rates = {
             name: world.wire.bytes.get(protocol, 0) / world.now / report.nodes
             for name, protocol in (
@@ -179,21 +178,17 @@ class _Churn:
             "virtual seconds": world.now,
             "events": world.events,
             **self.counts,
-            "detection p50 s": quantile(self.detection_s, 0.5),
-            "detection p99 s": quantile(self.detection_s, 0.99),
             "lookups of a peer": self.lookups,
             "which found it": found,
             "lookups of an id that nobody has": self.searches,
             "right against brute force": right,
-            "lookup p50 s": quantile(self.took_s, 0.5),
-            "lookup p99 s": quantile(self.took_s, 0.99),
-            "hops p50": quantile(self.hops, 0.5),
-            "hops p99": quantile(self.hops, 0.99),
-            "requests a lookup p50": quantile(self.requests, 0.5),
-            "requests a lookup p99": quantile(self.requests, 0.99),
             "membership bytes a node a second": rates["membership"],
             "DHT bytes a node a second": rates["DHT"],
         }
+        report.add_quantiles("detection {} s", self.detection_s)
+        report.add_quantiles("lookup {} s", self.took_s)
+        report.add_quantiles("hops {}", self.hops)
+        report.add_quantiles("requests a lookup {}", self.requests)
         report.series = {
             "detection s": self.detection_s,
             "hops": self.hops,
@@ -207,14 +202,10 @@ class _Churn:
         report.expect(right >= 0.99, f"only {right:.2%} of lookups found the nearest peers")
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    _Churn(report.nodes, report.seed, options).fill(report)
-
-
 SCENARIO = Scenario(
     "churn",
     "membership and DHT under churn: are failures detected and live nodes found?",
-    _run,
+    _Churn.run,
     nodes=100,
     nodes_min=10,
     options={

@@ -18,7 +18,7 @@ from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
 from p2pnet.features.sim.byzantine_nodes import LyingRouter, nearest_of
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.safety import nearest, network_record
-from p2pnet.features.sim.scenario import Report, Scenario, share
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
@@ -34,7 +34,7 @@ _GRIND_MAX = 4_000_000
 _ED25519_ID_PREFIX = bytes.fromhex("002408011220")
 
 
-class _Eclipse:
+class _Eclipse(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world = World(seed)
@@ -46,14 +46,6 @@ class _Eclipse:
         self.author = self.rng.choice(self.peers)
         self.sequence = 0
         self.sybils: list[LyingRouter] = []
-
-    def run(self) -> None:
-        self._put()
-        self._attack()
-        self.world.run_for(_SETTLE_S)
-        self.newcomer = self._join()
-        self.world.run_for(_SETTLE_S)
-        self._put()  # under attack
 
     # The attacker
 
@@ -104,12 +96,17 @@ class _Eclipse:
             return False
         return any(record.sequence == self.sequence for record in result.records)
 
-    def fill(self, report: Report) -> None:
-        self.run()
+    def play(self, report: Report) -> None:
+        self._put()
+        self._attack()
+        self.world.run_for(_SETTLE_S)
+        newcomer = self._join()
+        self.world.run_for(_SETTLE_S)
+        self._put()  # under attack
         sybil_ids = {sybil.peer_id: None for sybil in self.sybils}
         group_sizes: list[int] = []
         shares: list[float] = []
-        for peer in (*(self.by_id[peer_id] for peer_id in self.near), self.newcomer):
+        for peer in (*(self.by_id[peer_id] for peer_id in self.near), newcomer):
             table = peer.dht.core.local.table
             where = ((c.peer_id, self.world.by_id[c.peer_id].addr) for c in table)
             groups = Counter(ip_group(peer_id, addr) for peer_id, addr in where)
@@ -119,9 +116,8 @@ class _Eclipse:
                 share(sum(c.peer_id not in sybil_ids for c in neighbours), len(neighbours))
             )
         askers = self.rng.sample(self.peers, int(self.options["reads"]))
-        read = [self._readable(peer) for peer in (*askers, self.newcomer)]
+        read = [self._readable(peer) for peer in (*askers, newcomer)]
         readable = share(sum(read), len(read))
-        report.trace = self.world.trace
         report.figures = {
             "sybils": len(self.sybils),
             "IP groups": int(self.options["groups"]),
@@ -141,14 +137,10 @@ class _Eclipse:
         report.expect(readable >= 0.99, f"only {readable:.1%} could read the key")
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    _Eclipse(report.nodes, report.seed, options).fill(report)
-
-
 SCENARIO = Scenario(
     "eclipse",
     "DHT: Sybils from a few subnets try to eclipse one key",
-    _run,
+    _Eclipse.run,
     nodes=1000,
     nodes_min=60,
     nodes_max=2000,

@@ -145,19 +145,17 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     }
     total = np.float32(nodes * (nodes + 1) // 2)
     right = [host for host in step.done_s if (step.cores[host].totals(1)[_VNODE] == total).all()]
-    report.expect(
-        len(right) == nodes,
-        f"{len(right)} of {nodes} replicas have the right gradients",
-    )
+    report.expect(len(right) == nodes, f"{len(right)} of {nodes} replicas have the right gradients")
     report.expect(
         took_s <= _OVERHEAD * calculated_s, f"a step takes {took_s:.3g} s, not {calculated_s:.3g}"
     )
 
 
 SCENARIO = Scenario(
-    "exchange",
+    "all-reduce",
     "all-reduce over slow links: how long does a step take?",
     _run,
+    alias="exchange",
     nodes=100,
     nodes_max=200,
     options={

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.orchestration_checks import Drill
-from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
+from p2pnet.features.sim.scenario import Report, Scenario, share
 
 if TYPE_CHECKING:
     from p2pnet.features.sim.job import Job
@@ -26,27 +26,18 @@ _CANCEL_S = 5.0
 _MINUTE_S = 60.0
 
 
-class _Jobs:
+class _Jobs(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        self.world = World(seed, Links(loss=options["loss"]))
+        super().__init__(World(seed, Links(loss=options["loss"])), nodes, options)
         self.rng = self.world.rng_of("jobs")
-        self.drill = Drill(
-            self.world, nodes, gossip=bool(options["gossip"]), compute_s=options["compute_s"]
-        )
-        self.swarm = self.drill.swarm
-        self.took_s: list[float] = []
-        self.baseline_s = 0.0
         self.ended = 0  # sessions
-        self.churn_s = 0.0
-        self.uptime_s = 0.0
 
     def play(self, report: Report) -> None:
         """Runs one job without churn, then many with it."""
         first = self._submit()
         baseline_s = self.world.run(lambda: first.done, _BASELINE_LIMIT_S, every_s=0.2)
         report.expect(baseline_s is not None, "an undisturbed job is not done")
-        self.baseline_s = baseline_s or _BASELINE_LIMIT_S
+        baseline_s = baseline_s or _BASELINE_LIMIT_S
         for node in self.swarm.nodes:
             if self.rng.random() < self.options["churning"]:
                 self._session(node.machine)
@@ -54,25 +45,25 @@ class _Jobs:
         while self.world.now < began_s + self.options["duration_s"]:
             self._submit()
             self.world.run_for(self.rng.expovariate(1.0 / every_s))
-        self.churn_s = self.world.now - began_s
+        churn_s = self.world.now - began_s
         jobs = list(self.swarm.jobs.values())
-        self.world.run(lambda: all(job.done for job in jobs), _LATER * self.baseline_s, every_s=1.0)
-        self.took_s = [
+        self.world.run(lambda: all(job.done for job in jobs), _LATER * baseline_s, every_s=1.0)
+        took_s = [
             (job.finished_s if job.finished_s is not None else self.world.now) - job.began_s
             for job in jobs
         ]
         done = sum(job.done for job in jobs)
         report.expect(done == len(jobs), f"{len(jobs) - done} of {len(jobs)} jobs are not done")
-        report.expect(
-            self.in_time >= _IN_TIME_SHARE,
-            f"{self.in_time:.1%} of jobs took no more than twice their time",
-        )
-
-    @property
-    def in_time(self) -> float:
-        """The fraction of jobs that took at most twice the baseline duration."""
-        late = sum(took_s > _IN_TIME * self.baseline_s for took_s in self.took_s)
-        return share(len(self.took_s) - late, len(self.took_s))
+        in_time = share(sum(seconds <= _IN_TIME * baseline_s for seconds in took_s), len(took_s))
+        report.expect(in_time >= _IN_TIME_SHARE, f"only {in_time:.1%} of jobs finished in time")
+        moved = sum(sum(job.relocated.values()) for job in jobs)
+        report.add_quantiles("a job took s, {}", took_s)
+        report.figures |= {
+            "sessions that ended": self.ended,
+            "a job takes s, undisturbed": baseline_s,
+            "in twice its time": in_time,
+            "relocations an hour": moved * 3600.0 / max(_MINUTE_S, churn_s),
+        }
 
     def _submit(self) -> Job:
         up = [number for number, n in enumerate(self.swarm.nodes) if n.machine.running]
@@ -88,7 +79,7 @@ class _Jobs:
 
     def _cancel(self, job: Job) -> None:
         if job.done:
-            self.drill.end(job)
+            self.end(job)
             self.swarm.cancel(job)
             if not self.swarm.conductors(job):
                 return
@@ -102,7 +93,7 @@ class _Jobs:
 
     def _end(self, machine: Machine) -> None:
         self.ended += 1
-        self.drill.lost(machine)
+        self.lost(machine)
         if self.rng.random() < 0.5:
             machine.kill()
         else:
@@ -115,24 +106,10 @@ class _Jobs:
         self._session(machine)
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    jobs = _Jobs(report.nodes, report.seed, options)
-    jobs.drill.play(report, jobs.play, options)
-    moved = sum(sum(job.relocated.values()) for job in jobs.swarm.jobs.values())
-    report.figures |= {
-        "sessions that ended": jobs.ended,
-        "a job takes s, undisturbed": jobs.baseline_s,
-        "a job took s, p50": quantile(jobs.took_s, 0.5),
-        "a job took s, p99": quantile(jobs.took_s, 0.99),
-        "in twice its time": jobs.in_time,
-        "relocations an hour": moved * 3600.0 / max(_MINUTE_S, jobs.churn_s),
-    }
-
-
 SCENARIO = Scenario(
     "jobs",
     "many jobs under churn: do they finish, and how often are VNodes relocated?",
-    _run,
+    _Jobs.run,
     nodes=40,
     nodes_min=8,
     nodes_max=1000,

@@ -177,13 +177,10 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
     from p2pnet.features.sim.nodes.rpc import clocks_of
 
     storm = _Storm(report.nodes, report.seed, options)
-    try:
-        with clocks_of(storm.world):
-            storm.play()
-            for machine in storm.machines:
-                machine.vanish()
-    except Exception as error:  # any exception is a finding
-        report.failures.append(f"at {storm.world.now:.3f} s: {type(error).__name__}: {error}")
+    with report.catching(storm.world), clocks_of(storm.world):
+        storm.play()
+        for machine in storm.machines:
+            machine.vanish()
     report.failures += [error for node in storm.nodes for error in node.errors]
     report.failures += [str(violation) for violation in check(storm.recording)]
     report.trace = storm.world.trace

@@ -19,7 +19,7 @@ from p2pnet.features.sim.byzantine_nodes import LyingRouter, SilentPeer, nearest
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.safety import nearest
-from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
+from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.features.sim.swarm_builder import Peer, acquainted
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, position
@@ -56,7 +56,7 @@ class _Inventor:
         return [PeerInfo(peer_id_from_bytes(raw), (addr,)) for _, raw in chosen]
 
 
-class _Lookups:
+class _Lookups(Simulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]))
@@ -109,28 +109,20 @@ class _Lookups:
         self.hops.append(result.hops)
         self.requests.append(result.requests)
 
-    def fill(self, report: Report) -> None:
+    def play(self, report: Report) -> None:
         wanted = int(self.options["lookups"])
         self.world.run(lambda: self.lookups == wanted, wanted * _PAUSE_S + _TIMEOUT_S + 5.0)
         right = share(self.right, wanted)
-        report.trace = self.world.trace
         hops, requests = quantile(self.hops, 0.99), quantile(self.requests, 0.99)
         report.figures = {
             "liars": report.nodes - len(self.honest),
             "lookups": wanted,
             "right against brute force": right,
-            "hops p50": quantile(self.hops, 0.5),
-            "hops p99": hops,
-            "requests p50": quantile(self.requests, 0.5),
-            "requests p99": requests,
-            "seconds p50": quantile(self.took_s, 0.5),
-            "seconds p99": quantile(self.took_s, 0.99),
         }
-        report.series = {
-            "hops": self.hops,
-            "requests": self.requests,
-            "seconds": self.took_s,
-        }
+        report.add_quantiles("hops {}", self.hops)
+        report.add_quantiles("requests {}", self.requests)
+        report.add_quantiles("seconds {}", self.took_s)
+        report.series = {"hops": self.hops, "requests": self.requests, "seconds": self.took_s}
         clean = len(self.honest) == report.nodes
         goal = 0.999 if clean else 0.99
         report.expect(right >= goal, f"{right:.2%} of lookups were right, not {goal:.1%}")
@@ -139,14 +131,10 @@ class _Lookups:
             report.expect(requests <= 40, "a lookup takes over 40 messages")
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    _Lookups(report.nodes, report.seed, options).fill(report)
-
-
 SCENARIO = Scenario(
     "lookups",
     "DHT: lookups among unresponsive and Byzantine peers, against brute force",
-    _run,
+    _Lookups.run,
     nodes=1000,
     nodes_min=40,
     options={

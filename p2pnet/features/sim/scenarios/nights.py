@@ -25,7 +25,7 @@ from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.v1 import records_pb2
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
+    pass
 
 READY_S = 30.0  # 30 gossip periods
 _LIMIT_S = 200.0
@@ -37,19 +37,16 @@ _LOOK_S = 0.25
 _CALL_TIMEOUT_S = 5.0
 
 
-class _Blackout:
+class _Blackout(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        world = self.world = World(seed, Links(loss=0.01))
+        world = World(seed, Links(loss=0.01))
         self.rng = world.rng_of("nights")
         self.peers = acquainted(world, nodes, save_s=_SAVE_S)
         for peer in self.peers:
             peer.bootstrap = []  # a plain `join` has no bootstrap peers
-        self.drill = Drill(world, self.peers)
-        self.swarm = self.drill.swarm
+        super().__init__(world, self.peers, options)
         self.ready_s: list[float] = []
         self.dataset: OpenDataset
-        self.job: Job
 
     def play(self, report: Report) -> None:
         """Runs several blackouts, then trains the network to the end."""
@@ -71,7 +68,8 @@ class _Blackout:
                 break
             here = next(n for n, peer in enumerate(self.peers) if peer.machine.alive)
             self.swarm.feed(self.job, (here,))
-        self.drill.finish(report, _LIMIT_S)
+        self.finish(report, _LIMIT_S)
+        report.series["ready s"] = self.ready_s
 
     def _register(self) -> None:
         """Registers a dataset with several holders."""
@@ -93,7 +91,7 @@ class _Blackout:
 
     def _stop(self) -> None:
         at_once = self.rng.random() < self.options["power_cuts"]
-        self.drill.say("the power fails" if at_once else "all are switched off")
+        self.say("the power fails" if at_once else "all are switched off")
         self.job.feeder.machine.kill()
         if not at_once:
             for peer, node in zip(self.peers, self.swarm.nodes, strict=True):
@@ -154,7 +152,9 @@ class _Blackout:
             "dataset": dataset_key(self.dataset.dataset_id),
         }
         for what, key in keys.items():
-            found = self.rng.choice(running).dht.ask(partial(_get, key))
+            found = self.rng.choice(running).dht.ask(
+                partial(ev.Get, key=key, timeout_s=_CALL_TIMEOUT_S)
+            )
             living = isinstance(found, ev.Records) and [
                 record for record in found.records if record.author in here
             ]
@@ -167,20 +167,11 @@ def _blobs(peer: Peer) -> tuple[str, ...]:
     return tuple(peer.machine.disk["blobs"])
 
 
-def _get(key: bytes, op_id: int) -> ev.Get:
-    return ev.Get(op_id, key, _CALL_TIMEOUT_S)
-
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    nights = _Blackout(report.nodes, report.seed, options)
-    nights.drill.play(report, nights.play, options)
-    report.series["ready s"] = nights.ready_s
-
-
 SCENARIO = Scenario(
-    "nights",
+    "blackout",
     "all machines are switched off and on again: does everything recover?",
-    _run,
+    _Blackout.run,
+    alias="nights",
     nodes=5,
     nodes_min=1,
     nodes_max=64,

@@ -27,25 +27,23 @@ _NODES_MIN = 5
 _PAUSE_S = 0.7  # between two faults, on average
 
 
-class _Storm:
+class _Storm(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        self.world, self.rng = world, rng = any_world(seed, "orchestration")
+        world, rng = any_world(seed, "orchestration")
+        self.rng = rng
         wrong = rng.random() < 0.5
-        self.drill = Drill(
+        super().__init__(
             world,
             min(rng.randint(_NODES_MIN, nodes) for _ in range(2)),
+            options,
             clock=lambda number: any_clock(rng, wrong=wrong),
             gossip=rng.random() < options["gossip"],
             wrong=rng.choice((0.0, 0.0, 0.01)),
             replays=rng.choice((0.0, 0.1, 0.5)),
         )
-        self.swarm = self.drill.swarm
         # Losing the disk would lose the key too, which makes the machine a different peer.
         machines = list(world.machines)
         self.faults = Faults(world, machines, world.rng_of("faults"), keep_disks=True)
-        self.took_s: float | None = None  # from the last fault until the job finished
-        self.job: Job
         self.byzantine: Villain | None = None
 
     def _corrupt(self, node: ShellNode) -> Villain:
@@ -73,7 +71,7 @@ class _Storm:
 
     def _drain(self, node: ShellNode) -> None:
         """Drains a node, which then restarts."""
-        self.drill.say(f"{node.machine.number} drains")
+        self.say(f"{node.machine.number} drains")
         node.leave()
 
     def play(self, report: Report) -> None:
@@ -89,30 +87,24 @@ class _Storm:
             elif self.rng.random() < self.options["drains"]:
                 self._drain(self.rng.choice(self.swarm.nodes))
             elif self.byzantine is not None and self.byzantine.able:
-                self.drill.say(f"Byzantine orchestrator: {self.byzantine.strike()}")
+                self.say(f"Byzantine orchestrator: {self.byzantine.strike()}")
         self.faults.cease()
         for node in self.swarm.nodes:
             if not node.machine.alive:
                 node.machine.restart()
-        self.took_s = self.drill.finish(report, self.options["recover_s"])
+        took_s = self.finish(report, self.options["recover_s"])
+        report.figures["done after s"] = -1.0 if took_s is None else took_s
 
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    storm = _Storm(report.nodes, report.seed, options)
-    storm.drill.judge(report, lambda: storm.play(report))
-    report.figures = {
-        "machines": len(storm.swarm.nodes),
-        "faults": len(storm.faults.log),
-        "done after s": -1.0 if storm.took_s is None else storm.took_s,
-    }
-    storm.drill.log = sorted(storm.drill.log + storm.faults.log, key=itemgetter(0))
-    storm.drill.figures(report, log=bool(options["log"]))
+    def add_figures(self, report: Report) -> None:
+        report.figures |= {"machines": len(self.swarm.nodes), "faults": len(self.faults.log)}
+        self.log = sorted(self.log + self.faults.log, key=itemgetter(0))
+        super().add_figures(report)
 
 
 SCENARIO = Scenario(
     "orchestration",
     "training under all kinds of random faults: one history, and do jobs finish?",
-    _run,
+    _Storm.run,
     nodes=8,
     nodes_min=_NODES_MIN,
     nodes_max=64,

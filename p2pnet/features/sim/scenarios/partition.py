@@ -17,7 +17,7 @@ from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
+    pass
 
 _BEGIN_S = 3.0
 _ONE_LEADER_S = 30.0
@@ -25,16 +25,10 @@ _LIMIT_S = 300.0
 _HALVES, _ALONE, _RING, _ASYMMETRIC, _PAIR = range(5)
 
 
-class _Partition:
+class _Partition(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        self.world = World(seed, Links(loss=0.01))
+        super().__init__(World(seed, Links(loss=0.01)), nodes, options)
         self.rng = self.world.rng_of("partition")
-        self.drill = Drill(
-            self.world, nodes, gossip=bool(options["gossip"]), compute_s=options["compute_s"]
-        )
-        self.swarm = self.drill.swarm
-        self.job: Job
 
     def play(self, report: Report) -> None:
         """Partitions the swarm, heals it and finishes the job."""
@@ -47,18 +41,18 @@ class _Partition:
         began_s = self.world.now
         self.world.run_for(self.options["apart_s"])
         if round(self.options["kind"]) == _PAIR:
-            commits = [at for at, _, _ in self.drill.committed if at > began_s + 1.0]
+            commits = [at for at, _, _ in self.committed if at > began_s + 1.0]
             report.expect(bool(commits), "a cut between two hosts stops all commits")
-        writers = {who for at, who, _ in self.drill.committed if at > began_s + 1.0}
+        writers = {who for at, who, _ in self.committed if at > began_s + 1.0}
         if sides:
             wrote = [side for side in sides if any(m.number in writers for m in side)]
             report.expect(len(wrote) <= 1, "both sides of a partition have committed")
         self.world.links.heal()
-        self.drill.say("healed")
+        self.say("healed")
         took_s = self.world.run(self._has_one_leader, _ONE_LEADER_S, every_s=0.2)
         report.expect(took_s is not None, f"{_ONE_LEADER_S:g} s after healing, no single leader")
         report.figures["one view after s"] = took_s if took_s is not None else -1.0
-        done_s = self.drill.finish(report, _LIMIT_S)
+        done_s = self.finish(report, _LIMIT_S)
         report.figures["done after s"] = done_s if done_s is not None else -1.0
 
     def _has_one_leader(self) -> bool:
@@ -86,7 +80,7 @@ class _Partition:
                     for far in ring:
                         if far is not machine and far not in near:
                             links.cut(machine, far)
-                self.drill.say("a ring")
+                self.say("a ring")
                 return []
         if kind == _ASYMMETRIC:
             for receiver in one:
@@ -94,7 +88,7 @@ class _Partition:
                     links.cut(sender, receiver)
         else:
             links.split(one, other)
-        self.drill.say(f"partition: {[m.number for m in one]} | the others")
+        self.say(f"partition: {[m.number for m in one]} | the others")
         return [one, other]
 
     def _cut_one_pair(self) -> list[Sequence[Machine]]:
@@ -104,19 +98,14 @@ class _Partition:
         if pairs:
             one, other = self.rng.choice(pairs)
             self.world.links.cut(one, other, both_ways=True)
-            self.drill.say(f"{one.number} and {other.number} do not reach each other")
+            self.say(f"{one.number} and {other.number} do not reach each other")
         return []
-
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    partition = _Partition(report.nodes, report.seed, options)
-    partition.drill.play(report, partition.play, options)
 
 
 SCENARIO = Scenario(
     "partition",
     "a network partition during training: at most one side may commit",
-    _run,
+    _Partition.run,
     nodes=32,
     nodes_min=6,
     nodes_max=200,

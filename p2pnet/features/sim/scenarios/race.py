@@ -14,29 +14,28 @@ from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
+    pass
 
 _LEASES_S = 20.0  # two leases: one must have won by then
 _LIMIT_S = 120.0
 _MOVES_MAX = 2  # per VNode
 
 
-class _Race:
+class _Race(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        self.world, self.rng = world, rng = any_world(seed, "race")
+        world, rng = any_world(seed, "race")
+        self.rng = rng
         wrong = rng.random() < 0.5
-        self.drill = Drill(
+        super().__init__(
             world,
             nodes,
+            options,
             clock=lambda number: any_clock(rng, wrong=wrong),
             late_s=(0.2, 3.0),
             submit_timeout_s=2.0,
         )
-        self.swarm = self.drill.swarm
         self.submitted_twice = rng.random() < 0.5
         self.racers: tuple[int, ...] = (0, 1) if self.submitted_twice else (0,)
-        self.job: Job
 
     def play(self, report: Report) -> None:
         """Runs the race and finishes the job."""
@@ -57,7 +56,7 @@ class _Race:
                     if other is not machine and rng.random() < 0.6:
                         views[machine.number].set(other.peer_id, False)
             if rng.random() < 0.7:
-                self.drill.kill(machines[0])
+                self.kill(machines[0])
         began_s = self.world.now
         self.world.run(
             lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
@@ -68,25 +67,16 @@ class _Race:
             winners <= 1 and (self.job.done or bool(busy)),
             f"{_LEASES_S:g} s later nobody has won",
         )
-        self.drill.finish(report, _LIMIT_S)
+        self.finish(report, _LIMIT_S)
+        moves_max = _MOVES_MAX + (not self.submitted_twice)  # one more if a host has died
         for vnode, times in self.job.relocated.items():
-            report.expect(times <= self.moves_max, f"{vnode} was moved {times} times")
-
-    @property
-    def moves_max(self) -> int:
-        """The allowed number of moves: one more if a host has died."""
-        return _MOVES_MAX + (not self.submitted_twice)
-
-
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    race = _Race(report.nodes, report.seed, options)
-    race.drill.play(report, race.play, options)
+            report.expect(times <= moves_max, f"{vnode} was moved {times} times")
 
 
 SCENARIO = Scenario(
     "race",
     "two orchestrators race for one network: exactly one must win",
-    _run,
+    _Race.run,
     nodes=5,
     nodes_min=4,
     nodes_max=64,

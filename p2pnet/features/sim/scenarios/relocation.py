@@ -17,15 +17,10 @@ _BEGIN_S = 5.0
 _BETWEEN_KILLS_S = 30.0
 
 
-class _Relocation:
+class _Relocation(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
-        self.world = World(seed, Links(loss=options["loss"]))
+        super().__init__(World(seed, Links(loss=options["loss"])), nodes, options)
         self.rng = self.world.rng_of("relocation")
-        self.drill = Drill(
-            self.world, nodes, gossip=bool(options["gossip"]), compute_s=options["compute_s"]
-        )
-        self.swarm = self.drill.swarm
 
     def play(self, report: Report) -> None:
         """Kills nodes, kills more, and lets some return."""
@@ -46,9 +41,10 @@ class _Relocation:
         self.world.run_for(_BETWEEN_KILLS_S)
         self._kill(kills)
         for machine in first:
-            self.drill.say(f"restart {machine.number}")
+            self.say(f"restart {machine.number}")
             machine.restart()
-        self.drill.finish(report, self.options["limit_s"])
+        self.finish(report, self.options["limit_s"])
+        report.figures["VNodes that lost their host"] = len(self.relocation_s)
 
     def _kill(self, count: int) -> list[Machine]:
         up = [node.machine for node in self.swarm.nodes if node.machine.alive]
@@ -56,7 +52,7 @@ class _Relocation:
         for machine in self.rng.sample(up, len(up)):
             if len(killed) < count and self._can_spare(machine):
                 killed.append(machine)
-                self.drill.kill(machine)
+                self.kill(machine)
         return killed
 
     def _can_spare(self, machine: Machine) -> bool:
@@ -76,16 +72,10 @@ class _Relocation:
         return True
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    relocation = _Relocation(report.nodes, report.seed, options)
-    relocation.drill.play(report, relocation.play, options)
-    report.figures["VNodes that lost their host"] = len(relocation.drill.relocation_s)
-
-
 SCENARIO = Scenario(
     "relocation",
     "a third of the swarm dies during training, twice: do all jobs finish?",
-    _run,
+    _Relocation.run,
     nodes=32,
     nodes_min=8,
     nodes_max=1000,

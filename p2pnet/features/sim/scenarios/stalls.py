@@ -16,7 +16,6 @@ from p2pnet.features.sim.orchestration_checks import Drill
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.job import Job
     from p2pnet.features.sim.nodes.pnode import ShellNode
 
 _BEGIN_S = 3.0
@@ -24,26 +23,23 @@ _LIMIT_S = 400.0
 _POLL_S = 0.1
 
 
-class _Stalls:
+class _Stalls(Drill):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        self.options = options
         share = options["repeats"]
         links = Links(loss=0.01, duplication=share, reordering=share)
-        world = self.world = World(seed, links)
+        world = World(seed, links)
         rng = self.rng = world.rng_of("stalls")
         offset_s, drift = options["offset_s"], options["drift"]
-        self.drill = Drill(
+        super().__init__(
             world,
             nodes,
+            options,
             clock=lambda number: Clock(
                 rng.uniform(-offset_s, offset_s), rng.uniform(-drift, drift)
             ),
             replays=share,
-            compute_s=options["compute_s"],
         )
-        self.swarm = self.drill.swarm
         self.dropped_s: list[float] = []
-        self.job: Job
 
     def play(self, report: Report) -> None:
         """Runs several stalls, then finishes the job."""
@@ -57,10 +53,13 @@ class _Stalls:
             self.world.run_for(self.options["stall_s"])
             for node in stalled:
                 node.machine.resume()
-            self.drill.say(f"woken: {[node.machine.number for node in stalled]}")
+            self.say(f"woken: {[node.machine.number for node in stalled]}")
             self._watch(stalled)
             self.world.run_for(self.options["stall_s"])
-        self.drill.finish(report, _LIMIT_S)
+        self.finish(report, _LIMIT_S)
+        if self.dropped_s:
+            report.figures["woken and dropped after s, at most"] = max(self.dropped_s)
+            report.figures["woken that had to drop"] = len(self.dropped_s)
 
     def _stop(self) -> list[ShellNode]:
         nodes = self.swarm.nodes
@@ -70,7 +69,7 @@ class _Stalls:
             stalled[0] = next(node for node in nodes if node.machine is first)
         for node in stalled:
             node.machine.pause()
-        self.drill.say(f"stopped: {[node.machine.number for node in stalled]}")
+        self.say(f"stopped: {[node.machine.number for node in stalled]}")
         return stalled
 
     def _jump(self) -> None:
@@ -101,18 +100,10 @@ class _Stalls:
         )
 
 
-def _run(report: Report, options: Mapping[str, float]) -> None:
-    stalls = _Stalls(report.nodes, report.seed, options)
-    stalls.drill.play(report, stalls.play, options)
-    if stalls.dropped_s:
-        report.figures["woken and dropped after s, at most"] = max(stalls.dropped_s)
-        report.figures["woken that had to drop"] = len(stalls.dropped_s)
-
-
 SCENARIO = Scenario(
     "stalls",
     "stalls, clock skew, and duplicated or late messages must yield one history",
-    _run,
+    _Stalls.run,
     nodes=10,
     nodes_min=5,
     nodes_max=200,

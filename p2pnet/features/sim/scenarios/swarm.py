@@ -7,7 +7,6 @@ find the newest record of every live author, and find the same peers as brute fo
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable, Mapping
 from functools import partial
 
@@ -229,7 +228,7 @@ class _Swarm:
         for name in _NAMES:
             key, since = name_key(name), self.world.now - _FRESH_S
             due = self.records.before(key)
-            result = self._ask(asker, partial(_get, key))
+            result = self._ask(asker, partial(ev.Get, key=key, timeout_s=_TIMEOUT_S))
             if not isinstance(result, ev.Records):
                 return f"{asker.machine} can read nothing"
             self.records.after(key, due, result, whole=True)
@@ -258,23 +257,13 @@ def _forger(world: World) -> Peer:
     return Peer(machine, ForgingHolder(machine, save_s=_SAVE_S), ForgingMember(machine))
 
 
-def _get(key: bytes, op_id: int) -> ev.Get:
-    return ev.Get(op_id, key, _TIMEOUT_S)
-
-
 def _run(report: Report, options: Mapping[str, float]) -> None:
     swarm = _Swarm(report.nodes, report.seed, options)
     took_s: dict[str, float] = {}
-    try:
+    with report.catching(swarm.world):
         swarm.storm()
         swarm.calm()
         took_s = swarm.recovery()
-    except Exception as error:  # any exception is a finding
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        report.failures.append(
-            f"at {swarm.world.now:.3f} s: {type(error).__name__}: {error} "
-            f"({where.filename.rpartition('p2pnet/')[2]}:{where.lineno})"
-        )
     report.trace = swarm.world.trace
     report.figures = {
         "machines": len(swarm.peers),

@@ -7,7 +7,8 @@ before it and one after. The crash is a kill -9 or a power loss.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from functools import partial
+from itertools import product
 
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.orchestration_checks import Drill
@@ -20,70 +21,60 @@ _TAKEOVER_S = 10.0  # the time allowed for a takeover after the lease expires
 _LIMIT_S = 120.0
 
 
-@dataclass
-class _Run:
-    drill: Drill
-    points: int  # the number of crash points passed
-    died: str
+class _Crash(Drill):
+    """One run, in which the orchestrator crashes before or after its effect number `point`."""
 
+    def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
+        super().__init__(World(seed), nodes, options, late_s=_LATE_S)
+        self.point, self.after = round(options["point"]), bool(options["after"])
+        self.points = 0  # the number of crash points passed
+        self.died = ""
+        self.swarm.crash_point = self._crash_point
 
-def _play(report: Report, options: Mapping[str, float], point: int, *, after: bool) -> _Run:
-    world = World(report.seed)
-    drill = Drill(world, report.nodes, late_s=_LATE_S, homes=options["homes"])
-    points, died = 0, ""
-
-    def crash(machine: Machine, effect: m.Effect, done: bool) -> Callable[[], None] | None:
-        nonlocal points, died
-        if done is not after:
+    def _crash_point(
+        self, machine: Machine, effect: m.Effect, done: bool
+    ) -> Callable[[], None] | None:
+        if done is not self.after:
             return None
-        points += 1
-        if points - 1 != point or died:
+        self.points += 1
+        if self.points - 1 != self.point:
             return None
-        died = f"{'after' if after else 'before'} effect {point}, {type(effect).__name__}"
+        self.died = f"{'after' if done else 'before'} effect {self.point}, {type(effect).__name__}"
+        return partial(self._crash, machine)
 
-        def end() -> None:
-            drill.say(f"dies {died}")
-            drill.lost(machine)
-            (machine.vanish if point % 3 == 2 else machine.kill)()
-            if options["back_s"]:
-                world.after(options["back_s"], machine.restart)
+    def _crash(self, machine: Machine) -> None:
+        self.say(f"dies {self.died}")
+        self.lost(machine)
+        (machine.vanish if self.point % 3 == 2 else machine.kill)()
+        if self.options["back_s"]:
+            self.world.after(self.options["back_s"], machine.restart)
 
-        return end
-
-    def play() -> None:
-        drill.swarm.submit(steps=round(options["steps"]), cut_every=2)
-        drill.finish(report, _LIMIT_S)
-
-    drill.swarm.crash_point = crash
-    before = len(report.failures)
-    drill.judge(report, play)
-    for took_s in drill.takeover_s:
-        limit_s = _LATE_S[1] + _POLL_S + _TAKEOVER_S
-        report.expect(took_s <= limit_s, f"taken over {took_s:.1f} s after the death")
-    report.failures[before:] = [
-        f"{died}: {failure} (--option point={point} --option after={after:d})"
-        for failure in report.failures[before:]
-    ]
-    return _Run(drill, points, died)
+    def play(self, report: Report) -> None:
+        self.swarm.submit(steps=round(self.options["steps"]), cut_every=2)
+        self.finish(report, _LIMIT_S)
+        for took_s in self.takeover_s:
+            limit_s = _LATE_S[1] + _POLL_S + _TAKEOVER_S
+            report.expect(took_s <= limit_s, f"taken over {took_s:.1f} s after the death")
 
 
 def _run(report: Report, options: Mapping[str, float]) -> None:
+    def crash_at(point: int, after: bool) -> _Crash:
+        run = _Crash(report.nodes, report.seed, {**options, "point": point, "after": after})
+        part = Report(report.name, report.nodes, report.seed)
+        run.evaluate(part)
+        report.trace = run.world.trace
+        replay = f"--option point={point} --option after={after:d}"
+        report.failures += [f"{run.died}: {failure} ({replay})" for failure in part.failures]
+        return run
+
     if options["point"] >= 0:
-        one = _play(report, options, round(options["point"]), after=bool(options["after"]))
-        one.drill.figures(report, log=bool(options["log"]))
+        crash_at(round(options["point"]), bool(options["after"])).add_figures(report)
         return
-    quiet = _play(report, options, -1, after=False)
-    took_s: list[float] = []
-    runs = 0
-    for point in range(quiet.points):
-        for after in (False, True):
-            run = _play(report, options, point, after=after)
-            took_s += run.drill.takeover_s
-            runs += 1
-    quiet.drill.takeover_s = took_s
-    quiet.drill.figures(report, log=bool(options["log"]))
-    report.figures["crash points"] = quiet.points
-    report.figures["runs"] = runs
+    baseline = crash_at(-1, False)
+    points = list(product(range(baseline.points), (False, True)))
+    baseline.takeover_s = [took_s for point in points for took_s in crash_at(*point).takeover_s]
+    baseline.add_figures(report)
+    report.figures |= {"crash points": baseline.points, "runs": len(points)}
 
 
 SCENARIO = Scenario(
