@@ -15,7 +15,8 @@ from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
 def dht() -> None:
     """Look up peers, records and providers in the DHT.
 
-    In JSON, `addrs` lack /p2p/PEER_ID; printed ones can be passed to --bootstrap.
+    In JSON, `addrs` have no /p2p/PEER_ID suffix. Addresses printed as text can be passed to
+    --bootstrap.
     """
 
 
@@ -38,16 +39,17 @@ def find_peer(peer_id: str, common: CommonOptions) -> None:
 @click.argument("key", metavar="NAME|NAME/VNODE|CID")
 @client_options
 def get(key: str, common: CommonOptions) -> None:
-    """Show the records of a network, a VNode or a CID.
+    """Show the DHT records of a network, a VNode or a CID.
 
-    Only verified ones, and of each author the newest first. Exits with 1 if there are none. JSON: a
-    list of {"cid", "author", "kind", "epoch", "sequence", "age_s", "expires_in_s", "content"}.
+    Shows only records with valid signatures, each author's newest first. Exits with 1 if there are
+    none. JSON: a list of {"cid", "author", "kind", "epoch", "sequence", "age_s", "expires_in_s",
+    "content"}; `epoch` is the claim's term.
 
     \b
     content, by kind:
-    network: network_id, name, orchestrator, vnodes, state_url, keepers, owner
+    network: network_id, name, orchestrator, vnodes, state_url, keepers (log replicas), owner
     allocation: network_id, vnode, host, addrs, claimant, role, lease_s, owner
-    service: as of `p2pnet service show`
+    service: as in `p2pnet service show`
     """
     from p2pnet.client.inspection import dht as ask
 
@@ -96,19 +98,19 @@ def stats(common: CommonOptions) -> None:
 
     with common.connect() as client:
         counts = client.run(ask.stats(client.session))
-    lines = (f"{_words(name):24}  {_amount(name, count)}" for name, count in counts.items())
+    lines = (f"{_label(name):24}  {_amount(name, count)}" for name, count in counts.items())
     common.print(counts, lines)
 
 
 def _peer_text(peer: dict[str, Any]) -> list[str]:
-    """A peer with full multiaddrs, which --bootstrap accepts."""
+    """Formats a peer with full multiaddrs, which --bootstrap accepts."""
     from p2pnet.net.multiaddr import named
 
     addrs = [f"    {addr}" for addr in named(peer["addrs"], peer["peer_id"])]
     return [peer["peer_id"], *(addrs or ["    no known address"])]
 
 
-def _words(name: str) -> str:
+def _label(name: str) -> str:
     return name.removesuffix("_bytes").removesuffix("_s").replace("_", " ").capitalize()
 
 

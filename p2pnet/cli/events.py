@@ -28,8 +28,8 @@ _CLOCK_MS = 1000  # smaller clock differences are not reported
 def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool) -> None:
     """Show the local node's events in causal order.
 
-    JSON: {"event", "at", "wall_ms", ...}, one a line. With --follow, the event `following` comes
-    before new ones. --network also takes one that has ended.
+    JSON: one {"event", "at", "wall_ms", ...} per line. With --follow, the event `following`
+    separates past events from new ones. --network also accepts a cancelled network.
     """
     from p2pnet.base.clock import wall_ms
     from p2pnet.client.inspection import trace as ask
@@ -43,7 +43,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
     async def show() -> None:
         nonlocal shown
         found = ask.events(client.session, follow=follow, since=after, network=network)
-        async with aclosing(found):  # also if `head` has read enough, and nobody reads the rest
+        async with aclosing(found):  # also when a reader such as `head` closes the pipe
             async for event in found:
                 told = event.to_json()
                 del told["node"]
@@ -72,10 +72,10 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
 
     \b
     JSON: network_id, name, events, silent, clock_ahead_ms, out_of_order
-    events: as of `p2pnet events`, with ms since the first one, and node
+    events: as in `p2pnet events`, plus `node`, and `ms` since the first event
     silent: members that did not answer
-    clock_ahead_ms: by peer
-    out_of_order: not empty only if a clock is hours off, or a peer lies
+    clock_ahead_ms: clock offset, by peer
+    out_of_order: empty unless a clock is hours off or a peer reports false events
     """
     from p2pnet.base.datadir import write_whole
     from p2pnet.base.keys import short
@@ -94,8 +94,10 @@ def trace(name: str, output: Path | None, common: CommonOptions) -> None:
     lines = lines or [f"No peer has events of {shown['name']}."]
     for node, ahead in shown["clock_ahead_ms"].items():
         if abs(ahead) >= _CLOCK_MS:
-            way = "ahead of" if ahead > 0 else "behind"
-            lines += [f"The clock of {short(node)} is {abs(ahead) / 1000:.1f} s {way} this node's."]
+            direction = "ahead of" if ahead > 0 else "behind"
+            lines += [
+                f"The clock of {short(node)} is {abs(ahead) / 1000:.1f} s {direction} this node's."
+            ]
     lines += [f"Not in causal order: {sentence}." for sentence in shown["out_of_order"]]
     lines += [f"{peer} did not answer: its events are missing." for peer in shown["silent"]]
     if output is not None:

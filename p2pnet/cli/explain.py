@@ -1,4 +1,4 @@
-"""`p2pnet explain`: who placed VNodes where and why, from the network's signed log."""
+"""`p2pnet explain`: a network's placements and commits, from its signed log."""
 
 from __future__ import annotations
 
@@ -19,24 +19,26 @@ _WIDTH = 160
 @click.argument("name", metavar="NETWORK[/VNODE]")
 @client_options
 def explain(name: str, common: CommonOptions) -> None:
-    """Show who placed a network's VNodes where and why, and what was committed.
+    """Show a network's log: who placed its VNodes where and why, and its commits.
 
     \b
     JSON: network_id, name, history; with a VNode also vnode and now.
     In history:
-    slot, kind: position in the log; claim, commit, access, verdict, job, closing or
-        checkpoint: the log has forgotten most of what is before the last of these
-    epoch, orchestrator, reason: who signed it, and why
-    keepers: who stores the next entry
-    signature_ok, counts, void: whether the signature is valid, and the entry counts; else why not
-    host, from, commits: of a VNode: its host, the one before if it moved, and the steps
-        committed under the claim
-    feeder, kept, undone: of a commit: the peer that trained it, null if unknown;
-        whether `p2pnet revert` can return to it; whether it was undone
-    hosts, moved, step: of a network: a claim's hosts, and its moves {"vnode", "from", "to"};
-        the step of a commit or verdict
+    slot: the position in the log
+    kind: claim, commit, access, verdict, job, closing or checkpoint; most entries
+        before the last checkpoint have been compacted away
+    epoch, orchestrator, reason: the term, who signed the entry, and why
+    keepers: the log replicas for the next entry
+    signature_ok: whether the signature is valid
+    counts, void: whether the entry is valid, and if not, why
+    host, from, commits: for a VNode: its host, its previous host if it moved, and the
+        steps committed in this term
+    feeder, kept, undone: for a commit: the peer that trained it (null if unknown),
+        whether `p2pnet revert` can return to it, and whether it was reverted
+    hosts, moved: for a claim: its hosts and relocations {"vnode", "from", "to"}
+    step: the step of a commit or verdict
 
-    `now` is {"host", "epoch", "expires_in_s", "committed_step", "state_digest"}; what is unknown is
+    `now` is {"host", "epoch", "expires_in_s", "committed_step", "state_digest"}; unknown values are
     null.
     """
     from p2pnet.client.inspection.explain import explain as ask
@@ -65,7 +67,7 @@ def _print_table(shown: dict[str, Any]) -> None:
         if head:
             table.add_column(head)
     for row in shown["history"]:
-        said = [
+        cells = [
             str(row["slot"]),
             row["kind"],
             "" if row["epoch"] is None else str(row["epoch"]),
@@ -75,9 +77,9 @@ def _print_table(shown: dict[str, Any]) -> None:
             row["reason"] if row["counts"] else f"does not count: {row['void']}",
         ]
         if of_vnode:
-            said.append(_steps(row["commits"]))
-        table.add_row(*(Text(printable(word)) for word in said))
-    # As wide as the terminal; a pipe or file gets a fixed width, so that little is wrapped.
+            cells.append(_steps(row["commits"]))
+        table.add_row(*(Text(printable(word)) for word in cells))
+    # Use the terminal's width, or a wide fixed one for a pipe or file, to limit wrapping.
     Console(width=None if sys.stdout.isatty() else _WIDTH).print(table)
 
 
@@ -111,9 +113,9 @@ def _what(row: dict[str, Any]) -> str:
         now = ", undone" if row["undone"] else ", kept" if row["kept"] else ""
         return f"step {row['step']}{feeder}{now}"
     if row["kind"] == "access":
-        return "who may use it"
+        return "access changed"
     if row["kind"] == "verdict":
-        return f"{_peer(row['host'])} has lied about step {row['step']}"
+        return f"{_peer(row['host'])} returned a wrong result in step {row['step']}"
     if row["kind"] == "job":
         return f"job {row['state']}"
     if row["kind"] != "claim":

@@ -45,30 +45,30 @@ _NAMED = re.compile(r"\w+=")
 @click.option(
     "--input", "sources", required=True, multiple=True, metavar="[NAME=]REF",
     callback=apply_table_options,
-    help="A .npy file or its URL, samples first, or data as for `train`, of which the samples "
-    "count. For several inputs repeat it with each input's name.",
+    help="A .npy file or URL with samples along the first axis, or data as for `train` (labels are "
+    "ignored). For several inputs, repeat it with each input's name.",
 )  # fmt: skip
 @click.option(
     "--output", required=True, type=NewFile(),
-    help="The .npy file to write, of float32; or a table with a line a sample, .csv or .parquet.",
+    help="The file to write: .npy (float32), or .csv or .parquet with one row per sample.",
 )  # fmt: skip
 @table_options
 @traced
 @release_option
 @client_options
 def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptions) -> None:
-    """Run a network forward on a file of samples.
+    """Run a network on a file of samples.
 
-    A .csv or .parquet file has one line a sample: the name of its likeliest class, or the number if
-    the network was trained with numbers, and how likely that is. Of a network that tells no classes
-    it has the outputs, y, or y0, y1, ... Of pictures each line ends with its file.
+    A .csv or .parquet output has one row per sample, with the most likely class (its name, or its
+    index if the labels were numbers) and its probability. For a network that is not a classifier,
+    the columns are the outputs: y, or y0, y1, ... For images, the last column is the file name.
 
-    If some samples get no output, the rest is still written: the missing rows are NaN and
-    listed, and the exit code is 1. After a minute without any answer, what is under way is given
-    up, and the rest is tried once.
+    If some samples fail, the rest are still written: the missing rows are NaN and are listed, and
+    the exit code is 1. After a minute without any response, pending requests are abandoned and the
+    remaining samples are tried once.
 
-    JSON: {"shape", "seconds", "missing"}; `missing` lists {"first", "last", "reason", "vnode",
-    "host"}: indexes from 0, both inclusive; `vnode` and `host` may be null.
+    JSON: {"shape", "seconds", "missing"}. `missing` lists {"first", "last", "reason", "vnode",
+    "host"}, with inclusive indexes from 0; `vnode` and `host` may be null.
     """
     import numpy as np
 
@@ -87,7 +87,7 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
     with common.connect() as client:
         network = client.network(name)
         graph = network.graph
-        x = _fetched(x, network)
+        x = _fetch(x, network)
         if as_table:
             _check_table(graph, output)
         given = {ref: fit_input(graph, ref, array) for ref, array in named(graph, x).items()}
@@ -133,9 +133,9 @@ def infer(name: str, sources: tuple[str, ...], output: Path, common: CommonOptio
 
 
 def _read(sources: tuple[str, ...]) -> Any:
-    """One array, or arrays by name; instead of an array, the name of data that peers keep."""
+    """Opens --input: one array or a dict of them. A dataset stays a reference for now."""
     if len(sources) == 1 and (os.path.exists(sources[0]) or not _NAMED.match(sources[0])):
-        return _one(sources[0])
+        return _read_one(sources[0])
     arrays = {}
     for source in sources:
         name, found, path = source.partition("=")
@@ -143,11 +143,11 @@ def _read(sources: tuple[str, ...]) -> Any:
             raise UsageError(
                 f"--input {source}: with several inputs, give each once as NAME=FILE.npy"
             )
-        arrays[name] = _one(path)
+        arrays[name] = _read_one(path)
     return arrays
 
 
-def _one(ref: str) -> Array | TrainingData:
+def _read_one(ref: str) -> Array | TrainingData:
     from p2pnet.client.training.data_sources import TrainingData
     from p2pnet.data.arrays import SUFFIXES
     from p2pnet.data.downloads import URLS, downloaded, name_in
@@ -163,12 +163,12 @@ def _one(ref: str) -> Array | TrainingData:
     return TrainingData(ref, needs_labels=False)
 
 
-def _fetched(x: Any, network: Network, name: str = "") -> Any:
-    """Arrays, of which some were training data."""
+def _fetch(x: Any, network: Network, name: str = "") -> Any:
+    """Replaces dataset references by their input arrays."""
     from p2pnet.client.training.data_sources import TrainingData
 
     if isinstance(x, dict):
-        return {name: _fetched(it, network, name) for name, it in x.items()}
+        return {name: _fetch(value, network, name) for name, value in x.items()}
     return network.inputs(x, name) if isinstance(x, TrainingData) else x
 
 
@@ -179,10 +179,10 @@ def _classifies(graph: CompiledGraph) -> bool:
 
 
 def _check_table(graph: CompiledGraph, output: Path) -> None:
-    """Raises UsageError if no table can be written there, before the work."""
+    """Raises UsageError, before any inference, if the outputs cannot be written as a table."""
     if len(graph.tensor(graph.output).shape) != 1:
         raise UsageError(
-            f"an output of {graph.name} is more than a line: write them to "
+            f"the outputs of {graph.name} do not fit in table rows: write them to "
             f"{output.with_suffix('.npy')}"
         )
     if output.suffix.lower() == ".parquet" and find_spec("pyarrow") is None:
@@ -190,7 +190,7 @@ def _check_table(graph: CompiledGraph, output: Path) -> None:
 
 
 def table_of(outputs: Array, names: Sequence[str], *, classifies: bool) -> dict[str, list[Any]]:
-    """Columns with a value for each sample: its likeliest class and how likely, or the outputs."""
+    """The table's columns: each sample's most likely class and probability, or its outputs."""
     import numpy as np
 
     if not classifies:
@@ -198,12 +198,12 @@ def table_of(outputs: Array, names: Sequence[str], *, classifies: bool) -> dict[
         return {f"y{at if count > 1 else ''}": outputs[:, at].tolist() for at in range(count)}
     classes = [*names, *(str(at) if names else at for at in range(len(names), outputs.shape[1]))]
     labels: list[Any] = []
-    shares: list[float | None] = []
+    probabilities: list[float | None] = []
     for row in outputs.astype(np.float64):
         best = None if np.isnan(row).any() else int(row.argmax())
         labels.append(None if best is None else classes[best])
-        shares.append(None if best is None else float(1 / np.exp(row - row[best]).sum()))
-    return {"label": labels, "probability": shares}
+        probabilities.append(None if best is None else float(1 / np.exp(row - row[best]).sum()))
+    return {"label": labels, "probability": probabilities}
 
 
 def write_table(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
@@ -219,7 +219,7 @@ def write_table(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
     file = io.StringIO(newline="")
     table = csv.writer(file)
     table.writerow(columns)
-    cells = ([_cell(name, it) for it in column] for name, column in columns.items())
+    cells = ([_cell(name, value) for value in column] for name, column in columns.items())
     table.writerows(zip(*cells, strict=True))
     write_whole(path, file.getvalue().encode())
 
@@ -230,14 +230,11 @@ def _cell(column: str, value: Any) -> Any:
     return cell(value) if isinstance(value, str) else value
 
 
-# Single arrays in .npy files, as `p2pnet infer` reads and writes them.
-
-
 def read_npy(path: Path) -> Array:
-    """An array, samples first; pickled objects are refused.
+    """Reads an array from a .npy file. Pickled objects are refused.
 
     Raises:
-        UsageError: the file is missing or not a .npy file with one array.
+        UsageError: the file is missing, or is not a .npy file with one array.
     """
     import numpy as np
 

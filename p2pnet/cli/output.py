@@ -1,4 +1,4 @@
-"""What verbs print: one JSON value, or lines for people."""
+"""Command output: one JSON value, or text for people."""
 
 from __future__ import annotations
 
@@ -14,10 +14,7 @@ import click
 
 
 def print_result(value: Any, as_json: bool, text: str | Iterable[str], none: str = "") -> None:
-    """Prints a verb's result as JSON, or else as text.
-
-    `none`: what to say if the text has no lines.
-    """
+    """Prints a command's result as JSON or as text. `none` is printed if the text is empty."""
     if as_json:
         print_json(value)
         return
@@ -29,12 +26,12 @@ def print_result(value: Any, as_json: bool, text: str | Iterable[str], none: str
 
 
 def print_json(value: Any) -> None:
-    """One JSON value on one line."""
+    """Prints a JSON value on one line."""
     click.echo(json.dumps(finite(value), allow_nan=False))
 
 
 def finite(value: Any) -> Any:
-    """The value with NaN and infinity, such as a diverged loss, as null: JSON has neither."""
+    """Replaces NaN and infinity, such as a diverged loss, by None: JSON has neither."""
     if isinstance(value, float) and not math.isfinite(value):
         return None
     if isinstance(value, dict):
@@ -45,9 +42,9 @@ def finite(value: Any) -> Any:
 
 
 def show_key(path: Path, whose: str, as_json: bool) -> None:
-    """Shows the public key of a private one, which it creates if it is missing.
+    """Prints the public key for a private key file, creating the file if it is missing.
 
-    `whose`: its key in JSON.
+    `whose` is the JSON key for the public key.
     """
     from p2pnet.net import identity
 
@@ -58,18 +55,18 @@ def show_key(path: Path, whose: str, as_json: bool) -> None:
 
 
 def _follow_stderr(before: object) -> None:
-    """Has log lines go where standard error does now: rich writes them above its bar."""
+    """Points log handlers at the current standard error, which rich redirects above its bar."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler, logging.StreamHandler) and handler.stream is before:
             handler.setStream(sys.stderr)
 
 
 class ProgressBar:
-    """A progress bar on standard error, or nothing unless `shown`.
+    """A progress bar on standard error. Does nothing unless `shown`.
 
     Args:
-        total: None: the bar appears with the first `update`, which says it.
-        stays: the finished bar is left on the screen.
+        total: if None, the bar appears at the first `update`, which must supply it.
+        stays: leave the finished bar on the screen.
     """
 
     def __init__(
@@ -106,7 +103,8 @@ class ProgressBar:
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self._bar is not None and self._bar.live.is_started:  # else it would leave a line
+        # stopping an unstarted bar prints a blank line
+        if self._bar is not None and self._bar.live.is_started:
             before = sys.stderr
             self._bar.stop()
             _follow_stderr(before)

@@ -1,4 +1,4 @@
-"""The simple verbs: members, whereis, status, drain and leave."""
+"""Small commands: members, networks, whereis, status, drain and leave."""
 
 from __future__ import annotations
 
@@ -64,11 +64,13 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
     line = "{:52}  {:7}  {:>4}  {:>9}  {:>12}  {:>6}  {}"
     yield line.format("Peer", "State", "CPUs", "Memory", "Speed", "VNodes", "Address")
     for row in rows:
-        lent = row["capabilities"]
-        speed = f"{lent['matmul_gflops']:.0f} GFLOP/s" if lent["matmul_gflops"] else ""
-        cpus, memory = f"{lent['cpus']:g}", format_size(lent["memory_bytes"])
+        capabilities = row["capabilities"]
+        speed = (
+            f"{capabilities['matmul_gflops']:.0f} GFLOP/s" if capabilities["matmul_gflops"] else ""
+        )
+        cpus, memory = f"{capabilities['cpus']:g}", format_size(capabilities["memory_bytes"])
         addr = row["addrs"][0] if row["addrs"] else ""
-        state = "paused" if row["state"] == "alive" and lent["paused"] else row["state"]
+        state = "paused" if row["state"] == "alive" and capabilities["paused"] else row["state"]
         yield line.format(row["peer_id"], state, cpus, memory, speed, row["vnodes"], addr)
 
 
@@ -77,11 +79,11 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
 def list_networks(common: CommonOptions) -> None:
     """List the networks of the swarm.
 
-    It asks up to 256 members, those with the most VNodes first. JSON: a list of {"name",
-    "network_id", "vnodes", "orchestrator", "hosts", "waits_for"}.
+    Queries up to 256 members, starting with those that host the most VNodes. JSON: a list of
+    {"name", "network_id", "vnodes", "orchestrator", "hosts", "waits_for"}.
 
     \b
-    waits_for: peers that keep its log and are away, if it cannot go on without some of them
+    waits_for: offline log replicas, if the network needs some of them to continue
     """
     with common.connect() as client:
         rows = client.networks()
@@ -93,7 +95,7 @@ def _network_line(row: dict[str, Any]) -> str:
     from p2pnet.base.keys import short
 
     away = ", ".join(map(short, row["waits_for"]))
-    waits = f"; waits for {away}, which keep its log" if away else ""
+    waits = f"; waits for {away}, which replicate its log" if away else ""
     vnodes = f"{row['vnodes']} VNodes on {counted(len(row['hosts']), 'host')}{waits}"
     return f"{row['name']:24} {row['network_id']}  {vnodes}"
 
@@ -102,17 +104,18 @@ def _network_line(row: dict[str, Any]) -> str:
 @click.argument("name", metavar="NAME[/VNODE]")
 @client_options
 def whereis(name: str, common: CommonOptions) -> None:
-    """Show which peers host a network's VNodes, as the DHT says.
+    """Look up the hosts of a network's VNodes in the DHT.
 
-    JSON: a list of {"vnode", "peer_id", "addrs", "epoch", "role", "expires_in_s", "cid"}. `role` is
-    primary, or standby for a further copy; `cid` is the provider key for other libp2p tools.
+    JSON: a list of {"vnode", "peer_id", "addrs", "epoch", "role", "expires_in_s", "cid"}. `epoch`
+    is the claim's term; `role` is primary, or standby for a further replica; `cid` is the provider
+    key for other libp2p tools.
     """
     name, _, vnode = name.partition("/")
     with common.connect() as client:
         rows = client.network(name).locate(vnode or None)
     lines = (
         f"{row['vnode']:16} {row['peer_id']}  claim {row['epoch']}, expires in "
-        f"{row['expires_in_s']:.0f} s{', copy' * (row['role'] == 'standby')}"
+        f"{row['expires_in_s']:.0f} s{', replica' * (row['role'] == 'standby')}"
         for row in rows
     )
     common.print(rows, lines)
@@ -124,30 +127,30 @@ def whereis(name: str, common: CommonOptions) -> None:
 def status(name: str, common: CommonOptions) -> None:
     """Show a network's state, progress and hosts.
 
-    Over 20 VNodes are summarized by host; --json and `p2pnet whereis` list each.
+    More than 20 VNodes are summarized by host; --json and `p2pnet whereis` list them all.
 
     \b
     JSON:
     network_id, name, orchestrator
-    state: placing, ready, training, recovering;
+    state: placing, ready, training or recovering;
         waiting: for hosts or the log;
         uncommitted: training continues, but cannot be committed;
-        lost: nobody has the states of a commit
-    detail: why
-    waits_for: peers that are away and have its log or states, if it cannot go on without some
-    epoch: number of the last claim; grows with each new placement
+        lost: no peer has the states of a commit
+    detail: the reason for the state
+    waits_for: offline holders of its log or states, if it needs some to continue
+    epoch: the term of the last claim; increases with each placement
     step, committed_step: the last decided step, and the last committed one
     learning, micro_batches, lanes, staleness, clip_norm, replicas, experts, access, check:
-        as in the spec; replicas is 0 for auto
+        as in the spec; lanes are data-parallel shards; replicas is 0 for auto
     vnodes: {"vnode", "peer_id", "standbys", "lanes", "epoch", "step", "instantiated", "error"},
-        as of the last heartbeat; standbys: the other copies; lanes: their numbers by peer
-    lr: the learning rate, which a schedule multiplies; null if the log cannot be read
-    job: the last job or run, as of `p2pnet jobs`; null if there was none
-    data: what a job reads, as `p2pnet data show` has it; else null
+        as of the last heartbeat; standbys: the other replicas; lanes: shards by peer
+    lr: the learning rate before any schedule; null if the log cannot be read
+    job: the last job or run, as in `p2pnet jobs`, or null
+    data: the job's dataset, as in `p2pnet data show`, or null
     relocations: the last 1,000 {"vnode", "from", "to", "epoch", "reason", "seconds"};
-        seconds: from detection to placement, 0 if before this orchestrator
-    steps_decided, orchestrator_bytes: steps, and bytes of reports, since it took over
-    traffic: {"from", "to", "bytes_per_s"}: what VNodes send to those on other hosts
+        seconds: from detection to placement; 0 under an earlier orchestrator
+    steps_decided, orchestrator_bytes: steps and report bytes since the last takeover
+    traffic: {"from", "to", "bytes_per_s"} between VNodes on different hosts
     """
     from p2pnet.client.inspection.describe import status_json
     from p2pnet.client.training.jobs import job_json
@@ -156,7 +159,7 @@ def status(name: str, common: CommonOptions) -> None:
         network = client.network(name)
         reply = network.status()
         shown = status_json(reply) | {"data": _data(client, reply), "job": job_json(reply)}
-        shown["lr"] = _unless_lost(network.learning_rate)
+        shown["lr"] = _or_none(network.learning_rate)
     common.print(shown, _status_text(shown))
 
 
@@ -173,7 +176,7 @@ def _status_text(shown: dict[str, Any]) -> Iterator[str]:
         f"  learning {shown['learning']}"
         + ("" if shown["lr"] is None else f" at a rate of {shown['lr']:g}")
         + f", {parts} micro-batch{'es' if parts > 1 else ''} a step"
-        + (f" in {shown['lanes']} lanes" if shown["lanes"] > 1 else "")
+        + (f" in {shown['lanes']} shards" if shown["lanes"] > 1 else "")
         + (f", gradients clipped to {clip:g}" if clip else "")
         + (f", weights up to {late} steps old" if late else "")
     )
@@ -197,7 +200,7 @@ def _vnode_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
         first = vnode["peer_id"]
         yield f"  {vnode['vnode']:16} {first}  step {vnode['step']}{lanes.get(first, '')}"
         for copy in vnode["standbys"]:
-            yield f"  {'':16} {copy}  copy{lanes.get(copy, '')}"
+            yield f"  {'':16} {copy}  replica{lanes.get(copy, '')}"
 
 
 def _host_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
@@ -210,7 +213,7 @@ def _host_lines(vnodes: list[dict[str, Any]]) -> Iterator[str]:
         names = hosted[0]["vnode"] + (", …" if hosted[1:] else "")
         yield f"  {counted(len(hosted), 'VNode'):16} {host}  step {step}: {names}"
     for host, count in Counter(host for vnode in vnodes for host in vnode["standbys"]).items():
-        yield f"  {counted(count, 'VNode'):16} {host}  copy"
+        yield f"  {counted(count, 'VNode'):16} {host}  replica"
 
 
 def _move_lines(relocations: list[dict[str, Any]]) -> Iterator[str]:
@@ -226,17 +229,17 @@ def _move_lines(relocations: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def _data(client: Client, reply: StatusReply) -> dict[str, Any] | None:
-    """What the network's job reads, and who keeps it; None if there is no job."""
+    """The running job's dataset and its holders, or None if there is none."""
     from p2pnet.client.training.jobs import RUNNING, WAITING, job_json
 
     job = job_json(reply)
     if job is None or not job["dataset"] or job["state"] not in (RUNNING, WAITING):
         return None
-    return _unless_lost(lambda: client.dataset(job["dataset"]))
+    return _or_none(lambda: client.dataset(job["dataset"]))
 
 
-def _unless_lost(ask: Callable[[], T]) -> T | None:
-    """The answer; None if nobody has it any more, or nobody answers."""
+def _or_none(ask: Callable[[], T]) -> T | None:
+    """The result of `ask`, or None if it fails."""
     try:
         return ask()
     except P2PNetError:
@@ -244,20 +247,21 @@ def _unless_lost(ask: Callable[[], T]) -> T | None:
 
 
 def _shards(numbers: list[int]) -> str:
-    return f", lane{'s' if numbers[1:] else ''} {' '.join(map(str, numbers))}"
+    return f", shard{'s' if numbers[1:] else ''} {' '.join(map(str, numbers))}"
 
 
 @click.command()
 @data_dir_option
 @json_option
 def drain(data_dir: Path, as_json: bool) -> None:
-    """Move all VNodes away from the local node, which keeps running without hosting.
+    """Move all VNodes off the local node, which keeps running without hosting.
 
-    Networks that it orchestrates get another orchestrator, too. It goes on serving DHT records and
-    logs, and hosts again after `p2pnet resume` or a restart. What no other peer can take, or may
-    take by its owner's terms, stays.
+    Networks that it orchestrates are handed over too. It keeps serving DHT records and logs, and
+    hosts again after `p2pnet resume` or a restart. VNodes stay if no other peer has the capacity or
+    their owner's permission.
 
-    JSON: {"moved", "left", "handed_over", "left_behind"}: numbers of VNodes, then networks' names.
+    JSON: {"moved", "left", "handed_over", "left_behind"}: two VNode counts, and two lists of
+    network names.
     """
     from p2pnet.v1 import control_pb2
 
@@ -279,9 +283,9 @@ def drain(data_dir: Path, as_json: bool) -> None:
 @click.command()
 @data_dir_option
 def leave(data_dir: Path) -> None:
-    """Have the local node leave the swarm, once its VNodes have moved away.
+    """Stop the local node gracefully, after relocating its VNodes.
 
-    Returns at once; the node ends within 30 s.
+    Returns immediately; the node exits within 30 s.
     """
     from p2pnet.v1 import control_pb2
 

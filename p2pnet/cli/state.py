@@ -1,4 +1,4 @@
-"""`p2pnet state`: what networks have stored in a shared directory or bucket."""
+"""`p2pnet state`: manages the network states in a shared directory or bucket."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from p2pnet.cli.output import print_result
 
 @click.group(cls=CommandGroup)
 def state() -> None:
-    """Look after what a directory or bucket of `join --state URL` has, or copy a network there."""
+    """Manage network states stored in a directory or bucket (`join --state URL`)."""
 
 
 @state.command("list")
 @click.argument("url")
 @json_option
 def list_(url: str, as_json: bool) -> None:
-    """List the networks in a directory or bucket, and the steps whose states they need.
+    """List the networks in a directory or bucket, and the steps whose states they reference.
 
     JSON: a list of {"network_id", "name", "closed", "steps", "states"}.
     """
@@ -27,18 +27,18 @@ def list_(url: str, as_json: bool) -> None:
     networks = stored_networks(url)
     rows = [
         {
-            "network_id": it.network_id,
-            "name": it.name,
-            "closed": it.closed,
-            "steps": list(it.steps),
-            "states": len(it.digests),
+            "network_id": network.network_id,
+            "name": network.name,
+            "closed": network.closed,
+            "steps": list(network.steps),
+            "states": len(network.digests),
         }
-        for it in networks
+        for network in networks
     ]
     lines = (
-        f"{it.name}  {it.network_id}  "
-        + ("closed" if it.closed else f"steps {', '.join(map(str, it.steps))}")
-        for it in networks
+        f"{network.name}  {network.network_id}  "
+        + ("closed" if network.closed else f"steps {', '.join(map(str, network.steps))}")
+        for network in networks
     )
     print_result(rows, as_json, lines, f"There are no networks in {url}.")
 
@@ -47,9 +47,9 @@ def list_(url: str, as_json: bool) -> None:
 @click.argument("url")
 @json_option
 def verify(url: str, as_json: bool) -> None:
-    """Read every state that networks need, and check it. Exits with 1 if one is damaged.
+    """Verify the digest of every referenced state. Exits with 1 if one is damaged.
 
-    JSON: a list of the missing and damaged ones, {"network_id", "name", "step", "vnode"}.
+    JSON: a list of the missing and damaged states, as {"network_id", "name", "step", "vnode"}.
     """
     from p2pnet.storage.referenced_states import damaged, stored_networks
 
@@ -59,8 +59,8 @@ def verify(url: str, as_json: bool) -> None:
         for network in stored_networks(url)
         for step, vnode in damaged(url, network)
     ]
-    lines = [f"{it['name']}: the state of {it['vnode']} after step {it['step']}" for it in bad]
-    lines += [f"{len(bad)} states are missing or damaged." if bad else "All states are whole."]
+    lines = [f"{row['name']}: the state of {row['vnode']} after step {row['step']}" for row in bad]
+    lines += [f"{len(bad)} states are missing or damaged." if bad else "All states are intact."]
     print_result(bad, as_json, lines)
     if bad:
         raise click.exceptions.Exit(1)
@@ -70,9 +70,9 @@ def verify(url: str, as_json: bool) -> None:
 @click.argument("url")
 @json_option
 def clean(url: str, as_json: bool) -> None:
-    """Delete states that no network needs any more. Nodes do so every hour.
+    """Delete unreferenced states. Nodes also do this every hour.
 
-    They keep what was needed within the last hour. JSON: {"deleted"}.
+    States that were referenced within the last hour are kept. JSON: {"deleted"}.
     """
     from p2pnet.storage.referenced_states import clean as delete
 
@@ -87,17 +87,18 @@ def clean(url: str, as_json: bool) -> None:
 @click.option("--as", "new_name", metavar="NAME", help="The copy's name. Default: NAME-copy.")
 @client_options
 def copy(name: str, to: str, new_name: str | None, common: CommonOptions) -> None:
-    """Copy a network to another place, where it goes on: TO is a URL, or `peers`.
+    """Copy a network to another store. TO is a URL, or `peers`.
 
-    The copy is a network of its own, which begins with the last commit. Hosts must have been
-    started with that URL. Needs a node, unlike the others. JSON: {"name", "network_id", "step"}.
+    The copy is a separate network that starts from the last commit. Its hosts must have been
+    started with that URL. Unlike the other `state` commands, this one needs a node. JSON: {"name",
+    "network_id", "step"}.
     """
     new_name = new_name or f"{name}-copy"
     with common.connect() as client:
         copied = client.network(name).copy(new_name, "" if to == "peers" else to)
         step = copied.status().committed_step
     row = {"name": new_name, "network_id": copied.info.network_id, "step": step}
-    text = f"{new_name} goes on from step {step}. `p2pnet cancel {name}` ends {name}."
+    text = f"{new_name} continues from step {step}. `p2pnet cancel {name}` ends {name}."
     common.print(row, text)
 
 

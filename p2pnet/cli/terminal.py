@@ -1,4 +1,4 @@
-"""Output on the terminals that people have: without some characters, or gone altogether."""
+"""Copes with limited terminal encodings and closed terminals, and handles stop signals."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ def _substitute(error: UnicodeError) -> tuple[str, int]:
 
 
 def accept_any_locale() -> None:
-    """From now on, what the terminal's encoding lacks gets a plain substitute."""
+    """Makes output substitute plain ASCII for characters that the encoding lacks."""
     codecs.register_error("substitute", _substitute)
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):  # None where there is no terminal at all
-            with suppress(OSError):  # it is gone already
+        if isinstance(stream, io.TextIOWrapper):  # None if there is no terminal
+            with suppress(OSError):  # the terminal is already closed
                 stream.reconfigure(errors="substitute")
 
 
 def print_last(text: str) -> None:
-    """Prints a line; if standard output is gone, discards it and everything printed later.
+    """Prints a line. If standard output is closed, discards this and all later output.
 
-    Ctrl-C in `p2pnet join | tee log` ends `tee` first, and a closed window takes the terminal
-    along, while the node still has to move its VNodes away.
+    Ctrl-C in `p2pnet join | tee log` ends `tee` first, and closing a window closes the terminal,
+    while the node still has to relocate its VNodes.
     """
     try:
         click.echo(text)
@@ -51,28 +51,28 @@ def print_last(text: str) -> None:
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:
-    """The signals that ask a node to leave: also that of a closed terminal, but for `nohup`."""
-    asked = (signal.SIGINT, signal.SIGTERM)
-    closed = getattr(signal, "SIGHUP", None)
-    if closed is None or signal.getsignal(closed) is signal.SIG_IGN:
-        return asked
-    return (*asked, closed)
+    """The signals that stop a node. They include SIGHUP, except under `nohup`."""
+    signals = (signal.SIGINT, signal.SIGTERM)
+    hangup = getattr(signal, "SIGHUP", None)
+    if hangup is None or signal.getsignal(hangup) is signal.SIG_IGN:
+        return signals
+    return (*signals, hangup)
 
 
 class Stop(Protocol):
-    """An event of asyncio or trio."""
+    """An asyncio or trio event."""
 
     def is_set(self) -> bool:
-        """Whether it has happened."""
+        """Whether the event is set."""
 
     def set(self) -> None:
-        """Lets it happen."""
+        """Sets the event."""
 
 
 def stop_requested(stop: Stop, number: int, as_json: bool) -> None:
-    """Answers one of `stop_signals`: the second Ctrl-C or SIGTERM ends the process at once.
+    """Handles one of `stop_signals`. A second Ctrl-C or SIGTERM exits immediately.
 
-    A closed terminal may send several signals by itself.
+    A second SIGHUP does not, since a closing terminal may send several.
     """
     if not stop.is_set():
         if not as_json:
@@ -83,7 +83,7 @@ def stop_requested(stop: Stop, number: int, as_json: bool) -> None:
 
 
 def stop_event(as_json: bool) -> asyncio.Event:
-    """Happens in the running loop when one of `stop_signals` comes; see `stop_requested`."""
+    """An event of the running loop that is set by `stop_signals`; see `stop_requested`."""
     import asyncio
 
     stop, loop = asyncio.Event(), asyncio.get_running_loop()

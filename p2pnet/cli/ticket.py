@@ -1,4 +1,4 @@
-"""`p2pnet ticket`: an owner lets a peer use a network for a time."""
+"""`p2pnet ticket`: time-limited access to a network, granted by its owner."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FILE_BYTES_MAX = 1 << 16
 
 @click.group(cls=CommandGroup)
 def ticket() -> None:
-    """Let a peer use your network for a time (docs/trust.md)."""
+    """Grant a peer time-limited access to your network (docs/trust.md)."""
 
 
 @ticket.command()
@@ -49,9 +49,10 @@ def ticket() -> None:
 def issue(
     name: str, peer_id: str, uses: tuple[str, ...], for_s: float, common: CommonOptions
 ) -> None:
-    """Print a ticket for a peer, for its `p2pnet ticket use FILE`.
+    """Print a ticket, which the peer installs with `p2pnet ticket use FILE`.
 
-    It needs no word in the network's log. JSON: {"network", "peer_id", "uses", "ticket"}.
+    Issuing a ticket writes nothing to the network's log. JSON: {"network", "peer_id", "uses",
+    "ticket"}.
     """
     with common.connect() as client:
         text = client.network(name).ticket(peer_id, uses, for_s)
@@ -64,14 +65,14 @@ def issue(
 @click.argument("peer_id", metavar="PEER")
 @client_options
 def revoke(name: str, peer_id: str, common: CommonOptions) -> None:
-    """Take back all tickets that a peer has for a network.
+    """Revoke all of a peer's tickets for a network.
 
-    Hosts know within seconds. JSON: {"network", "peer_id"}.
+    Hosts learn of it within seconds. JSON: {"network", "peer_id"}.
     """
     with common.connect() as client:
         client.network(name).revoke_tickets(peer_id)
     row = {"network": name, "peer_id": peer_id}
-    common.print(row, f"The tickets of {peer_id} for {name} count no longer.")
+    common.print(row, f"The tickets of {peer_id} for {name} are revoked.")
 
 
 @ticket.command()
@@ -79,9 +80,9 @@ def revoke(name: str, peer_id: str, common: CommonOptions) -> None:
 @data_dir_option
 @json_option
 def use(file: Path, data_dir: Path, as_json: bool) -> None:
-    """Use a ticket that you were given, with all verbs from now on.
+    """Install a ticket that you were given.
 
-    That is, with all that have the same --data-dir; its node and gateway show it, too. JSON:
+    All commands with the same --data-dir then present it, as do its node and gateway. JSON:
     {"network_id", "peer_id", "uses", "until_ms"}.
     """
     from p2pnet.base.clock import wall_ms
@@ -99,14 +100,14 @@ def use(file: Path, data_dir: Path, as_json: bool) -> None:
 @data_dir_option
 @json_option
 def list_(data_dir: Path, as_json: bool) -> None:
-    """List the tickets that you use.
+    """List your installed tickets.
 
-    JSON: a list of what `p2pnet ticket use` prints.
+    JSON: a list of objects as in `p2pnet ticket use`.
     """
     from p2pnet.base.clock import wall_ms
     from p2pnet.client import tickets
 
-    rows = [_row(it) for it in tickets.kept(data_dir, wall_ms()).values()]
+    rows = [_row(installed) for installed in tickets.kept(data_dir, wall_ms()).values()]
     none = "You have no tickets: `p2pnet ticket use FILE` adds one."
     print_result(rows, as_json, map(_line, rows), none)
 

@@ -1,1 +1,1 @@
-"""What only the demo and tests need, such as hosts that stop or lie."""
+"""`p2pnet demo`, and the fault injection that it shares with the tests."""

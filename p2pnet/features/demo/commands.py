@@ -7,29 +7,28 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import Integer, json_option
+from p2pnet.cli.options import Integer, json_option, option
 from p2pnet.cli.output import ProgressBar, print_json, print_result
 
 
 @click.command()
-@click.option(
-    "--nodes", type=Integer(3, 32), default=5, show_default=True, help="How many to start."
-)
+@click.option("--nodes", type=Integer(3, 32), default=5, show_default=True, help="Number of nodes.")
 @click.option("--no-kill", is_flag=True, help="Do not kill any nodes.")
-@click.option("--liar", is_flag=True, help="Kill none, but let a host lie, which others check.")
-@click.option(
-    "--internet", is_flag=True, help="Ten hosts, seven behind home routers. Linux and root only."
-)
+@option(
+    "--faulty-host", alias="--liar", is_flag=True,
+    help="Instead of killing nodes, make one host return wrong results, which others detect.",
+)  # fmt: skip
+@click.option("--internet", is_flag=True, help="Ten hosts, seven behind NAT. Linux and root only.")
 @json_option
-def demo(nodes: int, no_kill: bool, liar: bool, internet: bool, as_json: bool) -> None:
-    """Train a network in a swarm on this machine, and kill three of its nodes.
+def demo(nodes: int, no_kill: bool, faulty_host: bool, internet: bool, as_json: bool) -> None:
+    """Train on a local swarm while three of its nodes are killed.
 
-    The result is compared with plain torch. Exits with 1 if anything deviates, with the end of each
-    node's log. No process is left behind.
+    The result is compared with plain torch, bit for bit. On any mismatch it prints the end of each
+    node's log and exits with 1. No process is left behind.
 
-    With --internet the hosts are in networks of their own on this machine, and it says which ways
-    calls take to those that nobody can dial. Then homes get slow lines, and train another network
-    in a round. That needs Linux, root, nftables and some minutes.
+    With --internet each host runs in its own network namespace, and the demo shows how calls reach
+    those behind NAT. It then limits their bandwidth and trains another network for one DiLoCo
+    round. This needs Linux, root, nftables and a few minutes.
 
     \b
     JSON, one line each:
@@ -38,14 +37,15 @@ def demo(nodes: int, no_kill: bool, liar: bool, internet: bool, as_json: bool) -
     {"nodes", "killed", "condemned", "relocations", "accuracy", "vnodes", "steps",
      "model_digest", "equals_torch", "seconds"}: the last line
     killed: {"peer_id", "what", "seconds"}: the time until the next step was decided
-    --internet adds "hosts", a list of {"peer_id", "place"}, "ways", a list of
-    {"from", "to", "how"} with places in that list, and "round": {"hosts", "counted", "seconds"}
+    condemned: the quarantined hosts
+    --internet adds "hosts", a list of {"peer_id", "place"}; "ways", a list of routes
+    {"from", "to", "how"} with indexes into "hosts"; and "round": {"hosts", "counted", "seconds"}
     """
-    if internet and liar:
-        raise click.UsageError("--internet and --liar are two demos: choose one")
+    if internet and faulty_host:
+        raise click.UsageError("--internet and --faulty-host are two demos: choose one")
     if internet and nodes != 5:
         raise click.UsageError("--internet has ten hosts: leave out --nodes")
-    if nodes < 5 and not no_kill and not liar:
+    if nodes < 5 and not no_kill and not faulty_host:
         raise click.UsageError("fewer than 5 nodes cannot survive three kills: add --no-kill")
     from p2pnet.features.demo.internet_demo import run_demo_internet
     from p2pnet.features.demo.local_demo import run_demo
@@ -54,7 +54,9 @@ def demo(nodes: int, no_kill: bool, liar: bool, internet: bool, as_json: bool) -
         if internet:
             result = run_demo_internet(not no_kill, screen)
         else:
-            result = run_demo(nodes, not no_kill and not liar, screen, liar=liar)
+            result = run_demo(
+                nodes, not no_kill and not faulty_host, screen, faulty_host=faulty_host
+            )
     print_result(result, as_json, _text(result, screen.phases))
 
 
@@ -64,7 +66,8 @@ def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[s
         yield f"  {row['vnode']:6} {row['peer_id']}  claim {row['epoch']}"
     if result["relocations"]:
         yield "Relocated:"
-    for move in result["relocations"]:  # only the orchestrator of that time knew their duration
+    # durations are omitted: only the orchestrator at the time knew them
+    for move in result["relocations"]:
         hosts = f"…{move['from'][-8:]} -> …{move['to'][-8:]}"
         yield f"  {move['vnode']:6} {hosts} ({move['reason']})"
     for kill in result["killed"]:
@@ -72,8 +75,8 @@ def _text(result: dict[str, Any], phases: list[tuple[str, float]]) -> Iterator[s
             f"Killed: …{kill['peer_id'][-8:]}, {kill['what']}: the next step was decided "
             f"{kill['seconds']:.1f} s later"
         )
-    for lie in result["condemned"]:
-        yield f"Condemned: …{lie['peer_id'][-8:]}, which lied about step {lie['step']}"
+    for host in result["condemned"]:
+        yield f"Quarantined: …{host['peer_id'][-8:]}, for a wrong result in step {host['step']}"
     yield "Phases: " + ", ".join(f"{name} {s:.1f} s" for name, s in phases)
     yield f"Model digest {result['model_digest']}, bit for bit the same as plain torch."
     yield (
@@ -91,14 +94,14 @@ class _Screen(ProgressBar):
         self._json = as_json
 
     def say(self, text: str) -> None:
-        """See `demo.Reporter`."""
+        """See `Reporter`."""
         if self._json:
             print_json({"event": "said", "text": text})
         else:
             self._bar.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def phase(self, name: str, seconds: float) -> None:
-        """See `demo.Reporter`."""
+        """See `Reporter`."""
         self.phases.append((name, seconds))
         if self._json:
             print_json({"event": "phase", "name": name, "seconds": round(seconds, 2)})
@@ -106,5 +109,5 @@ class _Screen(ProgressBar):
             self.say(f"✓ {name} ({seconds:.1f} s)")
 
     def steps(self, done: int, of: int, loss: float) -> None:
-        """See `demo.Reporter`."""
+        """See `Reporter`."""
         self.update(total=of, completed=done, description=f"loss {loss:.4f}")

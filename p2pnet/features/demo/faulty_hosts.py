@@ -1,4 +1,4 @@
-"""Hosts that compute something else than they should, for the demo and to test checks."""
+"""Hosts that return wrong results, for the demo and for tests of verification."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from p2pnet.vnode.training.stage_runner import StageRunner
 from p2pnet.vnode.training.step_events import Metrics
 
 OUTPUTS, RETURNED, HELD, STATE = "outputs", "returned gradients", "held gradients", "state"
-Spoil = Callable[[Array, Array], Array]  # takes what is right now, and what was a step before
+Corrupt = Callable[[Array, Array], Array]  # (correct value, the previous step's value)
 
 
 @dataclass(frozen=True, slots=True)
 class Lie:
-    """What a host spoils, and how; `accuses`: only when it checks others."""
+    """Which tensors a faulty host corrupts, and how. With `accuses`, only as a verifier."""
 
     what: tuple[str, ...]
-    how: Spoil
+    how: Corrupt
     accuses: bool = False
 
 
@@ -46,7 +46,7 @@ def _one_sample(array: Array, before: Array) -> Array:
 
 
 _ALL = (OUTPUTS, RETURNED, HELD)
-_LARGER: Spoil = lambda array, before: array * array.dtype.type(1.01)  # noqa: E731
+_LARGER: Corrupt = lambda array, before: array * array.dtype.type(1.01)  # noqa: E731
 LIES: Mapping[str, Lie] = {
     "random": Lie(_ALL, _noise),
     "larger": Lie(_ALL, _LARGER),
@@ -64,7 +64,7 @@ LIES: Mapping[str, Lie] = {
 
 
 class Liar(StageRunner):
-    """Computes what is right until it is told to lie."""
+    """A stage runner that corrupts its results on command."""
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
         super().__init__(graph, vnodes, device)
@@ -77,7 +77,7 @@ class Liar(StageRunner):
         other.lies = self.lies
         return other
 
-    def _spoils(self, what: str, step: int) -> Spoil | None:
+    def _corruption(self, what: str, step: int) -> Corrupt | None:
         name, from_step = self.lies()
         if not name or step < from_step or what not in LIES[name].what:
             return None
@@ -85,7 +85,7 @@ class Liar(StageRunner):
             return None
         return LIES[name].how
 
-    def _spoil(self, how: Spoil, about: object, array: Array) -> Array:
+    def _corrupt(self, how: Corrupt, about: object, array: Array) -> Array:
         before = self._before.get(about, np.zeros_like(array))
         self._before[about] = array
         if array.dtype.kind != "f":
@@ -97,12 +97,12 @@ class Liar(StageRunner):
     ) -> tuple[tuple[Array, ...], Metrics | None]:
         """See `StageRunner`."""
         outputs, metrics = super().do_forward(stage, step, micro_batch, inputs, batch_samples)
-        if (how := self._spoils(OUTPUTS, step)) is None:
+        if (how := self._corruption(OUTPUTS, step)) is None:
             return outputs, metrics
         found: dict[str, Array] = {}
         for edge, array in zip(self.stages[stage].outputs, outputs, strict=True):
             if edge.node not in found:
-                found[edge.node] = self._spoil(how, edge.node, array)
+                found[edge.node] = self._corrupt(how, edge.node, array)
                 self._state(step, output_name(micro_batch, edge.node), found[edge.node])
         if metrics is not None:
             metrics = replace(metrics, loss=metrics.loss * 1.01)
@@ -113,12 +113,12 @@ class Liar(StageRunner):
     ) -> tuple[Array | None, ...]:
         """See `StageRunner`."""
         found = [*super().do_backward(stage, step, micro_batch, gradients)]
-        if (how := self._spoils(RETURNED, step)) is None:
+        if (how := self._corruption(RETURNED, step)) is None:
             return tuple(found)
         for place, edge in enumerate(self.stages[stage].gives_back):
             if (array := found[place]) is not None:
-                found[place] = spoilt = self._spoil(how, edge, array)
-                self._state(step, gradient_name(micro_batch, edge.node, edge.slot), spoilt)
+                found[place] = corrupted = self._corrupt(how, edge, array)
+                self._state(step, gradient_name(micro_batch, edge.node, edge.slot), corrupted)
         return tuple(found)
 
     def _state(self, step: int, name: str, array: Array) -> None:
@@ -126,17 +126,17 @@ class Liar(StageRunner):
             self.statements.made(self.repeats, step, name, array)
 
     def _share(self, step: int, vnode: str, held: HeldGradients) -> None:
-        if (how := self._spoils(HELD, step)) is not None:
+        if (how := self._corruption(HELD, step)) is not None:
             for place, shard_sum in held.sums.items():
                 for number, tensor in enumerate(shard_sum.total):
                     right = to_array(tensor).copy()
-                    to_array(tensor)[...] = self._spoil(how, (vnode, place, number), right)
+                    to_array(tensor)[...] = self._corrupt(how, (vnode, place, number), right)
         super()._share(step, vnode, held)
 
     def do_apply(self, step: int, norm: float) -> None:
         """See `StageRunner`."""
         super().do_apply(step, norm)
-        if (how := self._spoils(STATE, step)) is not None:
+        if (how := self._corruption(STATE, step)) is not None:
             for component in self._components.values():
                 for param in component.params.values():
                     weights = to_array(param)
@@ -144,7 +144,7 @@ class Liar(StageRunner):
 
 
 def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., Liar]:
-    """For `Breakpoints.make_runner`. `lies`: the name of a lie, "" for none, and its first step."""
+    """A factory of faulty runners. `lies` returns the fault's name (or "") and its first step."""
 
     def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> Liar:
         liar = Liar(graph, vnodes, device)
@@ -155,6 +155,6 @@ def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., Liar]:
 
 
 def check_lie(name: str) -> None:
-    """Raises UsageError if there is no such lie."""
+    """Raises UsageError if no fault has this name."""
     if name not in LIES:
-        raise UsageError(f"there is no lie {name[:64]!r}: use {', '.join(LIES)}")
+        raise UsageError(f"there is no fault {name[:64]!r}: use {', '.join(LIES)}")

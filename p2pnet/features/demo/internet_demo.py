@@ -1,6 +1,6 @@
-"""`p2pnet demo --internet`: the demo on ten hosts, seven of which nobody can dial.
+"""`p2pnet demo --internet`: the demo on ten hosts, seven of them behind NAT.
 
-Their networks are made on this machine by `small_internet.py`; the rest is as in `demo.py`.
+`virtual_internet.py` creates their networks on this machine; the rest is as in `local_demo.py`.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from p2pnet.features.demo.virtual_internet import Internet, why_not
 from p2pnet.node.event_bus import read_lines
 
 HOSTS = 10
-LINE_MBIT, ROUND = (2, 10), 30  # up and down; steps
-# What `way` events say, and how it came to that.
-WAYS = {
-    "local": "in the same home: dialled there",
-    "called back": "the caller is public: the one at home dials it, by request",
-    "punched": "both dial at the same moment, so that their routers let them in",
-    "relayed": "a public node passes everything on, encrypted",
+LINK_MBIT, ROUND_STEPS = (2, 10), 30  # uplink and downlink; steps per round
+# An explanation for each `how` of the `way` event.
+ROUTES = {
+    "local": "same home network: dialed at its private address",
+    "called back": "connection reversal: the host behind NAT dials the public caller",
+    "punched": "hole punching: both hosts dial at the same moment",
+    "relayed": "a public node forwards the encrypted traffic",
 }
 
 
@@ -40,7 +40,7 @@ def run_demo_internet(kill: bool, report: Reporter) -> dict[str, Any]:
     """Runs the demo; see `run_demo`.
 
     Raises:
-        LocalError: this machine cannot make networks; says why.
+        LocalError: this machine cannot create network namespaces with NAT.
     """
     if reason := why_not():
         raise LocalError(reason)
@@ -49,13 +49,13 @@ def run_demo_internet(kill: bool, report: Reporter) -> dict[str, Any]:
         for number, host in enumerate(hosts):
             report.say(f"  host {number}: {internet.describe(host)}")
         make = partial(_InternetSwarm, internet=internet, hosts=hosts)
-        with internet.entered(hosts[-1]):  # whose node we use, and then reach others as it does
+        with internet.entered(hosts[-1]):  # the client shares the last host's network view
             return run_demo(HOSTS, kill, report, make=make)
 
 
 @contextmanager
 def _hosts() -> Iterator[tuple[Internet, list[str]]]:
-    """The first is the bootstrap peer, the second orchestrates, the last one is ours."""
+    """Creates the hosts: first the bootstrap peer, then the orchestrator, last the client's."""
     with Internet() as internet:
         first, shared = internet.public(), internet.home()
         hosts = [first, shared, internet.beside(shared), internet.public(), internet.public()]
@@ -74,7 +74,7 @@ class _InternetSwarm(DemoSwarm):
         return self.internet.command(self.hosts[number], *P2PNET, "join")
 
     def is_ready(self, row: dict[str, Any]) -> bool:
-        """See `LocalSwarm`: it has found out, too, how others reach it."""
+        """See `LocalSwarm`. The node must also have determined its reachability."""
         return super().is_ready(row) and bool(row["capabilities"]["reach"])
 
     def members_ready(self, rows: list[dict[str, Any]], report: Reporter) -> None:
@@ -86,12 +86,14 @@ class _InternetSwarm(DemoSwarm):
             report.say(f"  others reach host {node.number} ({short(node.peer_id)}) {way}")
 
     def result(self, report: Reporter, client: Client) -> dict[str, Any]:
-        """See `DemoSwarm`: a round over slow lines, and by which ways calls went, last."""
-        trained = self._train_apart(report, client)
-        ways = {(node.number, to): how for node in self.nodes for to, how in self._ways(node)}
-        report.say("ways that calls took to hosts that nobody can dial:")
-        for how, why in WAYS.items():
-            pairs = [f"{one} to {other}" for (one, other), it in sorted(ways.items()) if it == how]
+        """See `DemoSwarm`. Trains a round over slow links, then reports the routes of calls."""
+        trained = self._train_round(report, client)
+        routes = {(node.number, to): how for node in self.nodes for to, how in self._routes(node)}
+        report.say("routes of calls to hosts behind NAT:")
+        for how, why in ROUTES.items():
+            pairs = [
+                f"{one} to {other}" for (one, other), used in sorted(routes.items()) if used == how
+            ]
             if pairs:
                 report.say(f"  {how} ({why}): {', '.join(pairs)}")
         places = {
@@ -101,32 +103,32 @@ class _InternetSwarm(DemoSwarm):
             "round": trained,
             "hosts": [{"peer_id": peer_id, "place": place} for peer_id, place in places.items()],
             "ways": [
-                {"from": one, "to": to, "how": how} for (one, to), how in sorted(ways.items())
+                {"from": one, "to": to, "how": how} for (one, to), how in sorted(routes.items())
             ],
         }
 
-    def _train_apart(self, report: Reporter, client: Client) -> dict[str, Any]:
-        """All homes get slow lines, and train another network apart for a round."""
+    def _train_round(self, report: Reporter, client: Client) -> dict[str, Any]:
+        """Limits the home networks' bandwidth, and trains another network for one DiLoCo round."""
         for host in self.hosts:
             if self.internet.is_home(host):
-                self.internet.slow_down(host, *LINE_MBIT)
+                self.internet.slow_down(host, *LINK_MBIT)
         spec = yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
-        network = client.submit({**spec, "name": "digits-apart", "rounds": {"steps": ROUND}})
+        network = client.submit({**spec, "name": "digits-apart", "rounds": {"steps": ROUND_STEPS}})
         data, began = open_data("digits:train"), time.monotonic()
-        size = -(-len(data[0]) // ROUND)
+        size = -(-len(data[0]) // ROUND_STEPS)
         network.train(data, epochs=1, batch_size=size)
         took_s, parts = time.monotonic() - began, network.status().round.trainers
-        counted = sum(it.done and not it.why for it in parts)
-        up, down = LINE_MBIT
+        counted = sum(part.done and not part.why for part in parts)
+        up, down = LINK_MBIT
         report.say(
-            f"now homes have {up} Mbit/s up and {down} down: {counted} of {len(parts)} hosts have "
-            f"trained another network apart for {ROUND} steps, and shared what had changed, in "
+            f"home networks now have {up} Mbit/s up and {down} down: {counted} of {len(parts)} "
+            f"hosts trained a DiLoCo round of {ROUND_STEPS} steps and exchanged their updates in "
             f"{took_s:.0f} s"
         )
         return {"hosts": len(parts), "counted": counted, "seconds": round(took_s, 1)}
 
-    def _ways(self, node: LocalNode) -> Iterator[tuple[int, str]]:
-        with suppress(FileNotFoundError):  # the disk of a host that was killed is gone, too
+    def _routes(self, node: LocalNode) -> Iterator[tuple[int, str]]:
+        with suppress(FileNotFoundError):  # a killed host's data directory is deleted
             for line in read_lines(node.data_dir / "events.jsonl"):
                 if (event := json.loads(line))["event"] == "way":
                     yield self.by_peer(event["peer"]).number, event["how"]

@@ -36,33 +36,33 @@ ACCURACY_MIN = 0.95
 BOOTSTRAP_DIES_AFTER = 2  # epochs
 HOST_DIES_AFTER = 5
 ORCHESTRATOR_DIES_AFTER = 8
-LIES_AFTER = 4
+HOST_TURNS_FAULTY_AFTER = 4
 
 
 class Reporter(Protocol):
     """Shows the demo's progress."""
 
     def say(self, text: str) -> None:
-        """Something happened."""
+        """Shows a message."""
 
     def phase(self, name: str, seconds: float) -> None:
-        """A phase has ended."""
+        """Reports that a phase has ended."""
 
     def steps(self, done: int, of: int, loss: float) -> None:
-        """`done` of `of` steps are trained."""
+        """Reports that `done` of `of` steps are trained."""
 
 
 @dataclass
 class DemoSwarm(LocalSwarm):
-    """The nodes of the demo, which can be told to fail."""
+    """The demo's nodes, started with fault injection enabled."""
 
     options: tuple[str, ...] = ("--faults",)
 
     def members_ready(self, rows: list[dict[str, Any]], report: Reporter) -> None:
-        """All are ready."""
+        """Called when all nodes have joined."""
 
     def result(self, report: Reporter, client: Client) -> dict[str, Any]:
-        """What there is to say at the end, for `--json`, too."""
+        """Extra fields for the demo's result."""
         return {}
 
 
@@ -74,12 +74,12 @@ def run_demo(
     liar: bool = False,
     make: Callable[[Path], DemoSwarm] = DemoSwarm,
 ) -> dict[str, Any]:
-    """Runs the demo; returns the result that `p2pnet demo --json` prints last.
+    """Runs the demo, and returns the result that `p2pnet demo --json` prints last.
 
-    `liar`: the network is checked, and one of its hosts lies from the middle on.
+    With `liar`, all results are verified, and one host turns faulty during training.
 
     Raises:
-        P2PNetError: something failed; says what.
+        P2PNetError: a phase failed or the result is wrong.
     """
     started = time.monotonic()
     with ExitStack() as stack:
@@ -96,26 +96,26 @@ def run_demo(
                 f"{swarm.log_of(node)}"
                 for node in swarm.nodes
             )
-            raise LocalError(f"the demo failed while {demo.doing}: {error}\n{logs}") from error
+            raise LocalError(f"the demo failed while {demo.phase_name}: {error}\n{logs}") from error
         report.say("stopping the nodes")
     return {**result, "seconds": round(time.monotonic() - started, 1)}
 
 
 class _Demo:
     def __init__(self, swarm: DemoSwarm, report: Reporter, kill: bool, liar: bool) -> None:
-        self.doing = "starting"
+        self.phase_name = "starting"
         self._swarm = swarm
         self._report = report
         self._kill = kill
-        self._liar = liar
-        self._liars: list[str] = []
+        self._with_faulty_host = liar
+        self._faulty: list[str] = []
         self._killed: list[dict[str, Any]] = []
         self._killed_at = 0.0
 
     def run(self, nodes: int, stack: ExitStack) -> dict[str, Any]:
         with self._phase(f"starting {nodes} nodes"):
             bootstrap = self._swarm.start_all(nodes)
-        # The client uses the last node, the second is the orchestrator; others may be killed.
+        # The client uses the last node, which is never killed. The second is the orchestrator.
         client = stack.enter_context(Client(data_dir=self._swarm.nodes[-1].data_dir))
         with self._phase("finding each other"):
             self._swarm.members_ready(self._swarm.wait_for_members(client), self._report)
@@ -143,8 +143,10 @@ class _Demo:
         ]
         condemned = network.quarantined()
         self._check(accuracy, exact, moves, rows)
-        if [row["peer_id"] for row in condemned] != self._liars:
-            raise LocalError(f"the liars are {self._liars}, but condemned were {condemned}")
+        if [row["peer_id"] for row in condemned] != self._faulty:
+            raise LocalError(
+                f"the faulty hosts are {self._faulty}, but {condemned} are quarantined"
+            )
         assert bootstrap.exists()
         return {
             "nodes": nodes,
@@ -161,7 +163,7 @@ class _Demo:
 
     def _submit(self, client: Client) -> Network:
         spec = yaml.safe_load(resources.files("p2pnet").joinpath("data/digits.yaml").read_bytes())
-        if self._liar:
+        if self._with_faulty_host:
             spec["check"] = "all"
         first = self._orchestrator.peer_id
         network = client.submit(spec, orchestrator=first, hosts_min=min(len(self._swarm.nodes), 6))
@@ -187,8 +189,8 @@ class _Demo:
                 self._kill_in_backward(client, network)
             if self._kill and row["epoch"] == ORCHESTRATOR_DIES_AFTER:
                 self._kill_orchestrator()
-            if self._liar and row["epoch"] == LIES_AFTER:
-                self._let_lie(client, network)
+            if self._with_faulty_host and row["epoch"] == HOST_TURNS_FAULTY_AFTER:
+                self._make_faulty(client, network)
 
         network.train(
             lambda epoch: batches(x, y, BATCH_SIZE, SEED, epoch),
@@ -199,18 +201,18 @@ class _Demo:
 
     def _kill_bootstrap(self) -> None:
         node = self._swarm.nodes[0]
-        self._killed_now(node, "bootstrap peer")
+        self._kill_node(node, "bootstrap peer")
         self._report.say(f"SIGKILL to the bootstrap peer {short(node.peer_id)}")
 
     def _kill_orchestrator(self) -> None:
-        self._killed_now(self._orchestrator, "orchestrator")
+        self._kill_node(self._orchestrator, "orchestrator")
         self._report.say(f"SIGKILL to the orchestrator {short(self._orchestrator.peer_id)}")
 
     @property
     def _orchestrator(self) -> LocalNode:
         return self._swarm.nodes[1]
 
-    def _killed_now(self, node: LocalNode, what: str) -> None:
+    def _kill_node(self, node: LocalNode, what: str) -> None:
         self._swarm.kill(node)
         self._killed.append({"peer_id": node.peer_id, "what": what})
         self._killed_at = time.monotonic()
@@ -223,13 +225,13 @@ class _Demo:
             self._report.say(f"the next step was decided {seconds:.1f} s after the kill")
 
     def _kill_in_backward(self, client: Client, network: Network) -> None:
-        """Kills the host of a Linear inside its next backward pass."""
+        """Kills the host of a Linear layer during its next backward pass."""
         vnode, node = self._some_linear(network)
 
         async def stop_and_kill() -> None:
-            step = await _break(node, "backward", vnode)
+            step = await _inject_fault(node, "backward", vnode)
             what = f"host of {vnode}, inside the backward pass of step {step}"
-            self._killed_now(node, what)
+            self._kill_node(node, what)
             shutil.rmtree(node.data_dir)
             self._report.say(
                 f"SIGKILL to {short(node.peer_id)} inside the backward pass of {vnode}, "
@@ -238,19 +240,19 @@ class _Demo:
 
         client.start(stop_and_kill())
 
-    def _let_lie(self, client: Client, network: Network) -> None:
-        """Has the host of a Linear make its results 1 % larger from now on."""
+    def _make_faulty(self, client: Client, network: Network) -> None:
+        """Makes the host of a Linear layer inflate its results by 1 % from now on."""
         _, node = self._some_linear(network)
-        self._liars.append(node.peer_id)
+        self._faulty.append(node.peer_id)
 
         async def lie() -> None:
-            await _break(node, "lie", "larger")
+            await _inject_fault(node, "lie", "larger")
             self._report.say(f"{short(node.peer_id)} makes all its results 1 % larger from now on")
 
         client.start(lie())
 
     def _some_linear(self, network: Network) -> tuple[str, LocalNode]:
-        """A Linear, if possible, and its host: neither the orchestrator nor the client's node."""
+        """Picks a VNode (preferably Linear) that is on neither the orchestrator nor the client."""
         spared = (self._orchestrator.peer_id, self._swarm.nodes[-1].peer_id)
         place = {row["vnode"]: row["peer_id"] for row in reversed(network.locate())}
         linears_first = sorted(network.graph.nodes, key=lambda node: node.type != "Linear")
@@ -264,14 +266,14 @@ class _Demo:
     def _check(
         self, accuracy: float, exact: bool, moves: list[dict[str, Any]], rows: list[dict[str, Any]]
     ) -> None:
-        self.doing = "checking the result"
+        self.phase_name = "checking the result"
         dead = {kill["peer_id"] for kill in self._killed}
         if self._kill and len(dead) != 3:
             raise LocalError(f"{len(dead)} of 3 peers were killed")
         if self._kill and not moves:
             raise LocalError("no VNode was relocated")
         if any(row["peer_id"] in dead for row in rows):
-            raise LocalError("the DHT says that a dead peer hosts a VNode")
+            raise LocalError("the DHT lists a dead peer as the host of a VNode")
         if accuracy < ACCURACY_MIN:
             raise LocalError(f"the test accuracy is {accuracy:.4f}, under {ACCURACY_MIN}")
         if not exact:
@@ -279,14 +281,14 @@ class _Demo:
 
     @contextmanager
     def _phase(self, name: str) -> Iterator[None]:
-        self.doing = name
+        self.phase_name = name
         started = time.monotonic()
         yield
         self._report.phase(name, time.monotonic() - started)
 
 
-async def _break(node: LocalNode, point: str, what: str) -> int:
-    """Has a node fail at a point; returns the step at which it has."""
+async def _inject_fault(node: LocalNode, point: str, what: str) -> int:
+    """Injects a fault into a node, and returns the step at which it took effect."""
     request = control_pb2.BreakRequest(point=point, vnode=what)
     session = Session(DataDir(node.data_dir).socket())
     try:
@@ -310,7 +312,8 @@ def plain_torch_digest(graph: CompiledGraph, x: Any, y: Any) -> str:
         torch.manual_seed(init_seed(graph.seed, node.id))
         kind = Add if node.type == "Add" else getattr(nn, node.type)
         layers[node.id] = kind(**node.config)
-    ours = ("class_dim", "weight")  # torch has its classes in dimension 1, and no equal weights
+    # torch's classes are in dimension 1, and it needs no uniform weights
+    ours = ("class_dim", "weight")
     options = {key: value for key, value in graph.loss.config.items() if key not in ours}
     loss_of = getattr(nn, graph.loss.type)(**options)
     params = [param for layer in layers.values() for param in layer.parameters()]

@@ -1,7 +1,8 @@
-"""A small internet on one machine: public hosts, and homes behind routers with NAT.
+"""A small internet on one machine: public hosts, and home networks behind NAT routers.
 
-Everything is on bridges between network namespaces that this module makes: no packet leaves them.
-They have no names, and are gone with the last process that uses them, however that ends.
+It consists of bridges between network namespaces that this module creates, and no packet leaves
+them. The namespaces are anonymous, so they disappear with the last process that uses them, however
+it ends.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Self
 
-_CLONE_NEWNET = 0x40000000  # of setns(2), which Python has from 3.12 on
+_CLONE_NEWNET = 0x40000000  # for setns(2), which `os` only wraps from Python 3.12 on
 _TOOLS = ("ip", "nft", "nsenter", "sysctl", "unshare")
 
 
 def why_not() -> str:
-    """What this machine lacks to make networks with NAT, in one sentence; "" if nothing."""
+    """One sentence on what this machine lacks to create networks with NAT, or ""."""
     if sys.platform != "linux":
         return "Networks with NAT can only be made on Linux."
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
@@ -32,7 +33,7 @@ def why_not() -> str:
     return "" if made.returncode == 0 else "Only root may make networks with NAT: use sudo."
 
 
-# What a home router does: others only get in as an answer. Most keep a connection's port.
+# A typical home router: inbound packets pass only as replies, and source ports are preserved.
 _NAT = """
 table ip nat {
   map mapped { type inet_service : ipv4_addr . inet_service; }
@@ -59,26 +60,26 @@ def _run(*command: str, stdin: str = "") -> None:
     subprocess.run(command, input=stdin, text=True, check=True, capture_output=True)
 
 
-_QUEUE_MS = 100  # what a router keeps before it drops packets
+_QUEUE_MS = 100  # how long a router queues packets before dropping them
 _BURST_BYTES = 128 << 10
 
 
 class Internet:
-    """Names its hosts: those at `public` addresses, and those in homes of their own.
+    """Creates public hosts and hosts behind NAT, each identified by a name.
 
-    A host's address is 11.0.N.2, each in an IP group of its own; at home it is 192.168.N.2, and
-    192.168.N.3 for the next one there.
+    A public address is 11.0.N.2, in an IP group of its own. Hosts in a home network have
+    192.168.N.2, 192.168.N.3 and so on.
     """
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        self._spaces: dict[str, str] = {}  # the path of each host's namespace
+        self._namespaces: dict[str, str] = {}  # the path of each host's namespace
         self._count = 0
-        self._strange: set[str] = set()
-        self._homes: dict[str, tuple[str, int, int]] = {}  # router, number, place in its network
+        self._symmetric: set[str] = set()
+        self._homes: dict[str, tuple[str, int, int]] = {}  # (router, subnet, last octet)
 
     def __enter__(self) -> Self:
-        self._space("core")
+        self._namespace("core")
         self._in("core", "ip", "link", "add", "bridge0", "type", "bridge")
         self._in("core", "ip", "link", "set", "bridge0", "up")
         return self
@@ -87,14 +88,14 @@ class Internet:
         self._stack.close()
 
     def public(self) -> str:
-        """A host that everybody can reach."""
-        host = self._space(f"pub{self._count + 1}")
+        """Adds a publicly reachable host."""
+        host = self._namespace(f"pub{self._count + 1}")
         self._plug(host, "out")
         return host
 
     def offline(self) -> str:
-        """A host on the same wire as the public ones, which has no address yet."""
-        host = self._space(f"off{self._count + 1}")
+        """Adds a host on the public segment, without an address."""
+        host = self._namespace(f"off{self._count + 1}")
         self._plug(host, "out", "")
         return host
 
@@ -103,29 +104,29 @@ class Internet:
         self._address(host, "out", address)
 
     def home(self, *, symmetric: bool = False) -> str:
-        """A host behind a router that lets nobody in.
+        """Adds a host behind its own NAT router.
 
-        `symmetric`: it gives each connection a port that nobody can foresee.
+        A `symmetric` NAT maps each connection to an unpredictable port.
         """
-        router = self._space(f"nat{self._count + 1}")
+        router = self._namespace(f"nat{self._count + 1}")
         number = self._plug(router, "out")
         self._in(router, "ip", "link", "add", "in", "type", "bridge")
         self._in(router, "ip", "link", "set", "in", "up")
         self._address(router, "in", f"192.168.{number}.1/24")
         self._in(router, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         if symmetric:
-            self._strange.add(router)
+            self._symmetric.add(router)
         nat = _NAT.replace("PORTS", "fully-random" if symmetric else "")
         self._in(router, "nft", "-f", "-", stdin=nat)
         return self._at_home(router, number, 2)
 
     def beside(self, host: str) -> str:
-        """One more host in the home of the one that was the last there."""
+        """Adds a host to a home network. `host` must be its most recent one."""
         router, number, place = self._homes[host]
         return self._at_home(router, number, place + 1)
 
     def _at_home(self, router: str, number: int, place: int) -> str:
-        host = self._space(f"home{number}" + (f"-{place}" if place > 2 else ""))
+        host = self._namespace(f"home{number}" + (f"-{place}" if place > 2 else ""))
         self._homes[host] = (router, number, place)
         self._link(router, f"in{place}", host, "eth")
         self._in(router, "ip", "link", "set", f"in{place}", "master", "in")
@@ -134,15 +135,15 @@ class Internet:
         return host
 
     def router(self, host: str) -> tuple[list[str], str, str]:
-        """A command in a home's router, for others; its address at home, and outside."""
+        """A home router's command prefix, private address and public address."""
         router, number, _ = self._homes[host]
         return self.command(router), f"192.168.{number}.1", f"11.0.{number}.2"
 
     @contextmanager
     def entered(self, host: str) -> Iterator[None]:
-        """Has this thread, and those that it starts, be on a host meanwhile."""
+        """Moves this thread, and threads it starts, into a host's namespace for the block."""
         with open("/proc/thread-self/ns/net", "rb") as outside:
-            with open(self._spaces[host], "rb") as space:
+            with open(self._namespaces[host], "rb") as space:
                 _enter(space.fileno())
             try:
                 yield
@@ -150,38 +151,38 @@ class Internet:
                 _enter(outside.fileno())
 
     def describe(self, host: str) -> str:
-        """Where a host is, for people."""
+        """Describes a host's place in the network, for people."""
         if host not in self._homes:
             return "a public host"
         router, number, place = self._homes[host]
-        kind = " that gives each connection another port" if router in self._strange else ""
+        kind = " with symmetric NAT" if router in self._symmetric else ""
         return f"at home, behind the router 11.0.{number}.2{kind}" + (
             ", beside another one" if place > 2 else ""
         )
 
     def command(self, host: str, *command: str) -> list[str]:
-        """A command as it runs on a host."""
-        return ["nsenter", f"--net={self._spaces[host]}", *command]
+        """Wraps a command so that it runs on a host."""
+        return ["nsenter", f"--net={self._namespaces[host]}", *command]
 
     def is_home(self, host: str) -> bool:
         """Whether a host is behind a router."""
         return host in self._homes
 
     def slow_down(self, host: str, up_mbit: float, down_mbit: float) -> None:
-        """Gives a home a slow line."""
+        """Limits a home network's uplink and downlink."""
         router, number, _ = self._homes[host]
         self.limit(router, "out", up_mbit)
         self.limit("core", f"p{number}", down_mbit)
 
     def limit(self, space: str, device: str, mbit: float, *parent: str) -> None:
-        """Limits what a device sends."""
+        """Limits a device's egress rate with a token bucket."""
         what = (*(parent or ("root",)), "tbf", "rate", f"{mbit}mbit", "burst", str(_BURST_BYTES))
         self._in(space, "tc", "qdisc", "replace", "dev", device, *what, "latency", f"{_QUEUE_MS}ms")
 
     def _in(self, host: str, *command: str, stdin: str = "") -> None:
         _run(*self.command(host, *command), stdin=stdin)
 
-    def _space(self, host: str) -> str:
+    def _namespace(self, host: str) -> str:
         # A namespace lasts as long as a process is in it, or has it open.
         with subprocess.Popen(
             ["unshare", "--net", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -190,16 +191,16 @@ class Internet:
             assert inside.stdout is not None
             inside.stdin.write(b"\n")
             inside.stdin.flush()
-            inside.stdout.readline()  # so it has been made
+            inside.stdout.readline()  # wait until the namespace exists
             space = os.open(f"/proc/{inside.pid}/ns/net", os.O_RDONLY)
             inside.stdin.close()
         self._stack.callback(os.close, space)
-        self._spaces[host] = f"/proc/{os.getpid()}/fd/{space}"
+        self._namespaces[host] = f"/proc/{os.getpid()}/fd/{space}"
         self._in(host, "ip", "link", "set", "lo", "up")
         return host
 
     def _plug(self, host: str, name: str, address: str = "11.0.{}.2/8") -> int:
-        """Connects a host with the bridge; by default at the next address."""
+        """Attaches a host to the public bridge, by default with the next free address."""
         self._count += 1
         self._link("core", f"p{self._count}", host, name)
         self._in("core", "ip", "link", "set", f"p{self._count}", "master", "bridge0")
@@ -208,11 +209,11 @@ class Internet:
         return self._count
 
     def _link(self, one: str, name: str, other: str, other_name: str) -> None:
-        space = self._spaces[other]
+        space = self._namespaces[other]
         self._in(one, "ip", "link", "add", name, "type", "veth", "peer", other_name, "netns", space)
         self._in(one, "ip", "link", "set", name, "up")
         self._in(other, "ip", "link", "set", other_name, "up")
 
     def _address(self, host: str, name: str, address: str) -> None:
-        at_once = ["nodad"] if ":" in address else []  # nobody else has it
-        self._in(host, "ip", "address", "add", address, "dev", name, *at_once)
+        flags = ["nodad"] if ":" in address else []  # skip duplicate address detection
+        self._in(host, "ip", "address", "add", address, "dev", name, *flags)

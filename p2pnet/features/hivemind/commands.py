@@ -66,7 +66,7 @@ def gateway() -> None:
     type=click.Choice(COMPRESSIONS, case_sensitive=False),
     default="NONE",
     show_default=True,
-    help="Compression that hivemind's clients are asked to use for tensors; lossy, for slow links.",
+    help="Tensor compression requested from hivemind clients; lossy, for slow links.",
 )
 @click.option(
     "--name",
@@ -91,13 +91,14 @@ def hivemind(
     patience: float,
     until_eof: bool,
 ) -> None:
-    """Offer networks to hivemind programs, and hivemind's experts to networks.
+    """Serve networks as hivemind experts, and let networks call hivemind experts.
 
-    Runs beside the node of --data-dir until Ctrl-C, one for each node. Exits with 1 if there is no
-    node, another gateway, a port is in use, or the node has been gone for a minute.
+    Runs next to the node of --data-dir until Ctrl-C; each node can have one gateway. Exits with 1
+    if there is no node, it already has a gateway, a port is in use, or the node has been down for a
+    minute.
 
-    JSON: {"gateway": "hivemind", "addrs", "peer_id", "node"} when it is ready, {"event": "left"} at
-    the end.
+    JSON: {"gateway": "hivemind", "addrs", "peer_id", "node"} when it is ready, and {"event":
+    "left"} at the end.
     """
     if importlib.util.find_spec("hivemind") is None:
         raise UsageError(

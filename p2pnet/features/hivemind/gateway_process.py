@@ -1,6 +1,6 @@
-"""The gateway process: connects a local node to a hivemind swarm.
+"""The gateway process, which connects the local node to a hivemind swarm.
 
-Its parts (see `_parts`) run concurrently; one that fails is restarted with backoff.
+Its tasks (see `_parts`) run concurrently, and one that fails is restarted with backoff.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from p2pnet.features.hivemind.swarm.p2pd_shell import hush
 logger = logging.getLogger(__name__)
 
 NODE_GONE_S = 60.0
-GOODBYE_S = 3.0  # for the parts to leave their swarms
+GOODBYE_S = 3.0  # time for the tasks to shut down gracefully
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ async def run_gateway(
             node = Node(client.session, data_dir, options.patience_s)
             await node.check()
             async with Daemon(options.swarm) as daemon, asyncio.TaskGroup() as group:
-                keeping = [group.create_task(daemon.run()), group.create_task(node.watch())]
+                monitors = [group.create_task(daemon.run()), group.create_task(node.watch())]
                 parts = [
                     group.create_task(_report_ready(node, daemon, on_ready)),
                     *(
@@ -95,7 +95,7 @@ async def run_gateway(
                 for task in parts:
                     task.cancel()
                 await asyncio.wait(parts, timeout=GOODBYE_S)
-                for task in keeping:  # last: the parts commit through the node
+                for task in monitors:  # last, since the other tasks commit through the node
                     task.cancel()
     except BaseExceptionGroup as group:
         logger.debug("the gateway stopped", exc_info=group)
@@ -105,7 +105,7 @@ async def run_gateway(
 def _parts(
     options: GatewayOptions, session: Session, daemon: Daemon
 ) -> list[tuple[str, Callable[[], Coroutine[Any, Any, None]]]]:
-    """The gateway's parts, each with its name for log lines."""
+    """The gateway's tasks, each with its name for log messages."""
     networks, compression = options.networks, options.compression
     return [
         ("offering networks", lambda: Offering(session, daemon, networks, compression).run()),

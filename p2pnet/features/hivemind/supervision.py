@@ -1,4 +1,4 @@
-"""Supervises the gateway's parts: restarts them, watches the node, and bounds the shutdown.
+"""Supervises the gateway's tasks: restarts them, monitors the node, and bounds the shutdown time.
 
 Does not import hivemind.
 """
@@ -25,40 +25,40 @@ ANSWER_S = 5.0
 
 
 class Reachable(Protocol):
-    """The part of `Daemon` that is used here."""
+    """The part of `Daemon` that the supervisor needs."""
 
     @property
     def is_up(self) -> bool:
         """Whether the swarm can be reached."""
 
     async def up(self) -> None:
-        """Waits until it can be reached."""
+        """Waits until the swarm can be reached."""
 
 
 class Node:
-    """Watches whether the node of the data dir answers."""
+    """Health checks of the local node."""
 
     def __init__(self, session: Session, data_dir: Path, patience_s: float) -> None:
         self.peer_id = ""
         self._session = session
         self._data_dir = data_dir
         self._patience_s = patience_s
-        self._there = asyncio.Event()
+        self._up = asyncio.Event()
 
     async def check(self) -> None:
-        """Asks the node once; raises UsageError if it does not answer."""
+        """Pings the node once. Raises UsageError if it does not answer."""
         try:
             reply = await self._session.ask_node(control_pb2.InfoRequest(), timeout_s=ANSWER_S)
         except P2PNetError as error:
-            self._there.clear()
+            self._up.clear()
             raise UsageError(f"the node in {self._data_dir} does not answer: {error}") from None
         self.peer_id = reply.peer_id
-        self._there.set()
+        self._up.set()
 
     async def watch(self) -> None:
-        """Asks the node until cancelled; raises LocalError when it has been gone too long."""
+        """Pings the node until cancelled. Raises LocalError if it stays down too long."""
         seen_at = asyncio.get_running_loop().time()
-        said = False
+        warned = False
         while True:
             try:
                 await self.check()
@@ -69,8 +69,8 @@ class Node:
                         f"the node in {self._data_dir} has been gone for {gone_s:.0f} s, so the "
                         "gateway stops: start the node with `p2pnet join`, then the gateway"
                     ) from None
-                if not said:
-                    said = True
+                if not warned:
+                    warned = True
                     logger.warning(
                         "the node in %s does not answer; waiting for up to %g s",
                         self._data_dir,
@@ -78,20 +78,20 @@ class Node:
                     )
             else:
                 seen_at = asyncio.get_running_loop().time()
-                if said:
-                    said = False
+                if warned:
+                    warned = False
                     logger.warning("the node in %s is back", self._data_dir)
             await asyncio.sleep(LOOK_S)
 
     async def there(self) -> None:
         """Waits until the node answers."""
-        await self._there.wait()
+        await self._up.wait()
 
 
 async def keep(
     name: str, begin: Callable[[], Coroutine[Any, Any, None]], node: Node, swarm: Reachable
 ) -> None:
-    """Runs a part and restarts it with backoff; waits while node or swarm are down."""
+    """Runs a task and restarts it with backoff, waiting while the node or the swarm is down."""
     backoff = Backoff(rng=random.Random(os.urandom(8)))
     while True:
         await node.there()
@@ -103,7 +103,7 @@ async def keep(
             problem = root_of(error)
             task = asyncio.current_task()
             if task is not None and task.cancelling():  # it failed while shutting down
-                logger.warning("%s failed during shutdown: %s", name, _in_words(problem))
+                logger.warning("%s failed during shutdown: %s", name, _describe(problem))
                 raise asyncio.CancelledError from None
         wait_s = backoff.failed(asyncio.get_running_loop().time() - began)
         try:
@@ -112,13 +112,13 @@ async def keep(
             continue
         if swarm.is_up:
             logger.warning(
-                "%s failed: %s; retrying in %.0f s", name, _in_words(problem), wait_s,
+                "%s failed: %s; retrying in %.0f s", name, _describe(problem), wait_s,
                 exc_info=problem if logger.isEnabledFor(logging.DEBUG) else None,
             )  # fmt: skip
             await asyncio.sleep(wait_s)
 
 
-def _in_words(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     if isinstance(error, P2PNetError):
         return str(error)
     return f"internal error ({type(error).__name__}: {error})"
@@ -131,10 +131,10 @@ CANCEL_S = 2.0
 
 
 async def close_all(closings: Iterable[tuple[str, Awaitable[None]]]) -> None:
-    """Waits until training is committed; warns about each network for which that fails.
+    """Waits for the networks' final commits, and warns about each one that fails.
 
     Args:
-        closings: pairs of a network's name and its closing.
+        closings: pairs of a network's name and the awaitable that closes it.
     """
     tasks = {asyncio.ensure_future(closing): name for name, closing in closings}
     if not tasks:
