@@ -216,18 +216,15 @@ class Settings:
             )
         if type(self.clip_norm) is not float or not 0 <= self.clip_norm < math.inf:
             raise SpecError(f"clip_norm must be a number of at least 0, not {self.clip_norm!r}")
-        if self.codec not in CODECS:
-            raise SpecError(f"codec must be one of {', '.join(CODECS)}, not {self.codec[:64]!r}")
-        if self.exchange not in EXCHANGES:
-            raise SpecError(
-                f"exchange must be one of {', '.join(EXCHANGES)}, not {self.exchange[:64]!r}"
-            )
-        if self.experts not in EXPERTS:
-            raise SpecError(
-                f"experts must be one of {', '.join(EXPERTS)}, not {self.experts[:64]!r}"
-            )
-        if (mode := self.check_mode) not in CHECKS:
-            raise SpecError(f"check must be one of {', '.join(CHECKS)}, not {mode[:64]!r}")
+        for name, chosen, choices in (
+            ("codec", self.codec, CODECS),
+            ("exchange", self.exchange, EXCHANGES),
+            ("experts", self.experts, EXPERTS),
+            ("check", self.check_mode, CHECKS),
+            ("weights", self.weights, WEIGHTS),
+        ):
+            if chosen not in choices:
+                raise SpecError(f"{name} must be one of {', '.join(choices)}, not {chosen[:64]!r}")
         self.access.check()
         check_authorities(self.trusted)
         if self.micro_batches % self.lanes:
@@ -251,8 +248,8 @@ class Settings:
             raise SpecError("check needs a staleness of 0")
         plain = self.learning == CHAIN and self.experts != TRAIN
         needing = ("lanes above 1", self.lanes > 1), ("exchange", self.is_rounded)
-        for name, chosen in (*needing, ("check", self.checked != OFF)):
-            if chosen and not plain:
+        for name, is_set in (*needing, ("check", self.checked != OFF)):
+            if is_set and not plain:
                 raise SpecError(f"{name} needs learning: chain, and no experts: train")
         if 1 < self.lanes < self.replicas:
             raise SpecError(
@@ -264,10 +261,6 @@ class Settings:
             raise SpecError(f"trainable must be true or false, not {self.trainable!r}")
         if not self.trainable and ((self.copied and self.replicas == 1) or self.experts == TRAIN):
             raise SpecError("trainable: false needs lanes: 1, exchange: raw and no experts: train")
-        if self.weights not in WEIGHTS:
-            raise SpecError(
-                f"weights must be one of {', '.join(WEIGHTS)}, not {self.weights[:64]!r}"
-            )
         if self.tokenizer and not _DATASET.fullmatch(self.tokenizer):
             raise SpecError(f"tokenizer must be the id of a dataset, not {self.tokenizer[:80]!r}")
         if self.experts == TRAIN and (self.learning != CHAIN or self.staleness):

@@ -112,7 +112,7 @@ def _stage(graph: CompiledGraph, nodes: tuple[str, ...]) -> Stage:
     )
     weighs = any(TARGET in graph.node(node).inputs for node in nodes)
     learns = weighs or any(edge.brings_gradient for edge in outputs)
-    return Stage(nodes, inputs, outputs, learns, weighs, _elsewhere(graph, nodes))
+    return Stage(nodes, inputs, outputs, learns, weighs, neighbour_of(graph.node(nodes[0]).type))
 
 
 def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
@@ -141,10 +141,6 @@ def part_stage(graph: CompiledGraph, part: GraphPart) -> Stage:
     return Stage(stage.nodes, stage.inputs, outputs, True, False)
 
 
-def _elsewhere(graph: CompiledGraph, nodes: tuple[str, ...]) -> str:
-    return neighbour_of(graph.node(nodes[0]).type)
-
-
 def inference_stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[Stage, ...]:
     """The stages for inference: without losses and heads."""
     graded = {node.id for node in (*graph.nodes, graph.loss) if TARGET in node.inputs}
@@ -154,6 +150,5 @@ def inference_stages_of(graph: CompiledGraph, here: Collection[str]) -> tuple[St
         if nodes:
             inputs = tuple(edge for edge in stage.inputs if edge.node not in graded)
             outputs = tuple(edge for edge in stage.outputs if edge.consumer not in graded)
-            elsewhere = _elsewhere(graph, nodes)
-            stages.append(Stage(nodes, inputs, outputs, False, False, elsewhere))
+            stages.append(Stage(nodes, inputs, outputs, False, False, stage.elsewhere))
     return tuple(stages)

@@ -27,13 +27,13 @@ from p2pnet.hops.frames import (
     request_head,
     request_of,
 )
+from p2pnet.hops.refusals import BUSY, TOO_LARGE, refusal
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 UNKNOWN_BYTES_MAX = 64 << 20  # payload for a network that this host does not know (yet)
 ARRIVE_S_MAX = 600.0  # to receive a payload
 REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the request timed out
 ID_MAX = (1 << 63) - 1
-BUSY = common_pb2.REFUSAL_CODE_BUSY
 NO_ROOM = "too many of your requests are in progress; retry later"
 
 
@@ -279,7 +279,7 @@ class Answerer:
             limit_bytes, room = UNKNOWN_BYTES_MAX, self._strange
         if size_bytes > min(limit_bytes, PAYLOAD_BYTES_MAX):
             detail = f"a payload of {size_bytes} bytes is over the limit of {limit_bytes}"
-            self._refuse(id, size_bytes, common_pb2.REFUSAL_CODE_TOO_LARGE, detail)
+            self._refuse(id, size_bytes, TOO_LARGE, detail)
             self._drain(id, data)
             return None
         if not room.take(1, 0):
@@ -329,8 +329,8 @@ class Answerer:
             self._refused[id] = left_bytes
 
     def _reply(self, id: int, code: common_pb2.RefusalCode, detail: str) -> None:
-        no = common_pb2.Refusal(code=common_pb2.RefusalCode.Name(code), detail=detail)
-        self.outbox.put(vnode_pb2.HopFrame(id=id, reply=vnode_pb2.HopReply(refusal=no)), NOTHING)
+        reply = vnode_pb2.HopReply(refusal=refusal(code, detail))
+        self.outbox.put(vnode_pb2.HopFrame(id=id, reply=reply), NOTHING)
 
     def _drain(self, id: int, data: memoryview) -> None:
         left = self._refused.get(id, 0) - len(data)

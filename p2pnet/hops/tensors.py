@@ -45,8 +45,7 @@ import zstandard
 from p2pnet.base.core import keep_latest
 from p2pnet.errors import MalformedError, UsageError
 from p2pnet.graph.attestations import DIGEST_BYTES
-from p2pnet.hops.frames import Buffer
-from p2pnet.v1 import common_pb2
+from p2pnet.hops.frames import Buffer as Buffer
 from p2pnet.v1 import common_pb2 as pb
 
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -266,12 +265,6 @@ def decompressed(payload: Buffer, size_bytes: int) -> bytearray:
     return buffer
 
 
-__all__ = [
-    "AUTO", "BYTES_MAX", "DIMS_MAX", "FP16", "INT8", "RAW", "ZSTD", "Array", "Buffer",
-    "decode", "decode_all", "digest_of", "dtype_name", "encode", "encode_all", "probe",
-    "raw_bytes", "raw_size",
-]  # fmt: skip
-
 DIMS_MAX = 16
 BYTES_MAX = 1 << 30
 
@@ -289,12 +282,11 @@ _DTYPES: dict[pb.DType, np.dtype[Any]] = {
     pb.DTYPE_UINT8: np.dtype("u1"),
     pb.DTYPE_BOOL: np.dtype("bool"),
 }
-_BY_NAME = {dtype.name: value for value, dtype in _DTYPES.items() if value != pb.DTYPE_BFLOAT16} | {
-    "bfloat16": pb.DTYPE_BFLOAT16
-}
-_NAMES = {value: name for name, value in _BY_NAME.items()}
 # By dtype, since numpy computes `dtype.name` each time, which took most of `encode`'s time.
 _BY_DTYPE = {dtype: value for value, dtype in _DTYPES.items() if value != pb.DTYPE_BFLOAT16}
+_BY_NAME = {dtype.name: value for dtype, value in _BY_DTYPE.items()}
+_BY_NAME["bfloat16"] = pb.DTYPE_BFLOAT16
+_NAMES = {value: name for name, value in _BY_NAME.items()}
 
 
 def encode(
@@ -383,7 +375,18 @@ def raw_size(tensor: pb.Tensor, bytes_max: int = BYTES_MAX) -> int:
     dtype = _DTYPES.get(tensor.dtype)
     if dtype is None:
         raise MalformedError(f"a tensor has the unknown dtype {int(tensor.dtype)}")
-    return _size_bytes(tensor, dtype.itemsize, bytes_max)
+    if len(tensor.shape) > DIMS_MAX:
+        raise MalformedError(f"a tensor has {len(tensor.shape)} dimensions, over {DIMS_MAX}")
+    size_bytes = dtype.itemsize
+    for length in tensor.shape:
+        # Each length is checked alone: a zero in the shape would hide the others in the product,
+        # and numpy's integers overflow.
+        if length > bytes_max:
+            raise MalformedError(f"a tensor is larger than the {bytes_max} bytes allowed")
+        size_bytes *= length
+    if size_bytes > bytes_max:
+        raise MalformedError(f"a tensor of {size_bytes} bytes is over the {bytes_max} allowed")
+    return size_bytes
 
 
 def probe(values: Array) -> tuple[int, float]:
@@ -416,21 +419,6 @@ def digest_of(array: Array) -> bytes:
 def short_digest(array: Array) -> bytes:
     """The digest of a tensor in what hosts state about a step."""
     return digest_of(array)[:DIGEST_BYTES]
-
-
-def _size_bytes(tensor: pb.Tensor, itemsize: int, bytes_max: int) -> int:
-    if len(tensor.shape) > DIMS_MAX:
-        raise MalformedError(f"a tensor has {len(tensor.shape)} dimensions, over {DIMS_MAX}")
-    size_bytes = itemsize
-    for length in tensor.shape:
-        # Each length is checked alone: a zero in the shape would hide the others in the product,
-        # and numpy's integers overflow.
-        if length > bytes_max:
-            raise MalformedError(f"a tensor is larger than the {bytes_max} bytes allowed")
-        size_bytes *= length
-    if size_bytes > bytes_max:
-        raise MalformedError(f"a tensor of {size_bytes} bytes is over the {bytes_max} allowed")
-    return size_bytes
 
 
 # Choosing between raw and zstd
@@ -513,14 +501,14 @@ def _mixed(old: float, new: float) -> float:
 # Calls through gateways have each tensor's payload inside its message.
 
 
-def pack_inline(array: Array) -> common_pb2.Tensor:
+def pack_inline(array: Array) -> pb.Tensor:
     """Encodes an array with its payload inside; raises ValueError for an unsupported dtype."""
     tensor, payload = encode(array)
     tensor.payload = bytes(payload)
     return tensor
 
 
-def unpack_inline(tensor: common_pb2.Tensor, *, bytes_max: int = BYTES_MAX) -> Array:
+def unpack_inline(tensor: pb.Tensor, *, bytes_max: int = BYTES_MAX) -> Array:
     """Decodes such a message; the array shares its memory. Raises MalformedError."""
-    head = common_pb2.Tensor(dtype=tensor.dtype, shape=tensor.shape, codec=tensor.codec)
+    head = pb.Tensor(dtype=tensor.dtype, shape=tensor.shape, codec=tensor.codec)
     return decode(head, tensor.payload, bytes_max=bytes_max)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from copy import deepcopy
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.entries import HOSTS_MAX, placement_of, standbys_of
@@ -42,7 +43,7 @@ class _Work:
                 self._step = entry.commit.step
             case "checkpoint":  # counts what came before, of which a part may be forgotten
                 self._steps = self._commits = 0
-                self._totals = {it.peer_id: _copied(it) for it in entry.checkpoint.credits}
+                self._totals = {it.peer_id: deepcopy(it) for it in entry.checkpoint.credits}
 
     def done(self) -> list[log_pb2.Credit]:
         self._settle()
@@ -70,9 +71,3 @@ class _Work:
             total.steps += steps
             total.flops_per_sample += flops[peer]
             total.stored_bytes += states[peer]
-
-
-def _copied(credit: log_pb2.Credit) -> log_pb2.Credit:
-    other = log_pb2.Credit()
-    other.CopyFrom(credit)
-    return other

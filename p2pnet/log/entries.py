@@ -6,6 +6,7 @@ contain are checked here, before anything else uses it.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -218,6 +219,17 @@ def first_claim(entry: log_pb2.LogEntry) -> log_pb2.Claim:
     if entry.checkpoint.entries:
         entry = log_pb2.LogEntry.FromString(entry.checkpoint.entries[0].payload)
     return entry.claim
+
+
+def peek(graph: bytes, key: str) -> object:
+    """A top-level value of a compiled graph's JSON, without validating the graph; or None."""
+    if f'"{key}":'.encode() not in graph:  # usual for defaults, and some graphs are megabytes long
+        return None
+    try:
+        content = json.loads(graph)
+    except (ValueError, RecursionError):
+        return None
+    return content.get(key) if isinstance(content, dict) else None
 
 
 def condemned(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:

@@ -10,11 +10,11 @@ nonce, as earlier versions refuse a manifest with a field that they do not know.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from p2pnet.base.keys import sha256
+from p2pnet.log.entries import peek
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 States = Mapping[str, common_pb2.BlobRef]
@@ -55,13 +55,7 @@ def matches_pin(manifest: records_pb2.Manifest, genesis: log_pb2.Genesis) -> boo
 
 def is_frozen(genesis: log_pb2.Genesis) -> bool:
     """Whether nobody can train a network, by its compiled graph, without checking the rest."""
-    if b'"trainable":false' not in genesis.graph:  # some graphs are megabytes long
-        return False
-    try:
-        content = json.loads(genesis.graph)
-    except (ValueError, RecursionError):
-        return False
-    return isinstance(content, dict) and content.get("trainable") is False
+    return b'"trainable":false' in genesis.graph and peek(genesis.graph, "trainable") is False
 
 
 def frozen_states(genesis: log_pb2.Genesis | None) -> States:

@@ -39,7 +39,7 @@ Liskov, "Practical Byzantine fault tolerance", 1999).
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Self
 
@@ -65,23 +65,20 @@ from p2pnet.records.manifest import check_network_id, grants, network_id_of, ope
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
 JOURNALS_MAX = 100
-# (network id, manifest, peer id) -> may that peer orchestrate that network?
-# Raises MalformedError or ForgedError if the manifest is invalid.
-Grants = Callable[[str, common_pb2.Signed, str], bool]
 
 
 def manifest_grants(network_id: str, signed: common_pb2.Signed, peer_id: str) -> bool:
-    """Whether a valid manifest of this network lets a peer orchestrate it.
+    """Whether a network's manifest lets a peer orchestrate it; raises as `open_charter`."""
+    return grants(open_charter(network_id, signed), peer_id)
+
+
+def open_charter(network_id: str, signed: common_pb2.Signed) -> records_pb2.Manifest:
+    """Opens and verifies the manifest of a network.
 
     Raises:
         MalformedError: not a manifest.
         ForgedError: not signed by its owner, or of another network.
     """
-    return grants(open_charter(network_id, signed), peer_id)
-
-
-def open_charter(network_id: str, signed: common_pb2.Signed) -> records_pb2.Manifest:
-    """Opens the manifest of that network; raises as `manifest_grants`."""
     if network_id_of(signed) != network_id:
         raise ForgedError(f"a manifest is not that of network {network_id}")
     return open_manifest(signed)
@@ -90,11 +87,10 @@ def open_charter(network_id: str, signed: common_pb2.Signed) -> records_pb2.Mani
 class History:
     """The decided entries of one network, in order, and the state that they result in."""
 
-    def __init__(self, network_id: str, grants: Grants = manifest_grants) -> None:
+    def __init__(self, network_id: str) -> None:
         """An empty history. Raises MalformedError if `network_id` is invalid."""
         check_network_id(network_id)
         self.network_id = network_id
-        self.grants = grants
         self.entries: list[common_pb2.Signed] = []  # from the last checkpoint on, if there is one
         self._last = 0  # the slot of the last one
         self._kept: dict[int, common_pb2.Signed] = {}  # earlier ones, from the checkpoint, by slot
@@ -345,9 +341,9 @@ class History:
                 raise ForgedError("a summary holds entries that are not this log's")
             last = earlier.slot
         past = self._retold(entry.checkpoint.entries, entry.checkpoint.commits)
-        if past.closing is not None or past.manifest is None or signer != past.orchestrator:
+        if past.closing is not None or past.charter is None or signer != past.orchestrator:
             raise ForgedError("a summary is not signed by the network's orchestrator")
-        if not self.grants(self.network_id, past.manifest, signer):
+        if not grants(past.charter, signer):
             raise ForgedError(f"the owner does not let {signer} write this log")
         if past.log_replicas != tuple(entry.keepers):
             raise ForgedError("a summary names other keepers")
@@ -371,7 +367,7 @@ class History:
 
         `commits`: the steps of those that it can return to, unless they follow from the entries.
         """
-        past = History(self.network_id, self.grants)
+        past = History(self.network_id)
         for signed in entries:
             if past.claims:
                 past._apply(signed, parse_entry(signed))
@@ -503,7 +499,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if what == "job":
         return _void_job(signer, entry.job, history)
     charter = history.charter
-    if charter is None or history.manifest is None:
+    if charter is None:
         return "a network that nobody has claimed cannot be closed, nor its terms changed"
     try:
         if what == "access":
@@ -520,10 +516,9 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
             open_cancellation(entry.closing.cancellation, history.network_id, charter)
             if why := why_not_closed(history.access, history.network_id):
                 return why
-        granted = history.grants(history.network_id, history.manifest, signer)
     except (MalformedError, ForgedError) as error:
         return str(error)
-    return "" if granted else f"the owner does not let {signer} write this log"
+    return "" if grants(charter, signer) else f"the owner does not let {signer} write this log"
 
 
 def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
@@ -534,10 +529,9 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return f"a claim has number {claim.epoch}, but the next is {history.term + 1}"
     try:
         charter = open_charter(history.network_id, claim.manifest)
-        granted = history.grants(history.network_id, claim.manifest, signer)
     except (MalformedError, ForgedError) as error:
         return str(error)
-    if not granted:
+    if not grants(charter, signer):
         return f"the owner does not let {signer} orchestrate this network"
     limits = charter.limits
     if limits.hosts_max and len(claim.hosts) > limits.hosts_max:
@@ -552,16 +546,14 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if bool(charter.keepers) != bool(entry.keepers):
         return "a log is kept by peers, or in a store, as its manifest says"
     if history.term:
-        return "only a network's first claim may have a genesis" if _begins(claim) else ""
-    if not _begins(claim) or sha256(claim.genesis.graph) != charter.spec_digest:
+        return (
+            "only a network's first claim may have a genesis" if claim.HasField("genesis") else ""
+        )
+    if not claim.HasField("genesis") or sha256(claim.genesis.graph) != charter.spec_digest:
         return "a network's first claim does not hold the graph that its manifest names"
     if not matches_pin(charter, claim.genesis):
         return "a network's first claim does not name the states that its manifest pins"
     return ""
-
-
-def _begins(claim: log_pb2.Claim) -> bool:
-    return bool(claim.HasField("genesis"))
 
 
 def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:

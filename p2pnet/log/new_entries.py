@@ -55,7 +55,7 @@ def new_claim(
         from_step=from_step,
     )
     named = sorted(log_replicas) or history.log_replicas or open_manifest(manifest).keepers
-    return _sign(history, key, log_pb2.LogEntry(claim=claim, keepers=named))
+    return _sign(history, key, log_pb2.LogEntry(claim=claim), named)
 
 
 def new_commit(
@@ -90,38 +90,30 @@ def new_commit(
         losses=losses,
         journal=journal,
     )
-    named = history.log_replicas if log_replicas is None else sorted(log_replicas)
-    return _sign(history, key, log_pb2.LogEntry(commit=commit, keepers=named))
+    named = None if log_replicas is None else sorted(log_replicas)
+    return _sign(history, key, log_pb2.LogEntry(commit=commit), named)
 
 
 def new_closing(
-    history: History,
-    key: KeyPair,
-    cancellation: common_pb2.Signed,
-    *,
-    log_replicas: Sequence[str] | None = None,
+    history: History, key: KeyPair, cancellation: common_pb2.Signed
 ) -> common_pb2.Signed:
-    """The end of a network by its owner, for the next slot; by default the keepers stay."""
-    closing = log_pb2.Closing(cancellation=cancellation)
-    named = history.log_replicas if log_replicas is None else sorted(log_replicas)
-    return _sign(history, key, log_pb2.LogEntry(closing=closing, keepers=named))
+    """The entry that closes a network, with its owner's cancellation."""
+    return _sign(history, key, log_pb2.LogEntry(closing=log_pb2.Closing(cancellation=cancellation)))
 
 
 def new_access_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
     """The owner's new terms for users, for the next slot; the keepers stay."""
-    entry = log_pb2.LogEntry(access=log_pb2.Access(terms=terms), keepers=history.log_replicas)
-    return _sign(history, key, entry)
+    return _sign(history, key, log_pb2.LogEntry(access=log_pb2.Access(terms=terms)))
 
 
 def new_job_entry(history: History, key: KeyPair, terms: common_pb2.Signed) -> common_pb2.Signed:
     """The statement that a job begins or ends, for the next slot; the keepers stay."""
-    entry = log_pb2.LogEntry(job=job_entry(terms), keepers=history.log_replicas)
-    return _sign(history, key, entry)
+    return _sign(history, key, log_pb2.LogEntry(job=job_entry(terms)))
 
 
 def new_verdict(history: History, key: KeyPair, verdict: log_pb2.Verdict) -> common_pb2.Signed:
     """A verdict on a host, for the next slot; the keepers stay."""
-    return _sign(history, key, log_pb2.LogEntry(verdict=verdict, keepers=history.log_replicas))
+    return _sign(history, key, log_pb2.LogEntry(verdict=verdict))
 
 
 def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
@@ -129,9 +121,7 @@ def new_checkpoint(history: History, key: KeyPair) -> common_pb2.Signed | None:
     checkpoint = history.checkpoint()
     if checkpoint is None or checkpoint.ByteSize() > ENTRY_BYTES_MAX // 2:
         return None
-    return _sign(
-        history, key, log_pb2.LogEntry(checkpoint=checkpoint, keepers=history.log_replicas)
-    )
+    return _sign(history, key, log_pb2.LogEntry(checkpoint=checkpoint))
 
 
 def new_access(
@@ -171,7 +161,10 @@ def new_cancellation(
     return owner.sign(keys.CANCELLATION, body.SerializeToString(deterministic=True))
 
 
-def _sign(history: History, key: KeyPair, entry: log_pb2.LogEntry) -> common_pb2.Signed:
+def _sign(
+    history: History, key: KeyPair, entry: log_pb2.LogEntry, replicas: Sequence[str] | None = None
+) -> common_pb2.Signed:
+    entry.keepers.extend(history.log_replicas if replicas is None else replicas)
     entry.network_id = history.network_id
     entry.slot = history.next_slot
     entry.previous = history.previous

@@ -7,12 +7,12 @@ so a few reach back almost to the beginning, and little that was right is undone
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
 from p2pnet.graph.draft import KEEP_MAX, KEEP_MIN
+from p2pnet.log.entries import peek
 from p2pnet.v1 import log_pb2
 
 
@@ -59,11 +59,5 @@ def _least_missed(steps: Sequence[int]) -> int:
 
 def kept_by_spec(graph: bytes) -> int:
     """How many commits a network keeps, by its compiled graph, without checking the rest."""
-    if b'"keep":' not in graph:  # most graphs; some are megabytes long
-        return KEEP_MIN
-    try:
-        content = json.loads(graph)
-    except ValueError:
-        return KEEP_MIN
-    keep = content.get("keep") if isinstance(content, dict) else None
+    keep = peek(graph, "keep")
     return min(max(keep, KEEP_MIN), KEEP_MAX) if type(keep) is int else KEEP_MIN

@@ -81,23 +81,19 @@ class Bucket:
         return self._create(key, data)
 
     def _create(self, key: str, data: bytes) -> bool:
-        import obstore
+        from obstore.exceptions import AlreadyExistsError
 
         with self._said("write", key):
             try:
-                obstore.put(self._store, key, data, mode="create", use_multipart=False)
-            except obstore.exceptions.AlreadyExistsError:
+                self._store.put(key, data, mode="create", use_multipart=False)
+            except AlreadyExistsError:
                 return False
         return True
 
     def put(self, key: str, data: bytes) -> None:
         """Writes or replaces an object; raises as `create`."""
-        import obstore
-
         with self._said("write", key):
-            obstore.put(
-                self._transfers, key, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE
-            )
+            self._transfers.put(key, data, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE)
 
     def get(self, key: str, size_bytes_max: int) -> bytes | None:
         """The content of an object; None if it does not exist.
@@ -105,11 +101,9 @@ class Bucket:
         Raises:
             ResourceError: the store cannot be read, or the object is truncated or too large.
         """
-        import obstore
-
         with self._said("read", key):
             try:
-                found = obstore.get(self._store, key)
+                found = self._store.get(key)
             except FileNotFoundError:
                 return None
             size_bytes = found.meta["size"]
@@ -133,12 +127,10 @@ class Bucket:
             return self._parts(key, start, stop, tag)
 
     def _parts(self, key: str, start: int, stop: int, tag: str | None) -> bytes:
-        import obstore
-
         parts = []
         for at in range(start, stop, PART_BYTES):
             wanted: GetOptions = {"range": (at, min(at + PART_BYTES, stop))}
-            found = obstore.get(self._transfers, key, options=wanted)
+            found = self._transfers.get(key, options=wanted)
             if tag and found.meta["e_tag"] != tag:
                 raise ResourceError(f"{self.url}/{key} has changed while it was read: try again")
             parts.append(bytes(found.bytes()))
@@ -159,29 +151,23 @@ class Bucket:
 
     def about(self, key: str) -> ObjectMeta | None:
         """An object's size, its `e_tag` and more; None if it does not exist. Raises as `get`."""
-        import obstore
-
         with self._said("read", key):
             try:
-                return obstore.head(self._store, key)
+                return self._store.head(key)
             except FileNotFoundError:
                 return None
 
     def folders(self, prefix: str) -> list[str]:
         """The names of the folders directly below a prefix, sorted."""
-        import obstore
-
         with self._said("list", prefix):
-            found = obstore.list_with_delimiter(self._store, prefix)
+            found = self._store.list_with_delimiter(prefix)
         return sorted(str(path).rpartition("/")[2] for path in found["common_prefixes"])
 
     def list(self, prefix: str, after: str = "") -> list[str]:
         """The keys below a prefix (whole path components), optionally after one of them, sorted."""
-        import obstore
-
         with self._said("list", prefix):
             names: list[str] = []
-            for page in obstore.list(self._store, prefix, offset=after or None):
+            for page in self._store.list(prefix, offset=after or None):
                 names += [str(meta["path"]) for meta in page]
                 if len(names) > LISTED_MAX:
                     raise ResourceError(f"{self.url}/{prefix} has over {LISTED_MAX} objects")
@@ -189,21 +175,17 @@ class Bucket:
 
     def written_at(self, prefix: str) -> dict[str, float]:
         """When each object below a prefix was written, by key; seconds since 1970."""
-        import obstore
-
         with self._said("list", prefix):
             return {
                 str(meta["path"]): meta["last_modified"].timestamp()
-                for page in obstore.list(self._store, prefix)
+                for page in self._store.list(prefix)
                 for meta in page
             }
 
     def delete(self, key: str) -> None:
         """Deletes an object if it exists."""
-        import obstore
-
         with self._said("delete", key):
-            obstore.delete(self._store, key)
+            self._store.delete(key)
 
     @contextmanager
     def _said(self, verb: str, key: str) -> Iterator[None]:
@@ -215,7 +197,7 @@ class Bucket:
                 yield
         except (PermissionDeniedError, UnauthenticatedError):
             raise ResourceError(self._sentence(verb, key, "status code: 403")) from None
-        except (BaseError, FileNotFoundError, PermissionError, OSError) as error:
+        except (BaseError, OSError) as error:
             raise ResourceError(self._sentence(verb, key, str(error))) from None
 
     def _sentence(self, verb: str, key: str, detail: str) -> str:

@@ -36,10 +36,6 @@ def s3_settings() -> S3Settings:
     def said(*names: str) -> str:
         return next((value for name in names if (value := os.environ.get(name, ""))), "")
 
-    settings = S3Settings(
-        endpoint=said("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url", ""),
-        region=said("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region", ""),
-    )
     keys = profile
     if said("AWS_ACCESS_KEY_ID"):  # never one half from here and one from there
         names = ("aws_access_key_id", "aws_secret_access_key", "aws_session_token")
@@ -50,8 +46,8 @@ def s3_settings() -> S3Settings:
             "other kind of login; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
     return S3Settings(
-        settings.endpoint,
-        settings.region,
+        said("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL") or profile.get("endpoint_url", ""),
+        said("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region", ""),
         keys.get("aws_access_key_id", ""),
         keys.get("aws_secret_access_key", ""),
         keys.get("aws_session_token", ""),

@@ -324,8 +324,7 @@ class BlobService:
 
     async def give_up(self, owner: str) -> None:
         """Deletes what was kept for a dataset; at once only what is not new."""
-        for digest in self._ages.retain(owner, (), self._swarm.now()):
-            await self._delete(digest)
+        await self.keep_all(owner, (), ())
 
     async def _delete(self, digest: bytes) -> None:
         async with self._lock(digest):
@@ -397,10 +396,7 @@ class BlobService:
         if first is None or digest != first.digest:
             raise RefusedError("the bytes do not match the digest", code=BAD_REQUEST)
         try:
-            guard = first.guard if first.HasField("guard") else None
-            if guard is not None:
-                open_charter(first.network_id, guard)
-            await self._keep(first.network_id, whole, first.digest, guard, uploader)
+            await self._keep(first.network_id, whole, first.digest, _guard_in(first), uploader)
         except ResourceError as error:
             raise RefusedError(str(error), code=NO_MEMORY) from None
         return vnode_pb2.BlobPutReply()
@@ -417,12 +413,9 @@ class BlobService:
                 return vnode_pb2.BlobPutReply()
         if not asked.holders:
             raise _lost("this state is not here: send it")
-        guard = asked.guard if asked.HasField("guard") else None
-        if guard is not None:
-            open_charter(asked.network_id, guard)
         holders = asked.holders[:HOLDERS_MAX]
         ref = common_pb2.BlobRef(digest=asked.digest, size_bytes=asked.size_bytes, holders=holders)
-        await self.fetch(ref, asked.network_id, "", guard, uploader)
+        await self.fetch(ref, asked.network_id, "", _guard_in(asked), uploader)
         if not await asyncio.to_thread(self._store.has, asked.digest.hex()):
             raise RefusedError("this disk has no room for the state", code=NO_MEMORY)
         return vnode_pb2.BlobPutReply()
@@ -453,6 +446,14 @@ class BlobService:
         for digest in self._ages.retain(request.network_id, named, self._swarm.now(), spare):
             await self._delete(digest)
         return vnode_pb2.RetainReply()
+
+
+def _guard_in(chunk: vnode_pb2.BlobChunk) -> common_pb2.Signed | None:
+    """The manifest that restricts access to a blob, if any; verified."""
+    if not chunk.HasField("guard"):
+        return None
+    open_charter(chunk.network_id, chunk.guard)
+    return chunk.guard
 
 
 def _lost(detail: str) -> RefusedError:

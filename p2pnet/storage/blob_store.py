@@ -16,6 +16,7 @@ import os
 import re
 import tempfile
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
@@ -115,15 +116,7 @@ class BlobStore:
 
     def written_at(self) -> dict[str, float]:
         """When each blob was written, by digest; seconds since 1970."""
-        found = {}
-        with os.scandir(self.path) as entries:
-            for entry in entries:
-                if _DIGEST.fullmatch(entry.name):
-                    try:
-                        found[entry.name] = entry.stat().st_mtime
-                    except FileNotFoundError:  # just deleted
-                        pass
-        return found
+        return {name: stat.st_mtime for name, stat in self._files() if _DIGEST.fullmatch(name)}
 
     def tidy(self) -> None:
         """Deletes partial files left by a crash. Only if no other process uses the directory."""
@@ -134,14 +127,13 @@ class BlobStore:
 
     def used_bytes(self) -> int:
         """The size of all blobs together."""
-        total = 0
+        return sum(stat.st_size for _, stat in self._files())
+
+    def _files(self) -> Iterator[tuple[str, os.stat_result]]:
         with os.scandir(self.path) as entries:
             for entry in entries:
-                try:
-                    total += entry.stat().st_size
-                except FileNotFoundError:  # just deleted
-                    pass
-        return total
+                with suppress(FileNotFoundError):  # just deleted
+                    yield entry.name, entry.stat()
 
     def _check_room(self, size_bytes: int) -> None:
         """Raises an error if the quota is full.

@@ -219,10 +219,8 @@ class Reclaimer:
         replicas = [replica for replica, _ in listings]
         try:
             history = await read_from_any(self._swarm, network_id, replicas)
-        except (
-            ForgedError,
-            MalformedError,
-        ) as error:  # a log that nobody proves must not block all deletion
+        except (ForgedError, MalformedError) as error:
+            # An unproven log must not block all deletion.
             logger.info("the log of network %s is ignored: %s", network_id, error)
             return
         if history.closing is None:

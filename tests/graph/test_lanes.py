@@ -22,7 +22,7 @@ TREES = {
 }
 
 
-@pytest.mark.parametrize(("lanes", "tree"), TREES.items())
+@pytest.mark.parametrize(("shards", "tree"), TREES.items())
 def test_the_tree_is_the_same_in_whatever_order_lanes_arrive(shards: int, tree: str) -> None:
     for seed in range(20):
         sums: dict[Span, str] = {}
@@ -44,7 +44,7 @@ def test_lanes_divide_the_micro_batches_evenly() -> None:
         Settings(micro_batches=6, lanes=4).check()
 
 
-@pytest.mark.parametrize("lanes", [1, 4])
+@pytest.mark.parametrize("shards", [1, 4])
 def test_what_was_added_up_is_freed_at_once(shards: int) -> None:
     """Not by the garbage collector: it is as large as a layer's gradients."""
 

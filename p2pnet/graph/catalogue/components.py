@@ -55,6 +55,17 @@ _POSITIONS = (
     number("theta", 10_000.0, above_zero=True),
     numbers("rope_scaling", sequences.ROPE_SCALING_MAX),
 )
+_ATTENTION = (
+    whole("embed_dim"),
+    whole("num_heads"),
+    kinds.probability("dropout", 0.0),
+    flag("bias", True),
+    flag("causal", False),
+    flag("need_weights", False),  # changes the arithmetic, as in torch
+)
+_SOFTMAX = Component(
+    keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
+)
 _KV = (
     whole("embed_dim"),
     whole("num_kv_heads"),
@@ -100,10 +111,8 @@ COMPONENTS: dict[str, Component] = {
     ),
     "BatchNorm1d": kinds.batch_norm(1, 2),
     "BatchNorm2d": kinds.batch_norm(3),
-    "Flatten": Component(
-        keys=(kinds.dim("start_dim", 1), kinds.dim("end_dim", -1)),
-        shape=shapes.flatten_shape,
-        flops=shapes.per_element(0),
+    "Flatten": kinds.rearranging(
+        shapes.flatten_shape, kinds.dim("start_dim", 1), kinds.dim("end_dim", -1)
     ),
     "ReLU": Component(),
     "GELU": Component(keys=(choice("approximate", "none", "tanh"),), flops=shapes.per_element(10)),
@@ -112,12 +121,8 @@ COMPONENTS: dict[str, Component] = {
     SOFT_CAP: Component(keys=(number("cap", 30.0, above_zero=True),), flops=shapes.per_element(8)),
     "Sigmoid": Component(flops=shapes.per_element(4)),
     # torch's own default for dim is a deprecated guess
-    "Softmax": Component(
-        keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
-    ),
-    "LogSoftmax": Component(
-        keys=(kinds.dim("dim", -1),), shape=shapes.any_axis, flops=shapes.per_element(5)
-    ),
+    "Softmax": _SOFTMAX,
+    "LogSoftmax": _SOFTMAX,
     "LeakyReLU": kinds.activation(number("negative_slope", 0.01)),
     "ELU": kinds.activation(number("alpha", 1.0), flops=5),
     "SELU": kinds.activation(flops=5),
@@ -207,7 +212,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "Lookup": Component(
         keys=kinds.EMBEDDING,
-        shape=functions.lookup_shape,
+        shape=sequences.embedding_shape,
         params=sequences.embedding_params,
         mixed=True,
         blind=True,
@@ -219,25 +224,11 @@ COMPONENTS: dict[str, Component] = {
         shape=shapes.mean_shape,
         flops=shapes.every_input,
     ),
-    "Transpose": Component(
-        keys=(kinds.dim("dim0"), kinds.dim("dim1")),
-        shape=shapes.transpose_shape,
-        flops=shapes.per_element(0),
-    ),
-    "Permute": Component(
-        keys=(whole_numbers("dims", 0, DIMS_MAX),),
-        shape=shapes.permute_shape,
-        flops=shapes.per_element(0),
-    ),
-    "Reshape": Component(
-        keys=(whole_numbers("shape", -1, LENGTH_MAX),),
-        shape=shapes.reshape_shape,
-        flops=shapes.per_element(0),
-    ),
-    "Narrow": Component(
-        keys=(kinds.dim("dim"), whole("start", 0), whole("length")),
-        shape=shapes.narrow_shape,
-        flops=shapes.per_element(0),
+    "Transpose": kinds.rearranging(shapes.transpose_shape, kinds.dim("dim0"), kinds.dim("dim1")),
+    "Permute": kinds.rearranging(shapes.permute_shape, whole_numbers("dims", 0, DIMS_MAX)),
+    "Reshape": kinds.rearranging(shapes.reshape_shape, whole_numbers("shape", -1, LENGTH_MAX)),
+    "Narrow": kinds.rearranging(
+        shapes.narrow_shape, kinds.dim("dim"), whole("start", 0), whole("length")
     ),
     "Conv1d": kinds.conv(1),
     "Conv2d": kinds.conv(2),
@@ -308,14 +299,7 @@ COMPONENTS: dict[str, Component] = {
         flops=shapes.per_element(2),
     ),
     "MultiheadAttention": Component(
-        keys=(
-            whole("embed_dim"),
-            whole("num_heads"),
-            kinds.probability("dropout", 0.0),
-            flag("bias", True),
-            flag("causal", False),
-            flag("need_weights", False),  # changes the arithmetic, as in torch
-        ),
+        keys=_ATTENTION,
         shape=shapes.adapted(sequences.attention_shape, sequences.attention_params),
         params=sequences.attention_params,
         adapted=True,
@@ -326,14 +310,7 @@ COMPONENTS: dict[str, Component] = {
     ),
     "MaskedAttention": Component(
         # the same, of which a second input says which tokens are seen
-        keys=(
-            whole("embed_dim"),
-            whole("num_heads"),
-            kinds.probability("dropout", 0.0),
-            flag("bias", True),
-            flag("causal", False),
-            flag("need_weights", False),
-        ),
+        keys=_ATTENTION,
         inputs_min=2,
         inputs_max=2,
         shape=sequences.masked_shape,
@@ -435,7 +412,7 @@ COMPONENTS: dict[str, Component] = {
             choice("activation", "silu", "gelu", "gelu_tanh"),
             flag("bias", False),
         ),
-        shape=shapes.adapted(sequences.gated_shape, sequences.gated_params),
+        shape=shapes.adapted(shapes.feature_shape, sequences.gated_params),
         params=sequences.gated_params,
         adapted=True,
         packed=True,

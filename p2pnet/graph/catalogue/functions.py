@@ -23,7 +23,6 @@ from p2pnet.graph.catalogue.shapes import (
     DoesNotFit,
     Shape,
     Shapes,
-    as_int,
     as_shape,
     axis,
     same,
@@ -226,7 +225,3 @@ def constant_shape(config: Config, inputs: Shapes) -> Shape:
         raise DoesNotFit(f"a constant of at most {CONSTANT_BYTES_MAX >> 20} MiB: make it an input")
     _check_constant(str(config["data"]), math.prod(shape))
     return shape
-
-
-def lookup_shape(config: Config, inputs: Shapes) -> Shape:
-    return (*inputs[0], as_int(config["embedding_dim"]))

@@ -160,6 +160,11 @@ def recurrent(gates: int) -> Component:
     )
 
 
+def rearranging(shape: Callable[[Config, Shapes], Shape], *keys: Key) -> Component:
+    """A layer type that only moves values, and so costs no FLOPs."""
+    return Component(keys=keys, shape=shape, flops=shapes.per_element(0))
+
+
 def activation(*keys: Key, flops: int = 2) -> Component:
     return Component(keys=keys, flops=shapes.per_element(flops))
 

@@ -32,7 +32,7 @@ class OptimizerType:
     keys: tuple[Key, ...]
     copies: Callable[[Config], int]
     scalars: int
-    conflict: Callable[[Config], str]  # why the keys' values conflict, or ""
+    conflict: Callable[[Config], str] = lambda config: ""  # why the keys' values conflict, or ""
 
 
 SMOOTHING = number("label_smoothing", 0.0, high=1.0)
@@ -60,25 +60,9 @@ LOSSES: dict[str, Loss] = {
 }
 
 
-def _sgd_copies(config: Config) -> int:
-    return 1 if config["momentum"] else 0
-
-
-def _adam_copies(config: Config) -> int:
-    return 2
-
-
-def _rmsprop_copies(config: Config) -> int:
-    return 1 + bool(config["momentum"]) + bool(config["centered"])
-
-
 def _sgd_conflict(config: Config) -> str:
     if config["nesterov"] and (not config["momentum"] or config["dampening"]):
         return "nesterov=true needs a momentum above 0 and a dampening of 0"
-    return ""
-
-
-def _no_conflict(config: Config) -> str:
     return ""
 
 
@@ -90,9 +74,8 @@ def _adam(weight_decay: float) -> OptimizerType:
             number("eps", 1e-8),
             number("weight_decay", weight_decay),
         ),
-        copies=_adam_copies,
+        copies=lambda config: 2,
         scalars=1,  # the number of steps
-        conflict=_no_conflict,
     )
 
 
@@ -105,7 +88,7 @@ OPTIMIZERS: dict[str, OptimizerType] = {
             number("weight_decay", 0.0),
             flag("nesterov", False),
         ),
-        copies=_sgd_copies,
+        copies=lambda config: 1 if config["momentum"] else 0,
         scalars=0,
         conflict=_sgd_conflict,
     ),
@@ -120,9 +103,8 @@ OPTIMIZERS: dict[str, OptimizerType] = {
             number("momentum", 0.0),
             flag("centered", False),
         ),
-        copies=_rmsprop_copies,
+        copies=lambda config: 1 + bool(config["momentum"]) + bool(config["centered"]),
         scalars=1,
-        conflict=_no_conflict,
     ),
 }
 

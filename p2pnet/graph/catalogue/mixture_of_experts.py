@@ -6,17 +6,16 @@ import math
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.sequences import gated_params
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, feature_shape
 
 
 def router_shape(config: Config, inputs: Shapes) -> Shape:
     """A share for each expert."""
-    width, experts, top = (as_int(config[it]) for it in ("in_features", "experts", "top"))
-    if not inputs[0] or inputs[0][-1] != width:
-        raise DoesNotFit(f"in_features={width} values in the last dimension")
+    given = feature_shape(config, inputs)
+    experts, top = as_int(config["experts"]), as_int(config["top"])
     if top > experts:
         raise DoesNotFit(f"top={top} to be at most experts={experts}")
-    return (*inputs[0][:-1], experts)
+    return (*given[:-1], experts)
 
 
 def router_params(config: Config) -> dict[str, Shape]:
@@ -33,10 +32,8 @@ def router_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 def experts_shape(config: Config, inputs: Shapes) -> Shape:
     """That of the first input; the second has the shares of all experts."""
-    x, shares = inputs
-    width, end = as_int(config["in_features"]), as_int(config["first"]) + as_int(config["count"])
-    if not x or x[-1] != width:
-        raise DoesNotFit(f"in_features={width} values in the last dimension")
+    x, shares = feature_shape(config, inputs), inputs[1]
+    end = as_int(config["first"]) + as_int(config["count"])
     if shares[:-1] != x[:-1] or shares[-1] < end:
         raise DoesNotFit(f"a Router's shares of at least {end} experts as its second input")
     return x

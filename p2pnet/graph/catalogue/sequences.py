@@ -6,7 +6,15 @@ import math
 from collections.abc import Callable
 
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, as_shape, show
+from p2pnet.graph.catalogue.shapes import (
+    DoesNotFit,
+    Shape,
+    Shapes,
+    as_int,
+    as_shape,
+    sequence_shape,
+    show,
+)
 
 # --- tokens and attention -----------------------------------------------------
 
@@ -52,9 +60,7 @@ def attention_shape(config: Config, inputs: Shapes) -> Shape:
     wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
     if wanted % heads:
         raise DoesNotFit(f"embed_dim={wanted} to be a multiple of num_heads={heads}")
-    if len(inputs[0]) != 2 or inputs[0][1] != wanted:
-        raise DoesNotFit(f"a sequence of tokens of embed_dim={wanted} values")
-    return inputs[0]
+    return sequence_shape(config, inputs)
 
 
 def attention_params(config: Config) -> dict[str, Shape]:
@@ -132,7 +138,7 @@ def check_rope(config: Config, turned: int) -> None:
 
 
 def rotary_shape(config: Config, inputs: Shapes) -> Shape:
-    width, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    heads = as_int(config["num_heads"])
     if heads % as_int(config["num_kv_heads"]):
         raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads")
     if as_int(config["head_dim"]) % 2 or as_int(config["turned"]) % 2:
@@ -144,9 +150,7 @@ def rotary_shape(config: Config, inputs: Shapes) -> Shape:
         raise DoesNotFit("neither a window nor sinks where tokens see those after them")
     if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
         raise DoesNotFit("distances in fours, and where tokens see those after them")
-    if len(inputs[0]) != 2 or inputs[0][1] != width:
-        raise DoesNotFit(f"a sequence of tokens of embed_dim={width} values")
-    return inputs[0]
+    return sequence_shape(config, inputs)
 
 
 def rotary_params(config: Config) -> dict[str, Shape]:
@@ -186,12 +190,10 @@ def rotary_cached(config: Config) -> int:
 
 
 def delta_shape(config: Config, inputs: Shapes) -> Shape:
-    wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
+    heads = as_int(config["num_heads"])
     if heads % as_int(config["num_key_heads"]):
         raise DoesNotFit(f"num_heads={heads} to be a multiple of num_key_heads")
-    if len(inputs[0]) != 2 or inputs[0][1] != wanted:
-        raise DoesNotFit(f"a sequence of tokens of embed_dim={wanted} values")
-    return inputs[0]
+    return sequence_shape(config, inputs)
 
 
 def _delta_widths(config: Config) -> tuple[int, int, int]:
@@ -236,13 +238,6 @@ def delta_within(config: Config, inputs: Shapes) -> int:
     tokens, (_, values, mixed) = inputs[0][0], _delta_widths(config)
     among = 4 * as_int(config["num_heads"]) * min(tokens, DELTA_TOKENS)
     return tokens * (3 * mixed + 4 * values + among) + _delta_matrices(config)
-
-
-def gated_shape(config: Config, inputs: Shapes) -> Shape:
-    wanted = as_int(config["in_features"])
-    if not inputs[0] or inputs[0][-1] != wanted:
-        raise DoesNotFit(f"in_features={wanted} values in the last dimension")
-    return inputs[0]
 
 
 def gated_params(config: Config) -> dict[str, Shape]:

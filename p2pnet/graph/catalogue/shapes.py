@@ -81,6 +81,20 @@ def per_element(cost: int) -> Callable[[Config, Shapes, Shape], int]:
     return lambda config, inputs, output: cost * math.prod(output)
 
 
+def feature_shape(config: Config, inputs: Shapes) -> Shape:
+    """The first input, which must end in `in_features` values."""
+    if inputs[0][-1:] != (config["in_features"],):
+        raise DoesNotFit(f"in_features={config['in_features']} values in the last dimension")
+    return inputs[0]
+
+
+def sequence_shape(config: Config, inputs: Shapes) -> Shape:
+    """The first input, which must be a sequence of vectors of `embed_dim` values."""
+    if inputs[0][1:] != (config["embed_dim"],):
+        raise DoesNotFit(f"a sequence of tokens of embed_dim={config['embed_dim']} values")
+    return inputs[0]
+
+
 def all_alike(config: Config, inputs: Shapes) -> Shape:
     if any(shape != inputs[0] for shape in inputs):
         raise DoesNotFit("inputs of the same shape")

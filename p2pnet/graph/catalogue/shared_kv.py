@@ -11,7 +11,7 @@ import math
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.sequences import check_rope, linear_params
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, adapted, as_int
+from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, adapted, as_int, sequence_shape
 
 
 def kv_width(config: Config) -> int:
@@ -19,15 +19,8 @@ def kv_width(config: Config) -> int:
     return 2 * as_int(config["num_kv_heads"]) * as_int(config["head_dim"])
 
 
-def _tokens(config: Config, inputs: Shapes) -> Shape:
-    width = as_int(config["embed_dim"])
-    if len(inputs[0]) != 2 or inputs[0][1] != width:
-        raise DoesNotFit(f"a sequence of tokens of embed_dim={width} values")
-    return inputs[0]
-
-
 def projection_shape(config: Config, inputs: Shapes) -> Shape:
-    return (_tokens(config, inputs)[0], kv_width(config))
+    return (sequence_shape(config, inputs)[0], kv_width(config))
 
 
 def projection_params(config: Config) -> dict[str, Shape]:
@@ -52,7 +45,7 @@ def attention_shape(config: Config, inputs: Shapes) -> Shape:
     if heads % as_int(config["num_kv_heads"]) or size % 2:
         raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads, and head_dim even")
     check_rope(config, size)
-    found = adapted(_tokens, attention_params)(config, (inputs[0], *inputs[2:]))
+    found = adapted(sequence_shape, attention_params)(config, (inputs[0], *inputs[2:]))
     if inputs[1] != (found[0], kv_width(config)):
         raise DoesNotFit(f"as its second input {kv_width(config)} keys and values a token")
     return found

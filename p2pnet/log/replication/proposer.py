@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, RemoteError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History, check_entry, log_replicas_of_next
@@ -21,6 +20,7 @@ from p2pnet.log.replication.quorum import (
     BallotKey,
     check_decided,
     check_vote,
+    describe_failures,
     majority,
     prove,
     with_handovers,
@@ -108,7 +108,6 @@ class Proposer:
         *,
         rng: random.Random,
         proofs: Mapping[int, log_pb2.Proof],
-        round_timeout_s: float = ROUND_TIMEOUT_S,
         rounds_max: int = ROUNDS_MAX,
     ) -> None:
         """Raises MalformedError or ForgedError if the entry may not be added."""
@@ -119,18 +118,17 @@ class Proposer:
             raise ForgedError(why)
         self._network_id = history.network_id
         self._slot = history.next_slot
-        self._log_replicas = log_replicas_of_next(history, entry)
-        if not self._log_replicas:
+        self._replicas = log_replicas_of_next(history, entry)
+        if not self._replicas:
             raise ValueError("this network's log is in a store, not on peers")
-        self._majority = majority(self._log_replicas)
+        self._majority = majority(self._replicas)
         self._proofs = dict(proofs)
         self._rng = rng
-        self._timeout_s = round_timeout_s
         self._rounds_left = rounds_max
         self._rounds = 0
         self._ballot: BallotKey = (0, me)
         # the highest round that each has reported
-        self._seen = dict.fromkeys(self._log_replicas, 0)
+        self._seen = dict.fromkeys(self._replicas, 0)
         self._value: common_pb2.Signed | None = None  # proposed in this round; None: preparing
         self._yes: dict[str, log_pb2.PrepareReply | log_pb2.AcceptReply] = {}
         self._no: dict[str, str] = {}
@@ -149,7 +147,7 @@ class Proposer:
             if self._deadline is None or now < self._deadline:
                 return []
             return self._start_round(now) if self._waiting else self._end_round(now, "no answer")
-        if event.log_replica not in self._log_replicas:
+        if event.log_replica not in self._replicas:
             return []
         if isinstance(event, Answered) and isinstance(event.reply, log_pb2.PrepareReply):
             return self._on_prepare(event.log_replica, event.request, event.reply, now)
@@ -166,8 +164,8 @@ class Proposer:
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert all(log_replica in self._log_replicas for log_replica in (*self._yes, *self._no))
-        assert not any(log_replica in self._no for log_replica in self._yes)
+        assert all(replica in self._replicas for replica in (*self._yes, *self._no))
+        assert not any(replica in self._no for replica in self._yes)
         assert self._rounds_left >= 0
 
     # --- rounds ---
@@ -181,13 +179,13 @@ class Proposer:
         self._value = None
         self._yes, self._no, self._taught = {}, {}, {}
         self._waiting = False
-        self._deadline = now + self._timeout_s
-        return [Send(log_replica, (self._prepare(),)) for log_replica in self._log_replicas]
+        self._deadline = now + ROUND_TIMEOUT_S
+        return [Send(replica, (self._prepare(),)) for replica in self._replicas]
 
     def _end_round(self, now: float, why: str) -> list[Effect]:
-        for log_replica in self._log_replicas:
-            if log_replica not in self._yes:
-                self._no.setdefault(log_replica, why)
+        for replica in self._replicas:
+            if replica not in self._yes:
+                self._no.setdefault(replica, why)
         if self._rounds_left == 0:
             return self._fail()
         # Growing random waits let one of several proposers through (as in Ethernet).
@@ -198,13 +196,10 @@ class Proposer:
 
     def _fail(self) -> list[Effect]:
         self._done = True
-        reasons = "; ".join(
-            f"{short(log_replica)}: {why}" for log_replica, why in sorted(self._no.items())
-        )
         return [
             Failed(
                 f"slot {self._slot} of the log was not decided in {self._rounds} rounds: it takes "
-                f"{self._majority} of {len(self._log_replicas)} keepers ({reasons})"
+                f"{self._majority} of {len(self._replicas)} keepers ({describe_failures(self._no)})"
             )
         ]
 
@@ -220,7 +215,7 @@ class Proposer:
 
     def _on_prepare(
         self,
-        log_replica: str,
+        replica: str,
         request: log_pb2.PrepareRequest | log_pb2.AcceptRequest,
         reply: log_pb2.PrepareReply,
         now: float,
@@ -229,25 +224,25 @@ class Proposer:
             try:
                 check_decided(reply.entry, reply.proof, self._history)
             except RemoteError as error:
-                return self._on_no(log_replica, f"its decided entry is invalid: {error}", now)
+                return self._on_no(replica, f"its decided entry is invalid: {error}", now)
             return self._decided(reply.entry, reply.proof)
-        self._see(log_replica, reply.ballot)
+        self._see(replica, reply.ballot)
         if to_key(request.ballot) != self._ballot or self._value is not None or self._waiting:
             return []
         if not reply.HasField("ballot"):
             # It lacks earlier entries: send them and ask again, once per round.
-            if log_replica in self._taught:
-                return self._on_no(log_replica, "does not know the log", now)
-            self._taught[log_replica] = None
+            if replica in self._taught:
+                return self._on_no(replica, "does not know the log", now)
+            self._taught[replica] = None
             unknown = self._history.since(reply.next_slot)
             lessons = learn_requests(self._network_id, unknown, self._proofs)
-            return [Send(log_replica, (*lessons, self._prepare()))]
+            return [Send(replica, (*lessons, self._prepare()))]
         if not reply.promised:
-            return self._on_no(log_replica, "has promised a higher ballot", now)
+            return self._on_no(replica, "has promised a higher ballot", now)
         if reply.HasField("accepted") and not self._holds(reply.entry):
-            return self._on_no(log_replica, "its accepted entry is invalid", now)
-        self._no.pop(log_replica, None)
-        self._yes[log_replica] = reply
+            return self._on_no(replica, "its accepted entry is invalid", now)
+        self._no.pop(replica, None)
+        self._yes[replica] = reply
         if not (quorum := self._quorum()):
             return []
         accepted = [
@@ -263,7 +258,7 @@ class Proposer:
             ballot=to_ballot(self._ballot),
             entry=self._value,
         )
-        return [Send(other, (proposal,)) for other in self._log_replicas]
+        return [Send(other, (proposal,)) for other in self._replicas]
 
     def _quorum(self) -> list[log_pb2.PrepareReply]:
         """A majority of promises to choose the entry by; empty while there is none.
@@ -281,20 +276,20 @@ class Proposer:
         return next((found for found in by_refusal.values() if len(found) >= self._majority), [])
 
     def _on_accept(
-        self, log_replica: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float
+        self, replica: str, reply: log_pb2.PrepareReply | log_pb2.AcceptReply, now: float
     ) -> list[Effect]:
         assert isinstance(reply, log_pb2.AcceptReply)
         assert self._value is not None
-        self._see(log_replica, reply.ballot)
+        self._see(replica, reply.ballot)
         if not reply.accepted:
-            return self._on_no(log_replica, "has promised a higher ballot", now)
+            return self._on_no(replica, "has promised a higher ballot", now)
         ballot = to_ballot(self._ballot)
         try:
-            check_vote(log_replica, reply.vote, ballot, self._value)
+            check_vote(replica, reply.vote, ballot, self._value)
         except RemoteError as error:
-            return self._on_no(log_replica, str(error), now)
-        self._no.pop(log_replica, None)
-        self._yes[log_replica] = reply
+            return self._on_no(replica, str(error), now)
+        self._no.pop(replica, None)
+        self._yes[replica] = reply
         if len(self._yes) < self._majority:
             return []
         votes = {
@@ -305,32 +300,32 @@ class Proposer:
         proof = with_handovers(prove(ballot, votes), self._value, self._history, self._proofs)
         return self._decided(self._value, proof)
 
-    def _on_no(self, log_replica: str, why: str, now: float) -> list[Effect]:
-        if self._waiting or log_replica in self._yes:
+    def _on_no(self, replica: str, why: str, now: float) -> list[Effect]:
+        if self._waiting or replica in self._yes:
             return []
-        self._no[log_replica] = why
-        if len(self._log_replicas) - len(self._no) >= self._majority:
+        self._no[replica] = why
+        if len(self._replicas) - len(self._no) >= self._majority:
             return []
         return self._end_round(now, "no answer")
 
     def _decided(self, entry: common_pb2.Signed, proof: log_pb2.Proof) -> list[Effect]:
         self._done = True
-        old = self._log_replicas
-        new = [log_replica for log_replica in parse_entry(entry).keepers if log_replica not in old]
+        old = self._replicas
+        new = [replica for replica in parse_entry(entry).keepers if replica not in old]
         proofs = {**self._proofs, parse_entry(entry).slot: proof}
         tail = learn_requests(self._network_id, [entry], proofs)
         everything = learn_requests(self._network_id, [*self._history.entries, entry], proofs)
         # Former keepers learn that others keep the log now, and may evict it.
-        former = [log_replica for log_replica in self._history.deciders if log_replica not in old]
+        former = [replica for replica in self._history.deciders if replica not in old]
         return [
             Decided(entry, proof, ours=entry.payload == self._entry.payload),
-            *(Send(log_replica, tail) for log_replica in (*old, *former) if log_replica not in new),
-            *(Send(log_replica, everything) for log_replica in new),
+            *(Send(replica, tail) for replica in (*old, *former) if replica not in new),
+            *(Send(replica, everything) for replica in new),
         ]
 
-    def _see(self, log_replica: str, ballot: log_pb2.Ballot) -> None:
+    def _see(self, replica: str, ballot: log_pb2.Ballot) -> None:
         if ballot.round < ROUND_MAX:
-            self._seen[log_replica] = max(self._seen[log_replica], ballot.round)
+            self._seen[replica] = max(self._seen[replica], ballot.round)
 
     def _round_of_a_majority(self) -> int:
         """The lowest round that a majority has not exceeded, by their own reports.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from p2pnet.base import keys
-from p2pnet.base.keys import KeyPair, sha256
+from p2pnet.base.keys import KeyPair, sha256, short
 from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.log.compaction import handovers
 from p2pnet.log.entries import parse_entry
@@ -99,21 +99,26 @@ def _odd(number: int) -> int:
 BallotKey = tuple[int, str]
 
 
-def majority(log_replicas: Sequence[str]) -> int:
+def majority(replicas: Sequence[str]) -> int:
     """The quorum: how many of a slot's keepers must accept."""
-    return len(log_replicas) // 2 + 1
+    return len(replicas) // 2 + 1
 
 
-def vote(log_replica: KeyPair, ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
+def describe_failures(reasons: Mapping[str, str]) -> str:
+    """Formats why each replica did not count towards a quorum."""
+    return "; ".join(f"{short(replica)}: {why}" for replica, why in sorted(reasons.items()))
+
+
+def vote(replica: KeyPair, ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
     """A keeper's signature that it has accepted an entry under a ballot."""
-    return log_replica.sign(keys.VOTE, _payload(ballot, signed)).signature
+    return replica.sign(keys.VOTE, _payload(ballot, signed)).signature
 
 
 def check_vote(
-    log_replica: str, signature: bytes, ballot: log_pb2.Ballot, signed: common_pb2.Signed
+    replica: str, signature: bytes, ballot: log_pb2.Ballot, signed: common_pb2.Signed
 ) -> None:
     """Raises ForgedError or MalformedError unless the vote is that keeper's."""
-    _check(log_replica, signature, _payload(ballot, signed))
+    _check(replica, signature, _payload(ballot, signed))
 
 
 def prove(ballot: log_pb2.Ballot, votes: Mapping[str, bytes]) -> log_pb2.Proof:
@@ -121,25 +126,21 @@ def prove(ballot: log_pb2.Ballot, votes: Mapping[str, bytes]) -> log_pb2.Proof:
     return log_pb2.Proof(ballot=ballot, votes=dict(sorted(votes.items())))
 
 
-def check_proof(
-    proof: log_pb2.Proof, signed: common_pb2.Signed, log_replicas: Sequence[str]
-) -> None:
+def check_proof(proof: log_pb2.Proof, signed: common_pb2.Signed, replicas: Sequence[str]) -> None:
     """Checks that `keepers`, those of the entry's slot, have decided it.
 
     Raises:
         ForgedError, MalformedError: the proof does not show it.
     """
-    if len(proof.votes) > len(log_replicas) or not majority(log_replicas) <= len(proof.votes):
+    if len(proof.votes) > len(replicas) or not majority(replicas) <= len(proof.votes):
         raise ForgedError(
-            f"a log entry has {len(proof.votes)} votes, but {len(log_replicas)} keepers decide"
+            f"a log entry has {len(proof.votes)} votes, but {len(replicas)} keepers decide"
         )
     payload = _payload(proof.ballot, signed)
-    for log_replica in sorted(proof.votes):
-        if log_replica not in log_replicas:
-            raise ForgedError(
-                f"a log entry has a vote of {log_replica[:64]}, which is not a keeper"
-            )
-        _check(log_replica, proof.votes[log_replica], payload)
+    for replica in sorted(proof.votes):
+        if replica not in replicas:
+            raise ForgedError(f"a log entry has a vote of {replica[:64]}, which is not a keeper")
+        _check(replica, proof.votes[replica], payload)
 
 
 def check_decided(
@@ -207,10 +208,10 @@ def _check_handovers(proof: log_pb2.Proof, entry: log_pb2.LogEntry, history: His
     changes = list(handovers(entry.checkpoint, first))
     if sorted(proof.handovers) != [slot for slot, _, _ in changes]:
         raise ForgedError("a log entry does not prove who its keepers are")
-    for slot, signed, log_replicas in changes:
+    for slot, signed, replicas in changes:
         if proof.handovers[slot].handovers:
             raise ForgedError("a log entry has a proof within a proof")
-        check_proof(proof.handovers[slot], signed, log_replicas)
+        check_proof(proof.handovers[slot], signed, replicas)
 
 
 def _payload(ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
@@ -223,11 +224,11 @@ def _payload(ballot: log_pb2.Ballot, signed: common_pb2.Signed) -> bytes:
     ).SerializeToString(deterministic=True)
 
 
-def _check(log_replica: str, signature: bytes, payload: bytes) -> None:
+def _check(replica: str, signature: bytes, payload: bytes) -> None:
     statement = common_pb2.Signed(
-        payload=payload, public_key=keys.public_key_of(log_replica), signature=signature
+        payload=payload, public_key=keys.public_key_of(replica), signature=signature
     )
     try:
         keys.verify(keys.VOTE, statement)
     except MalformedError:
-        raise ForgedError(f"the vote of {log_replica} has an invalid signature") from None
+        raise ForgedError(f"the vote of {replica} has an invalid signature") from None

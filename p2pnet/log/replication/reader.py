@@ -16,11 +16,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
-from p2pnet.base.keys import short
 from p2pnet.errors import ForgedError, NewerError, RemoteError
 from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
-from p2pnet.log.replication.quorum import add_decided, majority
+from p2pnet.log.replication.quorum import add_decided, describe_failures, majority
 from p2pnet.log.replication.replica_store import BYTES_MAX
 from p2pnet.records.manifest import check_log_replicas
 from p2pnet.v1 import common_pb2, log_pb2
@@ -159,9 +158,9 @@ class LogReader:
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
         assert self._rounds_left >= 0
-        assert not any(log_replica in self._told for log_replica in self._asked)
+        assert not any(replica in self._told for replica in self._asked)
 
-    def _log_replicas(self) -> tuple[str, ...]:
+    def _replicas(self) -> tuple[str, ...]:
         """The keepers of the next slot."""
         return self._history.log_replicas or self._first
 
@@ -170,25 +169,21 @@ class LogReader:
         self._asked, self._told, self._no, self._later = {}, {}, {}, {}
         self._grace = self._resumes = None
         self._round_ends = now + ROUND_TIMEOUT_S
-        return self._ask(dict.fromkeys((*self._log_replicas(), *self._hints)))
+        return self._ask(dict.fromkeys((*self._replicas(), *self._hints)))
 
-    def _ask(self, log_replicas: dict[str, None]) -> list[Effect]:
-        asks: list[Effect] = []
-        for log_replica in log_replicas:
-            self._asked[log_replica] = self._history.next_slot
-            request = log_pb2.ReadLogRequest(
-                network_id=self._history.network_id, from_slot=self._history.next_slot
-            )
-            asks.append(Ask(log_replica, request))
-        return asks
+    def _ask(self, replicas: dict[str, None]) -> list[Effect]:
+        slot = self._history.next_slot
+        self._asked |= dict.fromkeys(replicas, slot)
+        request = log_pb2.ReadLogRequest(network_id=self._history.network_id, from_slot=slot)
+        return [Ask(replica, request) for replica in replicas]
 
     def _entries_received(
-        self, log_replica: str, from_slot: int, reply: log_pb2.ReadLogReply, now: float
+        self, replica: str, from_slot: int, reply: log_pb2.ReadLogReply, now: float
     ) -> list[Effect]:
         if reply.keepers:
-            return self._hint_received(log_replica, reply.keepers)
+            return self._hint_received(replica, reply.keepers)
         if not reply.entries:
-            self._told[log_replica] = None
+            self._told[replica] = None
             return []
         history = self._history
         found: list[Effect] = []
@@ -206,26 +201,26 @@ class LogReader:
                 add_decided(signed, proof, history)
                 found.append(Found(slot, signed, proof))
         except RemoteError as error:
-            self._no[log_replica] = str(error)
+            self._no[replica] = str(error)
             if isinstance(error, NewerError):
                 self._newer = str(error)
             return found
         if not found:
-            self._later[log_replica] = None
+            self._later[replica] = None
             return []
         # It may know more; and an entry may have named new keepers.
-        self._teller = log_replica
+        self._teller = replica
         self._round_ends = now + ROUND_TIMEOUT_S
-        unheard = [who for who in self._log_replicas() if not self._is_heard(who)]
-        return [*found, *self._ask(dict.fromkeys((log_replica, *unheard)))]
+        unheard = [who for who in self._replicas() if not self._is_heard(who)]
+        return [*found, *self._ask(dict.fromkeys((replica, *unheard)))]
 
-    def _hint_received(self, log_replica: str, named: Sequence[str]) -> list[Effect]:
+    def _hint_received(self, replica: str, named: Sequence[str]) -> list[Effect]:
         """A former keeper names the present ones: only a hint whom to ask."""
-        self._no[log_replica] = "keeps it no longer"
+        self._no[replica] = "keeps it no longer"
         try:
             check_log_replicas(named)
         except RemoteError as error:
-            self._no[log_replica] = str(error)
+            self._no[replica] = str(error)
             return []
         unheard = [who for who in named if not self._is_heard(who)][: NAMED_MAX - self._named]
         self._named += len(unheard)
@@ -239,14 +234,14 @@ class LogReader:
         self._round_ends = now + ROUND_TIMEOUT_S
         return self._ask(later)
 
-    def _is_heard(self, log_replica: str) -> bool:
-        return any(log_replica in them for them in (self._asked, self._told, self._no, self._later))
+    def _is_heard(self, replica: str) -> bool:
+        return any(replica in them for them in (self._asked, self._told, self._no, self._later))
 
     def _judge(self, now: float) -> list[Effect]:
-        log_replicas = self._log_replicas()
-        told = sum(1 for log_replica in log_replicas if log_replica in self._told)
+        replicas = self._replicas()
+        told = sum(1 for replica in replicas if replica in self._told)
         there = self._history.next_slot > self._at_least
-        if told >= majority(log_replicas) and there:
+        if told >= majority(replicas) and there:
             if self._grace is None:
                 self._grace = now + GRACE_S
             if now < self._grace and self._asked and not self._at_least:
@@ -264,16 +259,13 @@ class LogReader:
             self._pause_s *= 2
             return []
         self._done = True
-        if told >= majority(log_replicas):
+        if told >= majority(replicas):
             return [Failed(f"slot {self._at_least} of the log is not decided")]
         if self._newer:
             return [Failed(f"the log cannot be read: {self._newer}")]
-        reasons = "; ".join(
-            f"{short(log_replica)}: {why}" for log_replica, why in sorted(self._no.items())
-        )
         return [
             Failed(
-                f"the log cannot be read: {told} of {len(log_replicas)} keepers answer, "
-                f"and it takes {majority(log_replicas)} ({reasons})"
+                f"the log cannot be read: {told} of {len(replicas)} keepers answer, "
+                f"and it takes {majority(replicas)} ({describe_failures(self._no)})"
             )
         ]

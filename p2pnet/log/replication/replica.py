@@ -26,10 +26,10 @@ from google.protobuf.message import DecodeError
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair
 from p2pnet.base.versioned_files import unusable
-from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError
+from p2pnet.errors import ForgedError, LocalError, MalformedError, RefusedError, RemoteError
+from p2pnet.hops.refusals import NOT_GRANTED, NOT_HOSTED
 from p2pnet.log.entries import first_claim, parse_entry
 from p2pnet.log.history import (
-    Grants,
     History,
     check_entry,
     log_replicas_of_next,
@@ -44,7 +44,6 @@ from p2pnet.log.replication.replica_store import (
     KeptLog,
     Places,
     decided_record,
-    refused,
     refused_gone,
 )
 from p2pnet.log.replication.replica_store import to_ballot as to_ballot
@@ -150,10 +149,9 @@ _GONE = 0  # the slot under which a network's `Gone` is stored
 class LogReplica:
     """Keeps the logs of any number of networks, within limits. `key`: signs its votes."""
 
-    def __init__(self, key: KeyPair, grants: Grants = manifest_grants) -> None:
+    def __init__(self, key: KeyPair) -> None:
         self._key = key
         self._me = key.peer_id
-        self._grants = grants
         self._logs: dict[str, KeptLog] = {}
         self._gone: dict[str, Gone] = {}
         self._floor: BallotKey | None = None  # the highest ballot promised in deleted logs
@@ -221,41 +219,34 @@ class LogReplica:
         return records
 
     @classmethod
-    def load(
-        cls,
-        key: KeyPair,
-        records: Mapping[tuple[str, int], bytes],
-        grants: Grants = manifest_grants,
-    ) -> Self:
+    def load(cls, key: KeyPair, records: Mapping[tuple[str, int], bytes]) -> Self:
         """A keeper with the state from `dump` or from the effects.
 
         Raises:
             LocalError: names the record that is damaged or missing.
         """
-        log_replica = cls(key, grants)
+        replica = cls(key)
         orphans: dict[str, int] = {}  # the first slot of logs without a beginning so far
         for network_id, slot in sorted(records):
             try:
                 data = records[network_id, slot]
                 if (network_id, slot) == _FLOOR:
-                    log_replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
+                    replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
                     continue
                 if slot == _GONE:
-                    log_replica._gone[network_id] = Gone.parse(data)
+                    replica._gone[network_id] = Gone.parse(data)
                     continue
                 record = log_pb2.PrepareReply.FromString(data)
-                log = log_replica._logs.get(network_id)
+                log = replica._logs.get(network_id)
                 if record.decided and parse_entry(record.entry).HasField("checkpoint"):
                     if orphans.pop(network_id, 0) or log is not None:
-                        log_replica.leftovers.append(Forget(network_id, before=slot))
+                        replica.leftovers.append(Forget(network_id, before=slot))
                 elif log is None and slot > 1:
                     orphans.setdefault(network_id, slot)
                     continue
                 elif log is not None and (slot != log.history.next_slot or log.promised):
                     raise MalformedError("the record before it is missing")
-                log = log or log_replica._logs.setdefault(
-                    network_id, KeptLog(History(network_id, grants))
-                )
+                log = log or replica._logs.setdefault(network_id, KeptLog(History(network_id)))
                 if record.decided:
                     log.decide(record.entry, record.proof)
                 else:
@@ -271,7 +262,7 @@ class LogReplica:
                 f"the stored slot {slot} of network {network_id} is damaged: "
                 "the record before it is missing"
             )
-        return log_replica
+        return replica
 
     # --- Paxos ---
 
@@ -414,18 +405,18 @@ class LogReplica:
             gone = self._gone.get(network_id)
             if gone is not None and gone.closed:
                 raise refused_gone(gone)
-            log = KeptLog(History(network_id, self._grants), promised=self._floor)
+            log = KeptLog(History(network_id), promised=self._floor)
         if log.history.manifest is not None:
             self._check_granted(network_id, log.history.manifest, caller)
         return log
 
     def _check_granted(self, network_id: str, manifest: common_pb2.Signed, caller: str) -> None:
-        if not self._grants(network_id, manifest, caller):
-            raise refused("NOT_GRANTED", f"the owner does not let {caller} write this log")
+        if not manifest_grants(network_id, manifest, caller):
+            raise RefusedError(f"the owner does not let {caller} write this log", code=NOT_GRANTED)
 
-    def _check_named(self, log_replicas: Sequence[str]) -> None:
-        if self._me not in log_replicas:
-            raise refused("NOT_HOSTED", "the network's manifest names other keepers")
+    def _check_named(self, replicas: Sequence[str]) -> None:
+        if self._me not in replicas:
+            raise RefusedError("the network's manifest names other keepers", code=NOT_HOSTED)
 
     def _ballot(self, caller: str, ballot: log_pb2.Ballot, log: KeptLog, wall_ms: int) -> BallotKey:
         if ballot.proposer != caller or not 1 <= ballot.round <= ROUND_MAX:
@@ -434,7 +425,7 @@ class LogReplica:
         if ballot.round > max(wall_ms + ROUND_AHEAD, step_max):
             raise MalformedError("a ballot's round is too far in the future")
         if log.history.log_replicas and self._me not in log.history.log_replicas:
-            raise refused("NOT_HOSTED", "this peer is not a keeper of that slot")
+            raise RefusedError("this peer is not a keeper of that slot", code=NOT_HOSTED)
         gone = self._gone.get(log.history.network_id)
         if gone is not None and log.history.next_slot < gone.next_slot:
             raise refused_gone(gone)  # this keeper may have voted in that slot

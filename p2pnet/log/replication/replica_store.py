@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
 from p2pnet.errors import RefusedError
+from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import BallotKey, add_decided, remember
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2
@@ -124,13 +125,10 @@ def to_key(ballot: log_pb2.Ballot) -> BallotKey:
 def refused_gone(gone: Gone) -> RefusedError:
     """The refusal for an evicted log."""
     if gone.closed:
-        return refused("CLOSED", "the network's owner has ended it, and its log is gone here")
-    return refused("NOT_HOSTED", "this peer does not keep that slot any more")
-
-
-def refused(code: str, detail: str) -> RefusedError:
-    """A keeper's refusal; `code` without its prefix."""
-    return RefusedError(detail, code=common_pb2.RefusalCode.Value(f"REFUSAL_CODE_{code}"))
+        return RefusedError(
+            "the network's owner has ended it, and its log is gone here", code=CLOSED
+        )
+    return RefusedError("this peer does not keep that slot any more", code=NOT_HOSTED)
 
 
 # Eviction: how many logs are kept, and which make way for another
@@ -175,11 +173,11 @@ class Places:
         going: list[str] = []
         if wanted.history.network_id not in self.logs:
             if self._unclaimed(caller) >= UNCLAIMED_MAX:
-                raise refused("BUSY", "this peer keeps no more unclaimed logs for you")
+                raise RefusedError("this peer keeps no more unclaimed logs for you", code=BUSY)
             if len(self.logs) >= NETWORKS_MAX:
                 going = self._spare(wanted, now)[:1]
                 if not going:
-                    raise refused("BUSY", "this peer keeps the maximum number of logs")
+                    raise RefusedError("this peer keeps the maximum number of logs", code=BUSY)
         if entry is None:
             return going
         held = sum(
@@ -194,7 +192,7 @@ class Places:
                 going.append(network_id)
                 held -= size_bytes
         if held > room:
-            raise refused("NO_MEMORY", "this peer has no space left for logs")
+            raise RefusedError("this peer has no space left for logs", code=NO_MEMORY)
         return going
 
     def _unclaimed(self, caller: str) -> int:
