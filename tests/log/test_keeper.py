@@ -420,7 +420,7 @@ def test_an_entry_is_decided_by_a_majority_and_the_new_keepers_hear_it_all() -> 
 
 def test_former_keepers_hear_that_others_have_the_log() -> None:
     history = History(NETWORK)
-    history.add(first_claim(A, keepers=[K3]))
+    history.add(first_claim(A, log_replicas=[K3]))
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)}
     for log_replica in log_replicas.values():
         ask(log_replica, learn(A, history))

@@ -184,7 +184,7 @@ class World:
                 history,
                 writer.pair,
                 MANIFEST,
-                keepers=self.next_log_replicas(history.log_replicas or NAMES[:3]),
+                log_replicas=self.next_log_replicas(history.log_replicas or NAMES[:3]),
                 reason=f"try {self.entries}",
             )
             writer.core = self.proposer(
