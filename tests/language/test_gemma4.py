@@ -11,7 +11,7 @@ from test_families import MODELS, TOKENS, saved
 
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.graph.stages import inference_stages_of
 
@@ -25,7 +25,7 @@ E2B = {
 
 def test_a_host_computes_its_layers_in_one_stage() -> None:
     graph = load_spec({"name": "lm", "weights": "int4", **design(E2B, 4096).spec})
-    assert CompiledGraph.from_json(graph.to_json()) == graph
+    assert from_json(graph.to_json()) == graph
     assert (graph.head, graph.hidden) == ("lm_head", "norm")
     assert len(inference_stages_of(graph, graph.vnodes())) == 1
     for layers in range(1, 9), range(9, 22), range(22, 35):

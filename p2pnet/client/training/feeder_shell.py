@@ -42,6 +42,7 @@ from p2pnet.errors import (
     UsageError,
 )
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.draft import SOME
 from p2pnet.hops.otlp import begin_tracing
 from p2pnet.hops.spans import Fields, Tracing
@@ -288,7 +289,7 @@ class TrainingRun:
             place.ended("step", began_ns, fields)
 
     def _run_started(self, started: ev.Started) -> None:
-        graph = CompiledGraph.from_json(started.graph)
+        graph = from_json(started.graph)
         self._graph, self._asked = graph, started.step
         self._sender = BatchSender(
             self._session, self._network, graph, self._driver.feed, self._end

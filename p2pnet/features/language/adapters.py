@@ -34,6 +34,7 @@ from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation, adapters_of, with_adapters
 from p2pnet.graph.catalogue.shapes import as_int, matrices
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import with_access
 from p2pnet.hops.tensors import Array
 from p2pnet.records.access import ANYONE
@@ -73,7 +74,7 @@ async def adapt(
     begun = learned(wanted)
     known = await session.look_up(wanted.name)
     if known is not None:
-        theirs = CompiledGraph.from_json((await session.status(known)).graph)
+        theirs = from_json((await session.status(known)).graph)
         if with_access(theirs, access.shown()) != wanted or not await has_states(
             session, known, begun
         ):

@@ -36,7 +36,7 @@ from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.features.sim.sample_networks import chain, manifest_of
 from p2pnet.features.sim.swarm_builder import Peer, acquaint_gossip
 from p2pnet.gossip.gossip_events import GossipConfig
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.log.history import History
 from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.log.replication.replica import LogReplica, Persist
@@ -63,12 +63,10 @@ DecidedWatcher = Callable[[str, str, common_pb2.Signed], None]
 # orchestrator, or None to let it continue.
 CrashPoint = Callable[[Machine, m.Effect, bool], Callable[[], None] | None]
 
-_parsed = lru_cache(maxsize=64)(CompiledGraph.from_json)  # parsing takes as long as a whole step
-
 
 @lru_cache(maxsize=64)
 def _golden_of(graph_json: bytes) -> Golden:
-    return Golden(CompiledGraph.from_json(graph_json), stored)
+    return Golden(from_json(graph_json), stored)
 
 
 class Orchestra:
@@ -129,8 +127,6 @@ class Orchestra:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Starts the nodes, with simulated clocks and instrumented cores, and ends them on exit."""
-        graphs: Any = CompiledGraph
-        from_json = graphs.from_json
         handles = [kind.handle for kind in _CORES]
         carry_out = ControllerShell._carry_out
         log, listener = logging.getLogger("p2pnet"), _ErrorCollector(self.errors)
@@ -138,7 +134,6 @@ class Orchestra:
         log.propagate = False
         for number, kind in enumerate(_CORES):
             kind.handle = self._instrumented(kind.handle, _CODE + number)
-        graphs.from_json = staticmethod(_parsed)
         shell: Any = ControllerShell
         shell._carry_out = self._with_crash_points(carry_out)
         with clocks_of(self.world):
@@ -153,7 +148,6 @@ class Orchestra:
                 for kind, handle in zip(_CORES, handles, strict=True):
                     kind.handle = handle
                 shell._carry_out = carry_out
-                graphs.from_json = staticmethod(from_json)
 
     def _begin(self) -> None:
         rng, nodes = self.world.rng_of("speeds"), dict[str, ShellNode]()

@@ -24,6 +24,7 @@ from p2pnet.features.language.generation.speculative_decoding import GUESS_MAX
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.compiler import from_json
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.hosting.hosted_network import SERVED_TERM
 from p2pnet.vnode.inference.serving import LEASE_S_MAX
@@ -50,7 +51,7 @@ async def find_guesser(
         UsageError: its vocabulary differs.
     """
     info = await session.find(name)
-    graph = CompiledGraph.from_json((await session.status(info)).graph)
+    graph = from_json((await session.status(info)).graph)
     other = await tokenizer_of(session, graph)
     if await asyncio.to_thread(lambda: other.words() != tokenizer.words()):
         raise UsageError(
