@@ -1,1 +1,3 @@
-"""`make bench`: p2pnet's DHT beside hivemind's and py-libp2p's; see docs/performance.md."""
+"""`make bench`: compares p2pnet with hivemind, py-libp2p, torch and others; see
+docs/performance.md.
+"""

@@ -24,16 +24,16 @@ from benchmarks.runtime.lines import Run
 from benchmarks.systems import ALL, HIVEMIND, P2PNET, why_no_hivemind
 
 _RUNTIME = "runtime"
-_DHT_ROUNDS, _RUNTIME_ROUNDS = 2, 3  # these are shorter
-_PLOTTED = "delays"  # the row that has a picture
+_DHT_ROUNDS, _RUNTIME_ROUNDS = 2, 3  # the runtime's rounds are shorter
+_PLOTTED = "delays"  # the row that `--plot` draws
 
 
 def main() -> None:
-    """Measures, prints tables, and writes JSON where asked to."""
+    """Runs the benchmarks, prints tables, and optionally writes JSON."""
     options = _options()
     console = Console(stderr=options.json == Path("-"), width=None if sys.stdout.isatty() else 160)
     began = time.perf_counter()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # which ends our processes
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that child processes are stopped
     systems = [system for system in ALL if system.name in options.only]
     rows = [name for name in runtime.ROWS if {name, _family(name), _RUNTIME} & set(options.only)]
     outcomes = Outcomes(console)
@@ -42,7 +42,7 @@ def main() -> None:
         systems = [system for system in systems if system is not HIVEMIND]
     figures: dict[str, Any] = {}
     once = options.quick or options.smoke
-    # /tmp: the data dirs hold sockets, whose paths have to be short.
+    # In /tmp, because the data directories contain Unix sockets, whose paths must be short.
     with tempfile.TemporaryDirectory(prefix="bench-", dir="/tmp") as temporary:
         directory = Path(temporary)
         if systems:
@@ -70,24 +70,24 @@ def main() -> None:
 
 
 def _options() -> argparse.Namespace:
-    rows = dict.fromkeys(it for name in runtime.ROWS for it in (_family(name), name))
+    rows = dict.fromkeys(choice for name in runtime.ROWS for choice in (_family(name), name))
     names = [*(system.name for system in ALL), _RUNTIME, *rows]
     parser = argparse.ArgumentParser(prog="make bench ARGS='...'", description=main.__doc__)
     add = parser.add_argument
     add_size = parser.add_mutually_exclusive_group().add_argument
-    add_size("--quick", action="store_true", help="p2pnet and hivemind, one small round")
-    add_size("--smoke", action="store_true", help="every row at its smallest: do they work?")
+    add_size("--quick", action="store_true", help="only p2pnet and hivemind, one small round")
+    add_size("--smoke", action="store_true", help="only check that every row runs")
     add("--long", action="store_true", help="also the simulations that take half an hour")
-    add("--rounds", type=int, help="of each system (default 2; of the runtime 3)")
+    add("--rounds", type=int, help="repetitions (default: 2, for the runtime 3)")
     add(
         "--only",
         choices=names,
         action="append",
         metavar="NAME",
-        help=f"one system's DHT, {_RUNTIME}, or a row of that, or several: {', '.join(names)}",
+        help=f"a system's DHT, {_RUNTIME}, or one of its rows; repeatable: {', '.join(names)}",
     )
     add("--json", type=Path, metavar="FILE", help="every figure and sample; - for stdout")
-    add("--plot", type=Path, metavar="FILE", help="chain against local over delays, as a picture")
+    add("--plot", type=Path, metavar="FILE", help="plot step time against link delay")
     options = parser.parse_args()
     if not options.only:
         some = (P2PNET, HIVEMIND) if options.quick else ALL
@@ -96,7 +96,7 @@ def _options() -> argparse.Namespace:
 
 
 def _family(row: str) -> str:
-    """Rows such as homes-chats are measured together as `homes`."""
+    """The prefix that selects a row with its relatives: `homes` for `homes-chats`."""
     return row.partition("-")[0]
 
 

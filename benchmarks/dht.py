@@ -1,4 +1,4 @@
-"""The DHT and what stands around it, beside other systems'; docs/performance.md."""
+"""DHT benchmarks against other systems, with node start-up, simulator and placement figures."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def run(
     *,
     long: bool,
 ) -> dict[str, Any]:
-    """Measures and shows; returns what the JSON has."""
+    """Runs and prints the benchmarks; returns their JSON."""
     nodes: dict[str, shipped.Shipped] = {}
     plays: simulated.Played = {}
     placed: list[placing.Placed] = []
@@ -59,7 +59,7 @@ def run(
 def _rounds(
     wanted: Sequence[System], size: Size, count: int, temporary: Path, outcomes: Outcomes
 ) -> dict[str, list[Round]]:
-    """By system. Round by round: what else the machine does hits all systems alike."""
+    """Measurements by system. Systems alternate, so that background load affects all equally."""
     rounds: dict[str, list[Round]] = {system.name: [] for system in wanted}
     for number in range(1, count + 1):
         for system in wanted:
@@ -97,7 +97,7 @@ def _row_as_json(row: Row, by_system: table.Figures) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Dataclasses as JSON has them."""
+    """Converts dataclasses to JSON values."""
     if isinstance(value, dict):
         return {key: _plain(one) for key, one in value.items()}
     if isinstance(value, list):

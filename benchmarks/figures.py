@@ -1,4 +1,4 @@
-"""From samples to figures, and from figures to goals."""
+"""Summarizes the DHT benchmark's samples, and compares them with goals."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True)
 class Figure:
-    """One figure of one system: the median over its rounds, and the least and the greatest."""
+    """The median, minimum and maximum of one measurement over its rounds."""
 
     value: float
     low: float
@@ -24,7 +24,7 @@ class Figure:
 
 @dataclass(frozen=True)
 class Goal:
-    """p2pnet is to take at most `ratio` of what hivemind takes, and less than `limit`."""
+    """p2pnet should need at most `ratio` times hivemind's value, and less than `limit`."""
 
     ratio: float
     limit: float = math.inf
@@ -32,7 +32,7 @@ class Goal:
 
 @dataclass(frozen=True)
 class Row:
-    """What is measured, and how it is read out of a round."""
+    """A table row, and the function that extracts its value from a round."""
 
     name: str
     unit: str
@@ -41,12 +41,12 @@ class Row:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Nearest rank."""
+    """The nearest-rank percentile."""
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
 
 
 def over_rounds(row: Row, rounds: Iterable[Round]) -> Figure | None:
-    """The figure of one system; None where it was not measured."""
+    """One system's figure for a row; None if it was not measured."""
     rounds = list(rounds)
     values = [value for value in map(row.of, rounds) if value is not None]
     if not values:
@@ -84,32 +84,32 @@ ROWS = (
     Row("store p50", "ms", _took("store", 0.5), _HALF),
     Row("store p95", "ms", _took("store", 0.95), _HALF),
     Row("  confirmed", "%", _found("store")),
-    Row("  copies a record", "", lambda one: one.copies),
-    Row("  CPU of the swarm, a store", "ms", _cpu("store")),
+    Row("  replicas per record", "", lambda one: one.copies),
+    Row("  swarm CPU per store", "ms", _cpu("store")),
     Row("get (quorum) p50", "ms", _took("get", 0.5), _THIRD),
     Row("get (quorum) p95", "ms", _took("get", 0.95)),
-    Row("  right value found", "%", _found("get")),
-    Row("  CPU of the swarm, a get", "ms", _cpu("get")),
-    Row("get (any copy) p50", "ms", _took("get_any", 0.5)),
-    Row("get (any copy) p95", "ms", _took("get_any", 0.95)),
+    Row("  correct value found", "%", _found("get")),
+    Row("  swarm CPU per get", "ms", _cpu("get")),
+    Row("get (any replica) p50", "ms", _took("get_any", 0.5)),
+    Row("get (any replica) p95", "ms", _took("get_any", 0.95)),
     Row("bulk store", "keys/s", lambda one: _rate(one.bulk_put)),
     Row("bulk get (quorum)", "keys/s", lambda one: _rate(one.bulk_get)),
-    Row("  right values found", "%", lambda one: 100 * one.bulk_get[0] / one.bulk),
+    Row("  correct values found", "%", lambda one: 100 * one.bulk_get[0] / one.bulk),
     Row("get, 30 % killed, p50", "ms", _took("killed", 0.5)),
     Row("get, 30 % killed, p95", "ms", _took("killed", 0.95)),
-    Row("  right value found", "%", _found("killed")),
+    Row("  correct value found", "%", _found("killed")),
     Row("get, 25 % hung, first, p50", "ms", _took("hung", 0.5)),
     Row("get, 25 % hung, first, p95", "ms", _took("hung", 0.95), _SIXTH),
     Row("get, 25 % hung, first, max", "ms", _took("hung", 1.0)),
-    Row("  right value found", "%", _found("hung")),
+    Row("  correct value found", "%", _found("hung")),
     Row("get, 25 % hung, later, p95", "ms", _took("hung later", 0.95)),
-    Row("memory a peer (PSS)", "MiB", lambda one: one.pss_bytes / MIB, Goal(1.0)),
+    Row("memory per peer (PSS)", "MiB", lambda one: one.pss_bytes / MIB, Goal(1.0)),
     Row("start-up to the first get", "s", lambda one: one.start_s),
 )
 
 
 def verdict(goal: Goal, ours: float | None, theirs: float | None) -> str:
-    """Whether a goal is met, in words."""
+    """Describes the goal and whether it is met."""
     if ours is None or theirs is None:
         return "not measured"
     ratio = ours / theirs

@@ -1,7 +1,7 @@
-"""`python -m benchmarks.local_learning`: rules that need no gradient from the next block.
+"""`python -m benchmarks.local_learning`: compares local learning rules with backpropagation.
 
-Plain torch on one thread, no network: which auxiliary head should a block have, what
-does it cost, and how far is it from backpropagation? See docs/local_learning.md.
+Runs in plain torch on one thread. It measures the accuracy and cost of each kind of auxiliary head;
+see docs/local_learning.md.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from p2pnet.vnode.layers.components import init_seed
 
 Batches = Iterator[tuple[Tensor, Tensor]]
 BATCH, SEQUENCES = 32, 16
-CONTEXT = 64  # tokens of a sequence
-THRESHOLD = 2.0  # of Forward-Forward's goodness
-HIDDEN = 128  # of the one-hidden-layer head
+CONTEXT = 64  # tokens per sequence
+THRESHOLD = 2.0  # Forward-Forward's goodness threshold
+HIDDEN = 128  # width of the MLP head
 
 
 class Block(nn.Module):
-    """Layers one after the other. With `skip` it adds the network's input."""
+    """Sequential layers. With `skip`, the network's input is added to their output."""
 
     def __init__(self, *layers: nn.Module, skip: bool = False) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class Block(nn.Module):
 
 
 class Residual(nn.Module):
-    """He et al. 2015: two convolutions beside the identity, before the last ReLU."""
+    """A residual block of two convolutions (He et al., 2015), without the last ReLU."""
 
     def __init__(self, channels: int) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class Embed(nn.Module):
 
 
 class Attend(nn.Module):
-    """A transformer's block, norms first (Xiong et al. 2020), causal."""
+    """A causal pre-norm transformer block (Xiong et al., 2020)."""
 
     def __init__(self, width: int, heads: int = 4) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ class Attend(nn.Module):
         qkv = self.qkv(self.norm1(h)).view(n, t, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
         q, k, v = qkv.unbind()
         seen = torch.ones(t, t).tril().log()
-        # Written out: the counter of FLOPs does not see fused attention on CPUs.
+        # Not fused: the FLOP counter misses fused attention on CPUs.
         mixed = ((q @ k.mT) / math.sqrt(q.shape[-1]) + seen).softmax(-1) @ v
         h = h + self.out(mixed.transpose(1, 2).reshape(n, t, width))
         out: Tensor = h + self.down(F.gelu(self.up(self.norm2(h))))
@@ -93,17 +93,17 @@ class Attend(nn.Module):
 
 @dataclass(frozen=True)
 class Task:
-    """A network as the blocks it is cut into, and its data."""
+    """A network, divided into blocks, and its data."""
 
-    blocks: Callable[[int], list[Block]]  # of a seed; the last one's output are logits, y last
-    train: Callable[[int], Batches]  # of a seed, without end
+    blocks: Callable[[int], list[Block]]  # by seed; the last block returns logits
+    train: Callable[[int], Batches]  # by seed; endless
     test: Callable[[], Batches]
     steps: int
     classes: int
 
 
 def seeded(seed: int, parts: Sequence[Callable[[], Block]]) -> list[Block]:
-    """Each block from a seed of its own, as VNodes are."""
+    """Initializes each block from its own seed, like a VNode."""
     blocks = []
     for i, make in enumerate(parts):
         torch.manual_seed(init_seed(seed, f"block{i}"))
@@ -181,7 +181,7 @@ def digits_test() -> Batches:
 
 
 def text() -> Tensor:
-    """A real text that every Python has: its manual, as ASCII."""
+    """The Python manual as ASCII: real text that every installation has."""
     from pydoc_data.topics import topics
 
     manual = "".join(topics[key] for key in sorted(topics)).encode("ascii", "replace")
@@ -219,7 +219,7 @@ TASKS = {
 
 
 class Fixed(nn.Module):
-    """Random targets, one a class, drawn once: the head has nothing to learn."""
+    """A head with one fixed random target per class, and no parameters."""
 
     def __init__(self, features: int, classes: int) -> None:
         super().__init__()
@@ -231,13 +231,13 @@ class Fixed(nn.Module):
 
 
 def head(kind: str, shape: Sequence[int], classes: int) -> nn.Module | None:
-    """The head for a block's output, [n, *shape] -> [n, classes], or [n, t, classes].
+    """The auxiliary head for a block's output: [n, *shape] -> [n, classes] or [n, t, classes].
 
-    None where this kind is the same as another for that shape.
+    Returns None if this kind equals another one for that shape.
     """
     layers: list[nn.Module] = []
     features = math.prod(shape)
-    if len(shape) == 3:  # a picture
+    if len(shape) == 3:  # an image
         side = {"flat": 0, "pooled": 1}.get(kind, 2)
         if side:
             layers.append(nn.AdaptiveAvgPool2d(side))
@@ -245,7 +245,7 @@ def head(kind: str, shape: Sequence[int], classes: int) -> nn.Module | None:
         layers.append(nn.Flatten())
     elif kind in ("pooled", "pooled 2x2"):
         return None
-    elif len(shape) == 2:  # a sequence: each token by itself, as the network's own last layer
+    elif len(shape) == 2:  # a sequence: per token, like the network's last layer
         features = shape[1]
     match kind:
         case "flat" | "pooled" | "pooled 2x2":
@@ -265,11 +265,11 @@ KINDS = ("flat", "pooled", "pooled 2x2", "linear", "mlp", "fixed")
 
 @dataclass
 class Trained:
-    """One run: how well it did and what a step of it takes."""
+    """The result of one run, and the cost of a step."""
 
     accuracy: float
-    loss: float  # nats a prediction
-    flops: int  # a step, forward and backward; products of matrices and convolutions
+    loss: float  # nats per prediction
+    flops: int  # per step, forward and backward; matmuls and convolutions only
     parameters: int
 
 
@@ -278,13 +278,13 @@ def loss_of(logits: Tensor, y: Tensor) -> Tensor:
 
 
 def train(task: Task, kind: str, seed: int, steps: int, lr: float = 1e-3) -> Trained | None:
-    """Trains by `chain` or with heads of a kind; each block ends what flows back."""
+    """Trains by backpropagation (`chain`), or with local heads and no gradients between blocks."""
     blocks = task.blocks(seed)
     feed = task.train(seed)
     heads: list[nn.Module] = []
     h = x = next(task.train(seed))[0]
     for i, block in enumerate(blocks[:-1] if kind != "chain" else ()):
-        block.eval()  # running statistics stay as they are
+        block.eval()  # so that running statistics do not change
         h = block(h, x)
         block.train()
         torch.manual_seed(init_seed(seed, f"block{i}.head"))
@@ -322,7 +322,7 @@ def train(task: Task, kind: str, seed: int, steps: int, lr: float = 1e-3) -> Tra
 
 
 def _run(step: Callable[[], None], steps: int) -> int:
-    """So many of them; returns the FLOPs of one."""
+    """Runs `steps` steps; returns the FLOPs of one."""
     with FlopCounterMode(display=False) as counter:
         step()
     for _ in range(steps - 1):
@@ -331,10 +331,11 @@ def _run(step: Callable[[], None], steps: int) -> int:
 
 
 def forward_forward(widths: Sequence[int], seed: int, steps: int, lr: float) -> Trained:
-    """Hinton 2022 on digits: each layer tells right labels from wrong ones by its squares.
+    """Forward-Forward (Hinton, 2022) on digits.
 
-    The label goes in beside the pixels; a layer sees its input's direction alone; the
-    answer is the label with the most squares over all layers but the first.
+    Each layer learns a high goodness (mean squared activation) for correct labels and a low one for
+    wrong labels. The label is concatenated with the pixels, and each layer's input is normalized.
+    The prediction is the label with the highest goodness over all layers but the first.
     """
     layers = []
     for i, (n, m) in enumerate(zip((64 + 10, *widths), widths, strict=False)):
@@ -390,7 +391,7 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     rows = []
-    print("| network | rule | accuracy, % | to chain | loss | FLOPs a step | parameters |")
+    print("| network | rule | accuracy, % | to chain | loss | FLOPs per step | parameters |")
     print("|---|---|---|---|---|---|---|")
     for name in options.only or TASKS:
         runs = _runs(name, options.seeds, options.steps or TASKS[name].steps)
@@ -405,7 +406,7 @@ def main() -> None:
 
 
 def _runs(name: str, seeds: int, steps: int) -> dict[str, list[Trained]]:
-    """Of each rule, one a seed."""
+    """One run per seed, by learning rule."""
     runs: dict[str, list[Trained]] = {}
     for kind in ("chain", *KINDS):
         made = [train(TASKS[name], kind, seed, steps) for seed in range(seeds)]

@@ -12,7 +12,7 @@ from benchmarks.processes import Failed, Skipped
 
 
 class Outcomes:
-    """Lets the benchmark go on after a measurement that fails, and remembers it.
+    """Records failed and skipped measurements, so that the other ones still run.
 
     Attributes:
         failed, skipped: the reasons, by the measurement's name.
@@ -25,20 +25,20 @@ class Outcomes:
 
     @contextmanager
     def measuring(self, name: str) -> Iterator[None]:
-        """Announces a measurement, and shows the error that ends it."""
-        self._say(f"{name} ...", "dim")
+        """Announces a measurement, and records its error if it fails."""
+        self._print(f"{name} ...", "dim")
         try:
             yield
         except Skipped as error:
             self.skip(name, str(error))
         except Exception as error:
             self.failed[name] = str(error) if isinstance(error, Failed) else traceback.format_exc()
-            self._say(f"{name} failed: {self.failed[name]}", "red")
+            self._print(f"{name} failed: {self.failed[name]}", "red")
 
     def skip(self, name: str, why: str) -> None:
-        """Says why something is not measured on this machine."""
+        """Records why a measurement cannot run on this machine."""
         self.skipped[name] = why
-        self._say(f"{name} is skipped: {why}", "yellow")
+        self._print(f"{name} is skipped: {why}", "yellow")
 
-    def _say(self, text: str, style: str) -> None:
+    def _print(self, text: str, style: str) -> None:
         self._console.print(text, style=style, highlight=False, markup=False, soft_wrap=True)

@@ -1,4 +1,4 @@
-"""How long a placement takes, at three sizes; and what one step of it would."""
+"""Placement's CPU time at three sizes, and the step time that it forecasts."""
 
 from __future__ import annotations
 
@@ -23,24 +23,23 @@ _TIMES = 3
 
 @dataclass(frozen=True)
 class Placed:
-    """Of one size; times in seconds, the median of three on one core."""
+    """Results for one size. Times are in seconds, the median of three runs on one core."""
 
     vnodes: int
     pnodes: int
-    place_s: float  # nobody says where it is
-    place_far_s: float  # with coordinates, in twenty places of the world
-    again_far_s: float  # the same after one PNode was lost
-    moved: int  # VNodes, by then
-    step_s: float  # foretold, with coordinates
+    place_s: float  # without network coordinates
+    place_far_s: float  # with coordinates in twenty regions
+    again_far_s: float  # the same after losing one PNode
+    moved: int  # VNodes moved after that loss
+    step_s: float  # forecast, with coordinates
 
 
 def place_all(sizes: Sequence[tuple[int, int]]) -> list[Placed]:
-    """Every size."""
     return [_measure(vnodes, pnodes) for vnodes, pnodes in sizes]
 
 
 def as_rows(placed: list[Placed]) -> dict[str, dict[str, float]]:
-    """For JSON, by size."""
+    """The results as JSON, by size."""
     return {f"{one.vnodes:,}/{one.pnodes:,}": asdict(one) for one in placed}
 
 

@@ -1,7 +1,7 @@
-"""Processes that the benchmark starts, asks, stops, kills, weighs, and always ends.
+"""Starts, commands, signals and measures the benchmark's processes, and always stops them.
 
-Each is a session of its own, so that whatever it starts in turn (hivemind's p2pd)
-is signalled and weighed with it.
+Each runs in its own session, so that its children (such as hivemind's p2pd) are signalled and
+measured with it.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from types import TracebackType
 from typing import Any, Self
 
 START_S = 60.0
-_ERROR_LINES = 40  # a traceback in a trio nursery ends with lines that say nothing
+_ERROR_LINES = 40  # a trio nursery's traceback ends with many uninformative lines
 _TICKS_A_S = os.sysconf("SC_CLK_TCK")
 
 
 class Failed(Exception):
-    """A measurement went wrong: a process said nothing in time, or ended."""
+    """A measurement failed: a process timed out or exited."""
 
 
 class Skipped(Exception):
@@ -32,7 +32,7 @@ class Skipped(Exception):
 
 
 class Process:
-    """One of ours. Its stdin is ours: it ends by itself when we are gone."""
+    """A child process. It exits by itself when the benchmark closes its stdin."""
 
     def __init__(self, command: Sequence[str], directory: Path, log: Path) -> None:
         self.log = log
@@ -52,7 +52,7 @@ class Process:
         self._read = b""
 
     def line(self, timeout_s: float = START_S) -> str:
-        """Its next line on stdout."""
+        """Reads the next line of its stdout."""
         until = time.perf_counter() + timeout_s
         while b"\n" not in self._read:
             left_s = max(0.0, until - time.perf_counter())
@@ -66,7 +66,7 @@ class Process:
         return line.decode()
 
     def say(self, **command: object) -> None:
-        """Sends it a command."""
+        """Sends a command."""
         assert self._popen.stdin is not None
         try:
             self._popen.stdin.write(json.dumps(command).encode() + b"\n")
@@ -75,21 +75,21 @@ class Process:
             raise Failed(f"ended; {self._error_output()}") from None
 
     def ask(self, do: str, timeout_s: float = START_S, **arguments: object) -> dict[str, Any]:
-        """Sends it a command and waits for what came of it."""
+        """Sends the command `do`, and waits for its result."""
         return self.tell(timeout_s, do=do, **arguments)
 
     def tell(self, timeout_s: float = START_S, **command: object) -> dict[str, Any]:
-        """The same for one that has no verbs."""
+        """Like `ask`, for a command given as plain fields."""
         self.say(**command)
         answer: dict[str, Any] = json.loads(self.line(timeout_s))
         return answer
 
     def signal(self, number: signal.Signals) -> None:
-        """Signals it and all that it started."""
+        """Signals the process and its children."""
         os.killpg(self._popen.pid, number)
 
     def pss_bytes(self) -> int:
-        """Memory: its own pages, and its share of those that others map too."""
+        """Proportional set size: its private pages, and its share of shared ones."""
         total = 0
         for pid in self.pids():
             try:
@@ -100,13 +100,13 @@ class Process:
         return total
 
     def resident_bytes(self) -> int:
-        """Its memory now; `peak_bytes` begins anew."""
+        """Its resident memory. Resets `peak_bytes`."""
         for pid in self.pids():
             Path(f"/proc/{pid}/clear_refs").write_text("5")
         return self._status_bytes("VmRSS:")
 
     def peak_bytes(self) -> int:
-        """The most memory that it had since `resident_bytes`."""
+        """Its peak resident memory since the last `resident_bytes`."""
         return self._status_bytes("VmHWM:")
 
     def _status_bytes(self, key: str) -> int:
@@ -125,7 +125,7 @@ class Process:
         return ticks / _TICKS_A_S
 
     def end(self) -> None:
-        """Ends it and all that it started, in whatever state they are."""
+        """Kills the process and its children, even stopped ones."""
         try:
             self.signal(signal.SIGKILL)
         except ProcessLookupError:
@@ -139,7 +139,7 @@ class Process:
                     pass
 
     def pids(self) -> list[int]:
-        """The processes of its session, and those that they started in sessions of their own."""
+        """The processes of its session, and their descendants in other sessions."""
         parents: dict[int, int] = {}
         mine: dict[int, None] = {}
         for entry in filter(str.isdigit, os.listdir("/proc")):
@@ -162,12 +162,12 @@ class Process:
 
 
 def cpu_s_of(processes: Iterable[Process]) -> float:
-    """CPU time that they have used, all together."""
+    """Their total CPU time."""
     return sum(process.cpu_s() for process in processes)
 
 
 class Processes:
-    """Ends all that were started in the block, whatever happens in it."""
+    """A context manager that kills all processes started through it."""
 
     def __init__(self, logs: Path) -> None:
         self._logs = logs
@@ -186,7 +186,6 @@ class Processes:
             process.end()
 
     def start(self, command: Sequence[str], directory: Path) -> Process:
-        """Starts one."""
         log = self._logs / f"{len(self._all)}.log"
         self._all.append(Process(command, directory, log))
         return self._all[-1]

@@ -1,4 +1,4 @@
-"""One round of one system: a swarm is started, measured in every way, and ended."""
+"""One round of the DHT benchmark for one system: starts a swarm, measures it, and stops it."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from pathlib import Path
 from benchmarks.processes import Failed, Process, Processes
 from benchmarks.systems import System
 
-_ASK_S = 180.0  # a deadline that only a bug meets
-_WARM = 9000  # keys from here on are not measured
+_ASK_S = 180.0  # only reached if something hangs
+_WARM = 9000  # the first key used for warm-up
 _WARM_EACH = 8
 _WARM_S = 0.5
 _BULK = 1000
-# Longer than hivemind passes a peer over that was silent.
+# Longer than hivemind blacklists an unresponsive peer.
 _CALM_S = 6.0
 
 
 @dataclass(frozen=True)
 class Size:
-    """How much is measured.
+    """The size of a round.
 
     Attributes:
-        phase_s: no operation of a phase is begun later; slow systems do fewer.
+        phase_s: a phase starts no operation after this time, so slow systems do fewer.
         hung_s: the same for the phases with hung peers.
-        later: how often each survivor asks again after its first get beside hung peers.
+        later: the gets that each survivor does after its first one while peers hang.
     """
 
     peers: int = 16
@@ -44,17 +44,17 @@ class Size:
 
 @dataclass
 class Phase:
-    """What one kind of operation took, one at a time."""
+    """The latencies of one kind of operation, run sequentially."""
 
     took_ms: list[float] = field(default_factory=list)
     good: int = 0
-    cpu_ms: float | None = None  # of the whole swarm, an operation
+    cpu_ms: float | None = None  # per operation, for the whole swarm
     error: str = ""
 
 
 @dataclass
 class Round:
-    """All that was measured; see `measure`."""
+    """The measurements of one round."""
 
     start_s: float = 0.0
     known: float = 0.0
@@ -71,7 +71,7 @@ def measure(system: System, size: Size, logs: Path) -> Round:
     out = Round(bulk=min(system.bulk, size.keys))
     with Processes(logs) as processes:
         peers, out.start_s = _start(system, size.peers, processes)
-        for i, peer in enumerate(peers):  # connections and caches, as in a swarm that is in use
+        for i, peer in enumerate(peers):  # warm up connections and caches
             numbers = list(range(_WARM + _WARM_EACH * i, _WARM + _WARM_EACH * (i + 1)))
             _work(peer, "put", numbers, _WARM_S)
             _work(peer, "get", numbers, _WARM_S)
@@ -96,7 +96,7 @@ def measure(system: System, size: Size, logs: Path) -> Round:
         out.pss_bytes = sum(peer.pss_bytes() for peer in peers) / len(peers)
         _hang(peers, held, stored, size, out)
         time.sleep(_CALM_S)
-        at = size.peers - size.hung - size.killed  # others than those that hung
+        at = size.peers - size.hung - size.killed  # not the peers that hung
         for peer in peers[at : at + size.killed]:
             peer.end()
         alive = peers[:at] + peers[at + size.killed :]
@@ -106,7 +106,7 @@ def measure(system: System, size: Size, logs: Path) -> Round:
 
 
 def _start(system: System, count: int, processes: Processes) -> tuple[list[Process], float]:
-    """All but one at once; of the last, how long it takes until it has got a record."""
+    """Starts a swarm; also returns the time from the last peer's spawn to its first read."""
     first = processes.start(system.peer([]), system.directory)
     bootstrap = _addrs(first)[:1]
     peers = [first]
@@ -142,7 +142,7 @@ def _hang(
     size: Size,
     out: Round,
 ) -> None:
-    """Stops the last few; each survivor then gets keys that it does not hold."""
+    """Suspends the last peers; each survivor then reads keys that it does not hold."""
     hung = peers[-size.hung :]
     alive = peers[: size.survivors]
     shares = [[k for k in stored if k not in held[i]] or list(stored) for i in range(len(alive))]
@@ -161,7 +161,7 @@ def _hang(
 
 
 def _share(keys: Sequence[int], held: Sequence[set[int]]) -> list[list[int]]:
-    """Each key to one peer that does not hold it, where there is one."""
+    """Assigns each key to a peer that does not hold it, if there is one."""
     shares: list[list[int]] = [[] for _ in held]
     load: Counter[int] = Counter()
     for key in keys:
@@ -179,7 +179,7 @@ def _phase(
     shares: Sequence[Sequence[int]],
     limit_s: float,
 ) -> Phase:
-    """One client after another does its share, one operation at a time."""
+    """Lets the clients run their shares in turn, one operation at a time."""
     phase = Phase()
     until = time.perf_counter() + limit_s
     cpu_s = sum(peer.cpu_s() for peer in everybody)

@@ -1,7 +1,6 @@
-"""The whole nodes that each project ships, side by side: memory and start-up.
+"""Memory and start-up time of each project's complete node.
 
-`p2pnet join` is membership, DHT, gRPC, and a host for parts of networks;
-`hivemind-dht` is a DHT peer alone.
+`p2pnet join` includes membership, the DHT, gRPC and hosting; `hivemind-dht` is only a DHT peer.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ _ANNOUNCES = "--initial_peers "
 
 @dataclass(frozen=True)
 class Shipped:
-    """Of one node among `nodes`."""
+    """Figures per node in a swarm of `nodes`."""
 
     nodes: int
     pss_bytes: float
-    ready_s: float  # from its spawn until it says that it runs; the last one's
+    ready_s: float  # from the last node's spawn until it reports that it is ready
 
 
 def p2pnet_nodes(count: int, directory: Path) -> Shipped:
-    """Starts `p2pnet join` so many times. Raises `processes.Failed`."""
+    """Starts `count` nodes with `p2pnet join`. Raises `processes.Failed`."""
     bootstrap = directory / "bootstrap.txt"
     with Processes(directory) as processes:
         nodes: list[Process] = []
@@ -49,11 +48,11 @@ def p2pnet_nodes(count: int, directory: Path) -> Shipped:
         last = start()
         last.line()
         ready_s = time.perf_counter() - last.spawned
-        return _weighed(nodes, ready_s)
+        return _measure_memory(nodes, ready_s)
 
 
 def hivemind_nodes(count: int, directory: Path) -> Shipped:
-    """Starts `hivemind-dht` so many times. Raises `processes.Failed`."""
+    """Starts `count` nodes with `hivemind-dht`. Raises `processes.Failed`."""
     with Processes(directory) as processes:
         nodes: list[Process] = []
 
@@ -68,11 +67,11 @@ def hivemind_nodes(count: int, directory: Path) -> Shipped:
         last = start(*through)
         _announced(last)
         ready_s = time.perf_counter() - last.spawned
-        return _weighed(nodes, ready_s)
+        return _measure_memory(nodes, ready_s)
 
 
 def _announced(node: Process) -> str:
-    """The address that a hivemind-dht says in its log that it can be reached at."""
+    """Waits for hivemind-dht to log its address, and returns it."""
     until = time.perf_counter() + START_S
     while time.perf_counter() < until:
         log = node.log.read_text(errors="replace")
@@ -82,7 +81,7 @@ def _announced(node: Process) -> str:
     raise Failed(f"hivemind-dht did not come up within {START_S:g} s")
 
 
-def _weighed(nodes: list[Process], ready_s: float) -> Shipped:
+def _measure_memory(nodes: list[Process], ready_s: float) -> Shipped:
     time.sleep(_SETTLE_S)
     pss_bytes = statistics.mean(node.pss_bytes() for node in nodes)
     return Shipped(len(nodes), pss_bytes, ready_s)

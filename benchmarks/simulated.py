@@ -1,4 +1,4 @@
-"""What grows with the network, from the simulator: `p2pnet sim` runs the shipped cores."""
+"""Scaling with the number of nodes, measured by `p2pnet sim` on the real cores."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from benchmarks.systems import ROOT
 NODES = (100, 1000, 10_000)
 _SEED = 7
 _PLAY_S = 3600.0
-# By scenario and number of nodes: figures, or why there are none.
+# By scenario and number of nodes: the figures, or the reason why there are none.
 Played = dict[str, dict[int, dict[str, float] | str]]
 
 
 @dataclass(frozen=True)
 class Play:
-    """A scenario, and the figures of its report that are shown.
+    """A scenario, and the figures of its report to show.
 
-    `nodes_max`: beyond, it takes many minutes.
+    Above `nodes_max` it takes many minutes.
     """
 
     scenario: str
@@ -37,14 +37,14 @@ PLAYS = (
         ("lookups=200", "silent=0", "accomplices=0", "inventors=0"),
         ("hops p50", "hops p99", "requests p50", "requests p99"),
     ),
-    # Every member hears of everybody, so that a run costs the square of the nodes: only
-    # as long as it takes to see what members say when nothing happens.
+    # Every member learns of every other, so the cost is quadratic in the nodes. Run only long
+    # enough to measure idle traffic.
     Play("detection", ("dead=2", "limit_s=0.1"), ("idle bytes/s a node",), 1000),
 )
 
 
 def play(one: Play, nodes: int) -> dict[str, float]:
-    """The figures. Raises `processes.Failed`."""
+    """Runs a scenario and returns its figures. Raises `processes.Failed`."""
     command = [sys.executable, "-m", "p2pnet", "sim", "--json"]
     command += ["--scenario", one.scenario, "--nodes", str(nodes), "--seed", str(_SEED)]
     for option in one.options:
@@ -63,7 +63,7 @@ def play(one: Play, nodes: int) -> dict[str, float]:
 
 
 def play_all(sizes: Sequence[int], *, long: bool) -> Played:
-    """All of PLAYS; what takes many minutes only if `long`."""
+    """Runs all of PLAYS; the slow sizes only if `long`."""
     return {
         one.scenario: {
             nodes: play(one, nodes) if long or nodes <= one.nodes_max else "with --long"

@@ -1,4 +1,4 @@
-"""What is compared: how a peer of each system is started."""
+"""The compared DHTs, and how to start a peer of each."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ HIVEMIND_PEERS = ROOT / "benchmarks/peers"
 
 @dataclass(frozen=True)
 class System:
-    """One of them.
+    """One DHT implementation.
 
     Attributes:
-        command: starts a peer of the benchmark, without the address to listen on.
-        meets_at_start: a peer is told whom to join through when it is started.
-        bulk: how many keys go into the bulk measurements.
-        rounds_max: in so many rounds it takes part; a slow one in one.
+        command: starts a peer, given the address to listen on.
+        meets_at_start: a peer takes its bootstrap addresses on the command line.
+        bulk: the number of keys in the bulk measurements.
+        rounds_max: the most rounds that it takes part in; 1 for a slow system.
     """
 
     name: str
@@ -32,7 +32,7 @@ class System:
     rounds_max: int = 9
 
     def peer(self, bootstrap: Sequence[str]) -> list[str]:
-        """The command line of one more peer."""
+        """The command line of a new peer."""
         through = bootstrap if self.meets_at_start else ()
         return [*self.command, LOOPBACK, *through]
 
@@ -53,7 +53,7 @@ STOCK = System(
 )
 ALL = (P2PNET, HIVEMIND, STOCK)
 
-# The shipped commands, for memory and start-up: a whole node each.
+# The commands that users run, for measuring a whole node's memory and start-up.
 P2PNET_NODE = (
     *(sys.executable, "-m", "p2pnet", "join", "--json", "--until-eof", "--device", "cpu"),
     "--dedicated",
@@ -62,8 +62,8 @@ HIVEMIND_NODE = (str(Path(sys.executable).with_name("hivemind-dht")),)
 
 
 def why_no_hivemind() -> str:
-    """Why hivemind is not installed; "" where it is. It is never imported here."""
+    """Why hivemind is not installed; empty if it is. Does not import it."""
     if importlib.util.find_spec("hivemind") is not None:
         return ""
-    reason = Path(sys.prefix, "no-hivemind.txt")  # `make` has found it out
+    reason = Path(sys.prefix, "no-hivemind.txt")  # written by `make`
     return reason.read_text().strip() if reason.exists() else "it is not installed"

@@ -1,4 +1,4 @@
-"""What was measured, for people."""
+"""Prints the DHT benchmark's results."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def figures(rounds: Mapping[str, Sequence[Round]]) -> list[tuple[Row, Figures]]:
 
 
 def show_swarms(console: Console, rows: Sequence[tuple[Row, Figures]], peers: int) -> None:
-    """The systems side by side; the ratio is p2pnet's figure to hivemind's."""
-    table = Table(title=f"{peers} peers on one machine; median over the rounds (least–greatest)")
+    """Prints the systems side by side, with the ratio of p2pnet to hivemind."""
+    table = Table(title=f"{peers} peers on one machine; median over the rounds (min–max)")
     table.add_column("")
     table.add_column("p2pnet : hivemind", justify="right")
     table.add_column("goal")
@@ -39,7 +39,7 @@ def show_swarms(console: Console, rows: Sequence[tuple[Row, Figures]], peers: in
 
 
 def show_shipped(console: Console, nodes: Mapping[str, Shipped]) -> None:
-    """The whole nodes."""
+    """Prints the figures of complete nodes."""
     table = Table(title="The shipped commands: p2pnet join, hivemind-dht")
     for name in ("", "p2pnet : hivemind", "goal", P2PNET.name, HIVEMIND.name):
         table.add_column(name, justify="right" if name else "left")
@@ -47,7 +47,7 @@ def show_shipped(console: Console, nodes: Mapping[str, Shipped]) -> None:
     memory = [one.pss_bytes / MIB if one else None for one in both]
     goal = coloured(verdict(Goal(1.0), *memory))
     cells = [f"{_number(mib)} MiB" if mib else "" for mib in memory]
-    table.add_row("memory a node (PSS)", _ratio(*memory), goal, *cells)
+    table.add_row("memory per node (PSS)", _ratio(*memory), goal, *cells)
     ready_s = [one.ready_s if one else None for one in both]
     cells = [f"{_number(seconds)} s" if seconds else "" for seconds in ready_s]
     table.add_row("start-up until ready", _ratio(*ready_s), "", *cells)
@@ -57,7 +57,7 @@ def show_shipped(console: Console, nodes: Mapping[str, Shipped]) -> None:
 def show_simulated(
     console: Console, plays: Mapping[str, Mapping[int, Mapping[str, float] | str]]
 ) -> None:
-    """What grows with the network."""
+    """Prints the simulator's figures by number of nodes."""
     sizes = sorted({nodes for by_nodes in plays.values() for nodes in by_nodes})
     table = Table(title="In the simulator, by number of nodes")
     table.add_column("")
@@ -76,16 +76,16 @@ def show_simulated(
 
 
 def show_placed(console: Console, placed: Sequence[Placed]) -> None:
-    """What a placement takes."""
+    """Prints placement's CPU times."""
     table = Table(title="Placement, by number of VNodes / PNodes; CPU time of one core")
     table.add_column("")
     for one in placed:
         table.add_column(f"{one.vnodes:,} / {one.pnodes:,}", justify="right")
     seconds = (
-        ("nobody far from anybody", [one.place_s for one in placed]),
-        ("in twenty places of the world", [one.place_far_s for one in placed]),
+        ("without coordinates", [one.place_s for one in placed]),
+        ("in twenty regions", [one.place_far_s for one in placed]),
         ("the same after a loss", [one.again_far_s for one in placed]),
-        ("a step, foretold", [one.step_s for one in placed]),
+        ("forecast step time", [one.step_s for one in placed]),
     )
     for name, row in seconds:
         table.add_row(name, *(f"{_number(one)} s" for one in row))
@@ -102,13 +102,13 @@ def _ratio(ours: float | None, theirs: float | None) -> str:
 
 
 def coloured(goal: str) -> str:
-    """A verdict, green where it is met and red where it is missed."""
+    """Colours a verdict green if met, red if missed."""
     colour = "green" if goal.endswith(": met") else "red" if goal.endswith(": missed") else ""
     return f"[{colour}]{goal}[/{colour}]" if colour else goal
 
 
 def cell(unit: str, figure: Figure | None) -> str:
-    """A figure, and between what it lay."""
+    """Formats a figure with its range."""
     if figure is None:
         return ""
     spread = f" ({_number(figure.low)}–{_number(figure.high)})" if figure.rounds > 1 else ""
@@ -116,7 +116,7 @@ def cell(unit: str, figure: Figure | None) -> str:
 
 
 def _number(value: float) -> str:
-    """Three digits that mean something."""
+    """Formats three significant digits."""
     if value == 0 or not math.isfinite(value):
         return f"{value:g}"
     digits = max(0, 2 - math.floor(math.log10(abs(value))))

@@ -1,9 +1,9 @@
-"""`python -m benchmarks.training_apart`: how much do peers learn that train apart, in rounds?
+"""`python -m benchmarks.diloco_quality`: how well does training in rounds converge?
 
-Plain torch on one thread, no network: a transformer learns the text of Python's library. One peer
-trains it alone; four share each step; four train apart, each on its own quarter of the text, and
-share what has changed as `p2pnet.features.diloco.outer_step` does, as torchft's `DiLoCo` with the
-same settings, or as hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
+A transformer is trained on Python's standard library, in plain torch on one thread. The variants
+are one peer alone; four peers with synchronous data parallelism; and four peers in rounds, each on
+its own quarter of the text. Rounds use p2pnet's outer step, torchft's `DiLoCo` with the same
+settings, or hivemind's `Optimizer(use_local_updates=True)`. See docs/performance.md.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from p2pnet.features.diloco.outer_step import GRAIN, inner_beta1, outer_momentum
 from p2pnet.graph.draft import ROUND_STEPS, Settings, usual_warmup
 from p2pnet.hops.tensors import through
 
-ALONE, IN_STEP, APART = "alone", "in-step", "apart"
-TORCHFT, HIVEMIND = "torchft", "hivemind"  # whose peers keep their optimizers from round to round
+ALONE, SYNCHRONOUS, ROUNDS = "alone", "synchronous", "rounds"
+TORCHFT, HIVEMIND = "torchft", "hivemind"  # their peers keep optimizer state between rounds
 PEERS, BATCH, CONTEXT = 4, 8, 96
 RATE, BETA = 2e-3, 0.9
 SIZES = {"tiny": (48, 2), "small": (96, 3), "large": (256, 4)}  # 0.1, 0.4, 3.4 million parameters
@@ -33,7 +33,7 @@ _USUAL = Settings()
 
 
 class Block(nn.Module):
-    """Attention with four heads, then two Linears, each beside the identity."""
+    """A pre-norm transformer block with four heads."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -66,23 +66,23 @@ class Model(nn.Module):
 
 
 def loss_of(model: Model, text: Tensor, gen: torch.Generator, count: int = BATCH) -> Tensor:
-    """The loss on some places of a text."""
+    """The loss on random windows of a text."""
     at = torch.randint(0, len(text) - CONTEXT - 1, (count,), generator=gen)
     rows = torch.stack([text[i : i + CONTEXT + 1] for i in at.tolist()])
     return F.cross_entropy(model(rows[:, :-1]).flatten(0, 1), rows[:, 1:].flatten())
 
 
 class Trained:
-    """A model that learns, by AdamW with a rate that rises for 50 steps and then falls."""
+    """A model and its AdamW optimizer, with 50 warmup steps and cosine decay."""
 
     def __init__(self, size: str, seed: int, steps: int) -> None:
         torch.manual_seed(seed)
         self.model = Model(*SIZES[size])
         self._steps = steps
-        self.forget()
+        self.reset_optimizer()
 
-    def forget(self, beta: float = BETA) -> None:
-        """The optimizer begins anew."""
+    def reset_optimizer(self, beta: float = BETA) -> None:
+        """Resets the optimizer state."""
         self._optimizer = torch.optim.AdamW(
             self.model.parameters(), lr=RATE, betas=(beta, 0.95), weight_decay=0.1
         )
@@ -90,7 +90,7 @@ class Trained:
     def step(
         self, step: int, text: Tensor, gens: Sequence[torch.Generator], share: float = 1.0
     ) -> None:
-        """One step on a batch of each generator, with a share of the rate."""
+        """One step on a batch from each generator, at `share` of the learning rate."""
         falls = 0.1 + 0.45 * (1 + math.cos(math.pi * step / self._steps))
         self._optimizer.param_groups[0]["lr"] = RATE * min(1, (step + 1) / 50) * falls * share
         self._optimizer.zero_grad()
@@ -100,15 +100,15 @@ class Trained:
         self._optimizer.step()
 
     def weights(self) -> Tensor:
-        """All of them."""
+        """All parameters as one vector."""
         return nn.utils.parameters_to_vector(self.model.parameters()).detach()
 
     def put(self, weights: Tensor) -> None:
-        """Goes on with others."""
+        """Replaces the parameters."""
         nn.utils.vector_to_parameters(weights.clone(), self.model.parameters())
 
 
-def train_apart(
+def train_in_rounds(
     peers: Sequence[Trained],
     text: Tensor,
     gens: Sequence[torch.Generator],
@@ -117,44 +117,45 @@ def train_apart(
     how: str,
     rounds: Settings,
 ) -> None:
-    """Rounds of peers that each have a part of the text; the first one has the result."""
+    """Trains in rounds, each peer on its own shard of the text. The first peer gets the result."""
     parts, random = text.chunk(len(gens)), np.random.default_rng(seed)
     weights = peers[0].weights()
-    speed = torch.zeros_like(weights)
-    length, warmup = rounds.rounds, rounds.round_warmup if how == APART else 0
+    velocity = torch.zeros_like(weights)
+    length, warmup = rounds.rounds, rounds.round_warmup if how == ROUNDS else 0
     for begin in range(0, steps, length):
         total = torch.zeros_like(weights)
-        for it, part, gen in zip(peers, parts, gens, strict=True):
-            it.put(weights)
-            if how == APART:
-                it.forget(inner_beta1(BETA, warmup))
+        for peer, part, gen in zip(peers, parts, gens, strict=True):
+            peer.put(weights)
+            if how == ROUNDS:
+                peer.reset_optimizer(inner_beta1(BETA, warmup))
             for step in range(begin, min(begin + length, steps)):
-                it.step(step, part, [gen], warmup_factor(warmup, step - begin))
-            change = weights - it.weights()
-            if how == APART:
+                peer.step(step, part, [gen], warmup_factor(warmup, step - begin))
+            change = weights - peer.weights()
+            if how == ROUNDS:
                 noise = random.random(len(weights), np.float32) - np.float32(0.5)
                 change = torch.from_numpy(through(change.numpy(), "int8", noise, GRAIN))
             total += change / len(gens)
-        momentum = 0.0 if how == HIVEMIND else rounds.round_momentum  # the mean of all weights
-        if how == APART:
+        # hivemind averages the weights
+        momentum = 0.0 if how == HIVEMIND else rounds.round_momentum
+        if how == ROUNDS:
             momentum = outer_momentum(momentum, length, begin + length)
-        speed = speed * momentum + total
-        weights = weights - rounds.round_rate * (total + speed * momentum)
+        velocity = velocity * momentum + total
+        weights = weights - rounds.round_rate * (total + velocity * momentum)
     peers[0].put(weights)
 
 
 def main() -> None:
-    """Prints the loss on text that nobody has trained on."""
+    """Prints the loss on held-out text."""
     parser = argparse.ArgumentParser(description=main.__doc__)
-    parser.add_argument("how", choices=(ALONE, IN_STEP, APART, TORCHFT, HIVEMIND))
+    parser.add_argument("how", choices=(ALONE, SYNCHRONOUS, ROUNDS, TORCHFT, HIVEMIND))
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--steps", type=int, default=1200)
     parser.add_argument("--size", choices=SIZES, default="small")
-    parser.add_argument("--round", type=int, default=ROUND_STEPS, help="its steps")
+    parser.add_argument("--round", type=int, default=ROUND_STEPS, help="inner steps")
     parser.add_argument("--rate", type=float, default=_USUAL.round_rate)
     parser.add_argument("--momentum", type=float, default=_USUAL.round_momentum)
     parser.add_argument("--warmup", type=int)
-    parser.add_argument("--beta", type=float, default=BETA, help="Adam's first, without rounds")
+    parser.add_argument("--beta", type=float, default=BETA, help="Adam's beta1, without rounds")
     how = parser.parse_args()
     warmup = usual_warmup(how.round, "AdamW") if how.warmup is None else how.warmup
     rounds = Settings(
@@ -162,21 +163,23 @@ def main() -> None:
     )
     torch.set_num_threads(1)
     library = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-    read = bytearray(b"".join(it.read_bytes() for it in library))
+    read = bytearray(b"".join(path.read_bytes() for path in library))
     text = torch.frombuffer(read, dtype=torch.uint8).long()
     known = int(len(text) * 0.95)
     gens = [torch.Generator().manual_seed(100 * how.seed + peer) for peer in range(PEERS)]
-    it, began = Trained(how.size, how.seed, how.steps), time.perf_counter()
-    if how.how not in (ALONE, IN_STEP):
+    trained, began = Trained(how.size, how.seed, how.steps), time.perf_counter()
+    if how.how not in (ALONE, SYNCHRONOUS):
         others = [Trained(how.size, how.seed, how.steps) for _ in gens[1:]]
-        train_apart([it, *others], text[:known], gens, how.steps, how.seed, how.how, rounds)
+        train_in_rounds(
+            [trained, *others], text[:known], gens, how.steps, how.seed, how.how, rounds
+        )
     else:
-        it.forget(how.beta)
+        trained.reset_optimizer(how.beta)
         for step in range(how.steps):
-            it.step(step, text[:known], gens if how.how == IN_STEP else gens[:1])
+            trained.step(step, text[:known], gens if how.how == SYNCHRONOUS else gens[:1])
     gen = torch.Generator().manual_seed(7)
     with torch.no_grad():
-        unseen = [loss_of(it.model, text[known:], gen, 32).item() for _ in range(20)]
+        unseen = [loss_of(trained.model, text[known:], gen, 32).item() for _ in range(20)]
     took_s = time.perf_counter() - began
     print(f"{how.how}, seed {how.seed}: loss {sum(unseen) / 20:.3f}, {took_s:.0f} s")
 

@@ -1,9 +1,9 @@
-"""How fast bytes reach a peer that nobody can dial, by each way, beside a direct connection.
+"""Throughput and latency to a peer behind NAT by each route, against a direct connection.
 
-python -m benchmarks.ways
+    python -m benchmarks.nat_routes
 
-On loopback, with a process each for the caller, the relay and the peer. Both dialling at the same
-moment gives the connection that the peer would open, so it is as fast as `called back`.
+Runs on loopback, with one process each for the caller, the relay and the peer. Hole punching
+results in the same connection as reversal (`called back`), so it is not measured separately.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _key() -> KeyPair:
     return KeyPair.from_seed(secrets.token_bytes(32))
 
 
-def _say(**what: object) -> None:
+def _print_json(**what: object) -> None:
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 
@@ -57,7 +57,7 @@ async def relay(host: str = LOOPBACK) -> None:
     listen = [f"/ip4/{host}/tcp/0"]
     async with open_network(_key(), listen=listen) as network, trio.open_nursery() as nursery:
         Relay(network, nursery, Pace(1e12))
-        _say(peer_id=network.peer_id, addrs=network.addrs())
+        _print_json(peer_id=network.peer_id, addrs=network.addrs())
         await _until_eof()
         nursery.cancel_scope.cancel()
 
@@ -85,7 +85,7 @@ async def peer(relay_id: str, relay_addr: str, here: str = LOOPBACK) -> None:
             ports = [network.listening[0], (host, int(port))]
             Meetings(network, nursery, ports, direct=lambda: False, mirrors=tuple)
             way = await Relayed(network, nursery, ports).ask(relay_id)
-            _say(
+            _print_json(
                 peer_id=network.peer_id, addrs=network.addrs(), target=target,
                 relayed=f"{way.host}:{way.ports[1]}", certificate=certificate.cert_der.hex(),
             )  # fmt: skip
@@ -94,8 +94,8 @@ async def peer(relay_id: str, relay_addr: str, here: str = LOOPBACK) -> None:
             nursery.cancel_scope.cancel()
 
 
-class _Led:
-    """The `Ways` of a node that has met the peer already."""
+class _KnownRoute:
+    """Stands in for the route finder of a node that already has a direct connection."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -109,7 +109,7 @@ class _Led:
 
 
 async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, float]:
-    """Megabytes a second, and milliseconds for an empty request."""
+    """Returns MB/s, and the latency of an empty request in ms."""
     target = there["target"] if by == "direct" else there["relayed"]
     certificate = bytes.fromhex(there["certificate"])
     contact = PeerContact(there["peer_id"], (target,), certificate, relays=int(bool(path)))
@@ -123,7 +123,7 @@ async def _measure(there: dict[str, str], by: str, path: str) -> tuple[float, fl
         return time.perf_counter() - began
 
     if path:
-        ways = _Led(path)
+        ways = _KnownRoute(path)
         dialer.use_ways(ways)
         await once(None)
         await ways.taken.wait()
@@ -150,7 +150,7 @@ async def caller(there: dict[str, str], host: str = LOOPBACK) -> None:
                 measured = thread.submit(_measure, there, name, path)
                 speed, ms = await trio.to_thread.run_sync(measured.result)
                 best = speed if name == "direct" else best
-                _say(
+                _print_json(
                     way=name,
                     mb_per_s=round(speed),
                     of_direct=round(speed / best, 2),
@@ -165,11 +165,11 @@ def _start(*arguments: str) -> subprocess.Popen[str]:
 
 
 def main() -> None:
-    """Starts the others, and measures."""
+    """Starts the relay and the peer, and measures."""
     started = [_start("relay")]
     try:
-        lent = json.loads(started[0].stdout.readline())
-        started.append(_start("peer", lent["peer_id"], lent["addrs"][0]))
+        relay_info = json.loads(started[0].stdout.readline())
+        started.append(_start("peer", relay_info["peer_id"], relay_info["addrs"][0]))
         trio.run(caller, json.loads(started[1].stdout.readline()))
     finally:
         for process in started:
@@ -177,7 +177,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    match sys.argv[1:]:  # each on a machine of its own: give the address there
+    match sys.argv[1:]:  # for separate machines: pass each one's own address
         case ["relay", *host]:
             trio.run(relay, *host)
         case ["peer", relay_id, addr, *host]:

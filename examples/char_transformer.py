@@ -1,11 +1,11 @@
-"""Trains a small transformer on real English, byte by byte, and has it go on with a text.
+"""Trains a small byte-level transformer on English text, and samples from it.
 
     python examples/char_transformer.py                # starts two nodes on this machine
-    python examples/char_transformer.py --data-dir DIR # through the node that runs there
+    python examples/char_transformer.py --data-dir DIR # uses the node that runs there
     python examples/char_transformer.py --bootstrap FILE|MULTIADDR
 
-The text is Python's own language reference, which is on every machine with Python. Prints
-the loss as it falls, the bits per character on text that it has not seen, and a sample.
+The text is Python's language reference, which every installation has. Prints the training loss, the
+bits per character on held-out text, and a sample.
 """
 
 import argparse
@@ -29,9 +29,9 @@ from p2pnet.data.corpora import open_text, samples
 
 parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
 parser.add_argument("--bootstrap", default=(), help="a list of peers, or one multiaddr")
-parser.add_argument("--data-dir", help="of a node that runs on this machine")
-parser.add_argument("--nodes", type=int, default=2, help="to start, without the two above")
-parser.add_argument("--name", default="char-transformer", help="of the network: each name once")
+parser.add_argument("--data-dir", help="the data directory of a running node")
+parser.add_argument("--nodes", type=int, default=2, help="local nodes to start otherwise")
+parser.add_argument("--name", default="char-transformer", help="must be unused")
 parser.add_argument("--steps", type=int, default=1000)
 parser.add_argument("--batch-size", type=int, default=32)
 parser.add_argument("--micro-batches", type=int, default=2)
@@ -44,7 +44,7 @@ parser.add_argument("--tokens", type=int, default=300)
 
 
 class Block(nn.Module):
-    """Attention and a layer of neurons, each with a way around it."""
+    """A pre-norm transformer block."""
 
     def __init__(self, width: int, context: int) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Block(nn.Module):
 
 
 class CharTransformer(nn.Module):
-    """Bytes in, and after each of them what may come next."""
+    """A decoder-only language model over bytes."""
 
     def __init__(self, width: int, blocks: int, context: int) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ class CharTransformer(nn.Module):
 
 
 def windows(text: np.ndarray, context: int, size: int, steps: int) -> Iterator[tuple]:
-    """Batches of pieces of the text, and the same a byte later."""
+    """Yields batches of random windows, with targets shifted by one byte."""
     rng = np.random.default_rng(0)
     for _ in range(steps):
         at = rng.integers(0, len(text) - context, size)[:, None] + np.arange(context)
@@ -88,7 +88,7 @@ def windows(text: np.ndarray, context: int, size: int, steps: int) -> Iterator[t
 
 
 def bits_per_character(net: p2pnet.Network, text: np.ndarray, context: int) -> float:
-    """What the network needs for a character of a text: log2 of how unlikely it found it."""
+    """The network's cross-entropy on a text, in bits per character."""
     x, y = samples(text, context)
     logits = torch.from_numpy(net(x)).flatten(0, 1)
     loss = nn.functional.cross_entropy(logits, torch.from_numpy(y).flatten())
@@ -97,7 +97,7 @@ def bits_per_character(net: p2pnet.Network, text: np.ndarray, context: int) -> f
 
 @contextmanager
 def local_swarm(nodes: int) -> Iterator[str]:
-    """Nodes on this machine, gone afterwards; gives the first one's data directory."""
+    """Runs temporary nodes on this machine; yields the first one's data directory."""
     with tempfile.TemporaryDirectory() as directory:
         peers, log = Path(directory, "peers.txt"), Path(directory, "log.txt")
         environment = {k: v for k, v in os.environ.items() if k != "P2PNET_BOOTSTRAP"}
@@ -126,7 +126,7 @@ def local_swarm(nodes: int) -> Iterator[str]:
                     file.writelines(f"{addr}\n" for addr in json.loads(line)["addrs"])
             yield f"{directory}/0"
         finally:
-            for process in processes:  # nothing is left to be moved anywhere: they just end
+            for process in processes:  # no need to drain them: the whole swarm ends
                 process.kill()
                 process.communicate()
 
@@ -140,7 +140,7 @@ def run(options: argparse.Namespace, data_dir: str | None) -> None:
         if step == 1 or step % max(1, options.steps // 30) == 0:
             bits = loss / math.log(2)
             print(
-                f"step {step}: loss {loss:.3f}, {bits:.2f} bits a character, "
+                f"step {step}: loss {loss:.3f}, {bits:.2f} bits per character, "
                 f"{time.monotonic() - began:.0f} s",
                 flush=True,
             )
@@ -160,12 +160,12 @@ def run(options: argparse.Namespace, data_dir: str | None) -> None:
         )
         unseen = open_text("python-reference:test")[:20_000]
         bits = bits_per_character(net, unseen, options.context)
-        print(f"on text that it has not seen: {bits:.2f} bits a character")
+        print(f"on held-out text: {bits:.2f} bits per character")
         began = time.monotonic()
         print(f"\n{options.prompt}", end="")
         for piece in net.generate(options.prompt, tokens=options.tokens, temperature=0.7):
             print(piece, end="", flush=True)
-        print(f"\n\n{options.tokens / (time.monotonic() - began):.0f} characters a second")
+        print(f"\n\n{options.tokens / (time.monotonic() - began):.0f} characters per second")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Trains a torch model on real handwritten digits in a swarm that is already running.
 
     python examples/train_digits.py                             # through the node on this machine
-    python examples/train_digits.py --bootstrap FILE|MULTIADDR  # without a node of one's own
+    python examples/train_digits.py --bootstrap FILE|MULTIADDR  # without a local node
 
 Prints the test accuracy and where each VNode lives.
 """
@@ -16,8 +16,10 @@ from p2pnet.data.datasets import open_data
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--bootstrap", default=(), help="a list of peers, or one multiaddr")
-parser.add_argument("--data-dir", help="of the local node; default: ~/.p2pnet")
-parser.add_argument("--name", default="digits-example", help="of the network: each name once")
+parser.add_argument("--data-dir", help="the local node's directory; default: ~/.p2pnet")
+parser.add_argument(
+    "--name", default="digits-example", help="the network's name, which must be unused"
+)
 parser.add_argument("--epochs", type=int, default=8)
 options = parser.parse_args()
 

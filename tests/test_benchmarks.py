@@ -1,4 +1,4 @@
-"""The benchmark of the runtime: what it compares can be submitted, and its verdicts are right."""
+"""The runtime benchmarks build valid specs, and judge their goals correctly."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pnet.graph.spec import load_spec
 
 @pytest.fixture
 def runtime(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """`benchmarks.runtime.run`: benchmarks are no part of the package."""
+    """`benchmarks.runtime.run`, which is outside the package."""
     monkeypatch.syspath_prepend(str(Path(__file__).parents[1]))
     import benchmarks.runtime.run
 
@@ -46,7 +46,7 @@ def test_verdicts(
     assert Goal(**goal).verdict(ours, rivals) == verdict
 
 
-def test_a_line_tells_the_ratio_of_medians(runtime: Any) -> None:
+def test_ratio_is_of_medians(runtime: Any) -> None:
     from benchmarks.runtime.lines import Goal, Line, over
 
     figures = {"p2pnet": over([1.0, 9.0, 2.0]), "hivemind": over([8.0, 4.0])}
@@ -59,9 +59,9 @@ def test_a_line_tells_the_ratio_of_medians(runtime: Any) -> None:
 @pytest.mark.parametrize(
     ("chain", "local", "sentence"),
     [
-        ([9, 30, 60, 90], [8, 8, 8, 8], "a step of local takes less than one of chain at every"),
-        ([6, 10, 60, 90], [8, 8, 8, 8], "from 12 ms a hop on"),
-        ([6, 6, 6, 6], [8, 8, 8, 8], "up to 100 ms a hop, a step of chain takes less"),
+        ([9, 30, 60, 90], [8, 8, 8, 8], "local is faster than chain at every"),
+        ([6, 10, 60, 90], [8, 8, 8, 8], "above 12 ms per hop"),
+        ([6, 6, 6, 6], [8, 8, 8, 8], "up to 100 ms per hop, chain is faster"),
     ],
 )
 def test_the_crossover_is_between_the_two_delays(
@@ -73,7 +73,7 @@ def test_the_crossover_is_between_the_two_delays(
 
 
 @pytest.mark.parametrize("learning", ["chain", "local"])
-def test_a_chain_is_cut_into_as_many_groups_of_neighbours(runtime: Any, learning: str) -> None:
+def test_mlp_groups_are_contiguous(runtime: Any, learning: str) -> None:
     from benchmarks.runtime.nodes import chain_of
 
     spec = chain_of("mlp", 8, width=16, activation="ReLU", groups=4, learning=learning)
@@ -98,7 +98,7 @@ def test_calls_are_counted_over_all_callers(runtime: Any) -> None:
     ("away", "near", "verdict"),
     [(0.0, 0.0, "≤ 0: met"), (1e-7, 0.0, "≤ 0: missed"), (1e-7, 1e-3, "≤ 0.001: met")],
 )
-def test_a_cpu_is_to_give_torchs_bits_and_a_gpu_what_is_near_them(
+def test_cpu_must_be_exact_and_gpu_within_tolerance(
     runtime: Any, away: float, near: float, verdict: str
 ) -> None:
     made = {"away": away, "a_second": 1.0, "torch_a_second": 2.0}

@@ -1,1 +1,1 @@
-"""One peer of each system, as a process that is driven over a pipe."""
+"""The benchmarked programs, each a process that is driven over a pipe."""

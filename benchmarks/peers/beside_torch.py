@@ -1,8 +1,8 @@
-"""A p2pnet client that computes the same with plain torch, as a process that is driven over a pipe.
+"""Runs the same computation through p2pnet and in plain torch; driven over a pipe.
 
-python -m benchmarks.peers.beside_torch DATA_DIR DEVICE
+    python -m benchmarks.peers.beside_torch DATA_DIR DEVICE
 
-The device is the one that the hosts compute on.
+DEVICE is the hosts' compute device.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 from p2pnet.features.language.text.tokenizer import Published
 from tests.support.talkative import config, tokenizer_files
 
-RATE, WARM, STEPS = 1e-2, 2, 6  # of SGD; steps before the time is taken, and after
+RATE, WARMUP, STEPS = 1e-2, 2, 6  # learning rate; warm-up steps; timed steps
 MODEL = {"hidden_size": 512, "intermediate_size": 1408, "num_hidden_layers": 8}
 PROMPT, TOKENS = "A text that any machine has. ", 48
 
@@ -37,25 +37,26 @@ class Digits(nn.Module):
         self.fc2, self.out = nn.Linear(128, 64), nn.Linear(64, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Scores of the ten digits."""
+        """Logits of the ten digits."""
         return self.out(self.fc2(self.act1(self.fc1(x))) + x)
 
 
-MODELS: dict[str, tuple[Callable[[], nn.Module], list[int], int]] = {  # with classes
+# factory, input shape, classes
+MODELS: dict[str, tuple[Callable[[], nn.Module], list[int], int]] = {
     "digits": (Digits, [64], 10),
     "text": (Language, [CONTEXT], VOCABULARY),
 }
 
 
 class _Peer:
-    """What it can be told to do."""
+    """The commands that this process accepts."""
 
     def __init__(self, client: p2pnet.Client, device: str) -> None:
         self._client, self._device = client, torch.device(device)
-        self._free_bytes()  # the driver's own memory is there before anything is compared
+        self._free_bytes()  # allocates the driver's own memory before any measurement
 
     def train(self, kind: str, samples: int, settings: dict[str, Any]) -> dict[str, Any]:
-        """Trains a network and its twin in torch on the same batches; how far they are apart."""
+        """Trains a network and a plain torch copy on the same batches, and compares them."""
         make, shape, classes = MODELS[kind]
         torch.manual_seed(0)
         model = make()
@@ -79,8 +80,8 @@ class _Peer:
         torch_s = self._train(model, shape, classes, samples, settings.get("lanes", 1))
         plain = {name: tensor.cpu().numpy() for name, tensor in model.state_dict().items()}
         return {
-            "away": _away(found, plain),
-            "a_second": STEPS * samples / (decided_s[-1] - decided_s[WARM - 1]),
+            "away": _relative_error(found, plain),
+            "a_second": STEPS * samples / (decided_s[-1] - decided_s[WARMUP - 1]),
             "torch_a_second": STEPS * samples / torch_s,
             "counted_bytes": _counted(network) * settings.get("replicas", 1),
             "used_bytes": used_bytes,
@@ -88,7 +89,7 @@ class _Peer:
         }
 
     def chat(self, directory: str) -> dict[str, Any]:
-        """Imports a small language model that it makes, and lets both continue a text."""
+        """Imports a small random language model, and compares its output with transformers."""
         from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
         torch.manual_seed(0)
@@ -112,15 +113,15 @@ class _Peer:
         made = model.generate(prompt, max_new_tokens=TOKENS, **options)[0, prompt.shape[1] :]
         torch_s = time.perf_counter() - began
         decoder = tokenizer.decoder()
-        said = "".join(decoder.feed(int(token)) for token in made) + decoder.finish()
+        expected = "".join(decoder.feed(int(token)) for token in made) + decoder.finish()
         length = network.graph.part_tokens
         text = prompt.repeat(1, length)[:, :length]
         scores = network(text.cpu().numpy())
         with torch.no_grad():
             plain = model(text).logits.cpu().numpy()
         return {
-            "away": _away({"": np.asarray(scores)}, {"": plain}),
-            "same": answer == said,
+            "away": _relative_error({"": np.asarray(scores)}, {"": plain}),
+            "same": answer == expected,
             "a_second": TOKENS / took_s,
             "torch_a_second": len(made) / torch_s,
             "counted_bytes": _counted(network),
@@ -130,12 +131,12 @@ class _Peer:
     def _train(
         self, model: nn.Module, shape: list[int], classes: int, samples: int, shards: int
     ) -> float:
-        """Seconds for the steps after the first ones."""
+        """Trains in plain torch; returns the seconds after the warm-up."""
         model.to(self._device)
         optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
         began = 0.0
         for step, batch in enumerate(_batches(shape, classes, samples)):
-            if step == WARM:
+            if step == WARMUP:
                 self._wait()
                 began = time.perf_counter()
             optimizer.zero_grad()
@@ -153,7 +154,7 @@ class _Peer:
             torch.cuda.synchronize(self._device)
 
     def _free_bytes(self) -> int:
-        """The device's free memory, but for what this process itself has; 0 of a CPU."""
+        """Free device memory after releasing this process's cache; 0 on a CPU."""
         if self._device.type == "cpu":
             return 0
         torch.cuda.empty_cache()
@@ -164,7 +165,7 @@ def _batches(
     shape: list[int], classes: int, samples: int
 ) -> Iterator[tuple[np.ndarray[Any, Any], np.ndarray[Any, Any]]]:
     rng = np.random.default_rng(0)
-    for _ in range(WARM + STEPS):
+    for _ in range(WARMUP + STEPS):
         if classes == VOCABULARY:
             x, y = rng.integers(0, classes, (2, samples, *shape))
             yield x, y
@@ -173,8 +174,8 @@ def _batches(
             yield x, rng.integers(0, classes, samples)
 
 
-def _away(found: Mapping[str, Any], plain: Mapping[str, Any]) -> float:
-    """The largest difference of a tensor, beside its size; 0: the same bits."""
+def _relative_error(found: Mapping[str, Any], plain: Mapping[str, Any]) -> float:
+    """The largest relative error of any tensor; 0 if all are bit-identical."""
     if sorted(found) != sorted(plain):
         raise ValueError(f"not the same tensors: {sorted(set(found) ^ set(plain))}")
     return max(
@@ -188,8 +189,8 @@ def _counted(network: Any) -> int:
 
 
 def main(data_dir: str, device: str) -> None:
-    """Does what it is told to until its driver is gone."""
-    torch.set_num_threads(1)  # as hosts do
+    """Executes commands until stdin closes."""
+    torch.set_num_threads(1)  # like the hosts
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client, device)
         talk.say(ready=True)

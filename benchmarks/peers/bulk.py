@@ -1,4 +1,4 @@
-"""What the peers that send large payloads have in common."""
+"""Shared code of the bulk transfer benchmarks."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from collections.abc import Awaitable, Callable
 from benchmarks.peers import talk
 
 SIZE_BYTES = 16 << 20
-CHUNK_BYTES = 512 << 10  # as p2pnet's hops have them
+CHUNK_BYTES = 512 << 10  # the chunk size of p2pnet's hops
 
 
 def payload() -> bytes:
-    """Nothing that could be compressed."""
+    """Incompressible bytes."""
     return os.urandom(SIZE_BYTES)
 
 
-async def obey(once: Callable[[], Awaitable[None]]) -> None:
-    """Sends for as long as it is told to, one after another, until its driver is gone."""
+async def serve_commands(once: Callable[[], Awaitable[None]]) -> None:
+    """For each command, repeats `once` for the requested time and reports the durations."""
     while command := await asyncio.to_thread(talk.listen):
         took_ms: list[float] = []
         until = time.perf_counter() + command["limit_s"]

@@ -1,4 +1,4 @@
-"""Payloads over bare gRPC with TLS: one stream that stays open, chunks as they are, no protobuf.
+"""Bulk transfer over bare gRPC with TLS: one long-lived stream of raw chunks, without protobuf.
 
 python -m benchmarks.peers.bulk_grpc serve
 python -m benchmarks.peers.bulk_grpc send TARGET CERTIFICATE_HEX
@@ -23,7 +23,7 @@ _OPTIONS = (("grpc.max_receive_message_length", -1), ("grpc.max_send_message_len
 
 
 async def serve(take: Callable[[AsyncIterator[bytes], Any], Awaitable[None]]) -> None:
-    """Has `take` answer the streams that are opened, until its driver is gone."""
+    """Serves streams with the handler `take` until stdin closes."""
     handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
         "Send": grpc.stream_stream_rpc_method_handler(take)
     }
@@ -42,7 +42,7 @@ async def serve(take: Callable[[AsyncIterator[bytes], Any], Awaitable[None]]) ->
 async def opened(
     target: str, certificate: str
 ) -> AsyncIterator[grpc.aio.StreamStreamCall[bytes, bytes]]:
-    """A stream to such a server."""
+    """Opens a stream to the server."""
     credentials = grpc.ssl_channel_credentials(bytes.fromhex(certificate))
     options = (*_OPTIONS, ("grpc.ssl_target_name_override", SERVER_NAME))
     async with grpc.aio.secure_channel(target, credentials, options=options) as channel:
@@ -52,7 +52,7 @@ async def opened(
 
 
 async def take(requests: AsyncIterator[bytes], context: Any) -> None:
-    """Says when a payload is there."""
+    """Acknowledges each complete payload."""
     received = 0
     async for chunk in requests:
         received += len(chunk)
@@ -62,7 +62,7 @@ async def take(requests: AsyncIterator[bytes], context: Any) -> None:
 
 
 async def send(target: str, certificate: str) -> None:
-    """Sends when it is told to."""
+    """Sends payloads on command."""
     data = bulk.payload()
     chunks = [data[at : at + bulk.CHUNK_BYTES] for at in range(0, len(data), bulk.CHUNK_BYTES)]
     async with opened(target, certificate) as call:
@@ -72,7 +72,7 @@ async def send(target: str, certificate: str) -> None:
                 await call.write(chunk)
             assert await call.read() == b""
 
-        await bulk.obey(once)
+        await bulk.serve_commands(once)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Payloads over p2pnet's hops: the wire of a node without the node.
+"""Bulk transfer over p2pnet's hop protocol, without the rest of a node.
 
 python -m benchmarks.peers.bulk_hops serve
 python -m benchmarks.peers.bulk_hops send PEER_ID TARGET CERTIFICATE_HEX
@@ -23,7 +23,7 @@ _TIMEOUT_S = 30.0
 
 
 async def serve() -> None:
-    """Takes what comes until its driver is gone."""
+    """Receives payloads until stdin closes."""
 
     async def hop(
         request: Request, payload: memoryview | None, caller: Caller
@@ -45,7 +45,7 @@ async def serve() -> None:
 
 
 async def send(peer_id: str, target: str, certificate: str) -> None:
-    """Sends when it is told to."""
+    """Sends payloads on command."""
     contact = PeerContact(peer_id, (target,), bytes.fromhex(certificate))
     dialer = TcpDialer(KeyPair.from_seed(secrets.token_bytes(32)))
     hops = Hops(dialer)
@@ -56,7 +56,7 @@ async def send(peer_id: str, target: str, certificate: str) -> None:
         assert not reply.HasField("refusal"), reply.refusal
 
     try:
-        await bulk.obey(once)
+        await bulk.serve_commands(once)
     finally:
         await hops.close()
         await dialer.close()

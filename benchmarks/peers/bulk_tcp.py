@@ -1,4 +1,4 @@
-"""Payloads over plain TCP, by blocking sockets: nothing is encrypted.
+"""Bulk transfer over unencrypted TCP, with blocking sockets.
 
 python -m benchmarks.peers.bulk_tcp serve
 python -m benchmarks.peers.bulk_tcp send PORT
@@ -14,18 +14,18 @@ from benchmarks.peers import bulk, talk
 
 
 def serve() -> None:
-    """Takes what comes over one connection."""
-    room = bytearray(bulk.SIZE_BYTES)
+    """Receives payloads on one connection."""
+    buffer = bytearray(bulk.SIZE_BYTES)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         talk.say(arguments=[str(listener.getsockname()[1])])
         connection, _ = listener.accept()
         with connection:
-            while connection.recv_into(room, bulk.SIZE_BYTES, socket.MSG_WAITALL):
+            while connection.recv_into(buffer, bulk.SIZE_BYTES, socket.MSG_WAITALL):
                 connection.sendall(b"!")
 
 
 def send(port: str) -> None:
-    """Sends when it is told to."""
+    """Sends payloads on command."""
     data = bulk.payload()
     with socket.create_connection(("127.0.0.1", int(port))) as connection:
 
@@ -33,7 +33,7 @@ def send(port: str) -> None:
             connection.sendall(data)
             assert connection.recv(1)
 
-        asyncio.run(bulk.obey(once))
+        asyncio.run(bulk.serve_commands(once))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Who asks experts as hivemind's users do: RemoteExpert, over whatever serves them.
+"""Calls experts through hivemind's RemoteExpert, whichever system serves them.
 
 hivemind_client.py WIDTH ADDR UID...
 """
@@ -21,7 +21,7 @@ _FOUND_S = 30.0
 
 
 def _find(dht: DHT, uids: list[str]) -> dict[str, RemoteExpert]:
-    """A server tells the DHT of its experts a little after it has started."""
+    """Waits for the experts, which a server announces in the DHT shortly after it starts."""
     until = time.monotonic() + _FOUND_S
     while True:
         experts = get_experts(dht, uids)
@@ -33,7 +33,7 @@ def _find(dht: DHT, uids: list[str]) -> dict[str, RemoteExpert]:
 
 
 class _Caller:
-    """Calls of one expert, with batches of one size."""
+    """Calls one expert with a fixed batch size."""
 
     def __init__(self, expert: RemoteExpert, samples: int, width: int) -> None:
         self._expert = expert
@@ -51,7 +51,7 @@ class _Caller:
 
 
 def main(width: str, addr: str, *uids: str) -> None:
-    """Asks what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     dht = DHT(
         initial_peers=[addr],

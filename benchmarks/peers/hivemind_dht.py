@@ -1,7 +1,7 @@
-"""One hivemind peer: a DHTNode and its p2pd. It imports hivemind, so nothing of p2pnet's network.
+"""One hivemind peer: a DHTNode and its p2pd. It must not import p2pnet's networking.
 
-The node itself, and not hivemind.DHT, which puts it into a forked process behind
-a pipe: the faster of the two. Its caches are off, so that each get is a look-up.
+It uses DHTNode directly, which is faster than hivemind.DHT's forked process. Caches are off, so
+that each get is a lookup.
 """
 
 from __future__ import annotations
@@ -19,14 +19,12 @@ LIFE_S = 3600
 
 
 class Peer(talk.Peer):
-    """See `talk.Peer`."""
-
     def __init__(self, listen: str) -> None:
         self._listen = listen
         self._node: DHTNode
 
     async def start(self, addrs: Sequence[str]) -> list[str]:
-        """The node can only meet others at its start."""
+        """A DHTNode can only join a swarm at start-up."""
         self._node = await DHTNode.create(
             initial_peers=list(addrs) or None,
             host_maddrs=[self._listen],
@@ -52,7 +50,7 @@ class Peer(talk.Peer):
         )
 
     async def get(self, number: int) -> bool:
-        # The newest of all copies, as a quorum is for; `get_any` is the other way to ask.
+        # Reads the newest of all replicas, like a quorum read; `get_any` takes the first.
         found = await self._node.get(_key(number), latest=True)
         return found is not None and found.value == talk.value(number)
 
@@ -77,7 +75,7 @@ class Peer(talk.Peer):
         )
 
     async def stop(self) -> None:
-        """Ends p2pd too."""
+        """Also stops p2pd."""
         await self._node.shutdown()
 
 
@@ -86,7 +84,7 @@ def _key(number: int) -> str:
 
 
 async def main(listen: str, *addrs: str) -> None:
-    """Runs a peer that listens there until its driver is gone."""
+    """Runs a peer on the address `listen` until stdin closes."""
     peer = Peer(listen)
     talk.say(addrs=await peer.start(addrs))
     loop = asyncio.get_running_loop()

@@ -1,10 +1,9 @@
-"""One of several hivemind peers that train a chain of Linears with `hivemind.Optimizer`.
+"""One of several hivemind peers that train an MLP with `hivemind.Optimizer`.
 
-python -m benchmarks.peers.hivemind_optimizer PEERS [ADDR]
+    python -m benchmarks.peers.hivemind_optimizer PEERS [ADDR]
 
-PEERS is how many of them there are, ADDR another one. Each is driven over a pipe, and all must be
-told the same. Averaging is as quick as hivemind allows here: partners are sought for half a
-second only, and only gradients are averaged.
+PEERS is their number, ADDR another peer's address. All must receive the same commands. Averaging is
+configured for speed: half a second of matchmaking, and only gradients are averaged.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ WARM = 1
 def train(
     dht: hivemind.DHT, peers: int, run: str, samples: int, steps: int, chain: dict[str, Any]
 ) -> dict[str, Any]:
-    """Steps, each on a whole batch of all peers; seconds for them."""
+    """Times `steps` steps, each on a global batch that all peers share."""
     model, measure = nn.Sequential(*modules_of(**chain)), nn.MSELoss()
     x, y = batch_of(chain["width"], samples // peers)
     optimizer = hivemind.Optimizer(
@@ -62,7 +61,7 @@ def train(
 
 
 def main(peers: str, *others: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     dht = hivemind.DHT(
         initial_peers=others,

@@ -1,9 +1,9 @@
-"""One of two hivemind peers that train a transformer apart, and average what they have.
+"""One of two hivemind peers that train a transformer with local updates and parameter averaging.
 
-python -m benchmarks.peers.hivemind_rounds ADDRESS [ADDR]
+    python -m benchmarks.peers.hivemind_rounds ADDRESS [ADDR]
 
-ADDRESS is this process's own, ADDR the first one's. It is driven over a pipe, and both must be told
-the same.
+ADDRESS is this process's IP address, ADDR the first peer's multiaddr. Both must receive the same
+commands.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from torch.nn import functional as F
 from benchmarks.peers import talk
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 
-# hivemind seeks partners for so long in every round; three seconds are the least that it advises.
-MATCHMAKING_S, PATIENCE_S = 3.0, 120.0
+# Matchmaking takes this long in every round; hivemind recommends at least three seconds.
+MATCHMAKING_S, TIMEOUT_S = 3.0, 120.0
 
 
 def train(dht: hivemind.DHT, samples: int, steps: int) -> dict[str, Any]:
-    """A round of so many steps on half of the samples; samples a second, after the first step.
+    """Runs one round on half of the batch; returns samples per second after the first step.
 
-    A step waits for an average even if that is made in the background, and then hivemind takes the
-    time for steps that were done: so it is made in the foreground.
+    Averaging runs in the foreground. In the background, a step would still wait for it, and
+    hivemind would count that time as completed steps.
     """
     model = Language()
     x, y = torch.randint(0, VOCABULARY, (2, samples // 2, CONTEXT))
@@ -43,7 +43,7 @@ def train(dht: hivemind.DHT, samples: int, steps: int) -> dict[str, Any]:
         params=model.parameters(),
         matchmaking_time=MATCHMAKING_S,
         delay_state_averaging=False,
-        averaging_timeout=PATIENCE_S,
+        averaging_timeout=TIMEOUT_S,
         state_averaging_compression=Float16Compression(),
         averager_opts={"request_timeout": MATCHMAKING_S / 2},
     )
@@ -60,7 +60,7 @@ def train(dht: hivemind.DHT, samples: int, steps: int) -> dict[str, Any]:
 
 
 def main(address: str, *others: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     dht = hivemind.DHT(

@@ -2,9 +2,7 @@
 
     hivemind_server.py CLASS WIDTH HANDLERS OPTIMIZER LR UID...
 
-The classes are hivemind's own, and `linear`.
-
-Not through NAT probing or relays, which loopback has no use for.
+CLASS is one of hivemind's, or `linear`. NAT probing and relays are off, since it runs on loopback.
 """
 
 from __future__ import annotations
@@ -20,15 +18,15 @@ from hivemind.moe.server.layers import register_expert_class
 
 @register_expert_class("linear", lambda batch_size, hidden: torch.empty(batch_size, hidden))
 class Linear(torch.nn.Linear):
-    """One Linear of the width that is asked for."""
+    """A square linear layer."""
 
     def __init__(self, hidden: int) -> None:
         super().__init__(hidden, hidden)
 
 
 def main(name: str, width: str, handlers: str, optimizer: str, lr: str, *uids: str) -> None:
-    """Serves until its driver is gone."""
-    torch.set_num_threads(1)  # as a p2pnet node computes
+    """Serves until stdin closes."""
+    torch.set_num_threads(1)  # like a p2pnet node
     server = Server.create(
         expert_uids=list(uids),
         expert_cls=name,

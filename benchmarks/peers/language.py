@@ -1,4 +1,4 @@
-"""A transformer on bytes with 10.7 million parameters, in plain torch."""
+"""A byte-level transformer with 10.7 million parameters, in plain torch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ WIDTH, BLOCKS, CONTEXT, VOCABULARY = 384, 6, 128, 256
 
 
 class Block(nn.Module):
-    """Attention and a layer of neurons, each with a way around it."""
+    """A pre-norm transformer block."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -21,14 +21,13 @@ class Block(nn.Module):
         self.register_buffer("future", mask, persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        """The next block's input."""
         h = self.norm1(x)
         x = x + self.attention(h, h, h, attn_mask=self.future, need_weights=False)[0]
         return x + self.down(self.act(self.up(self.norm2(x))))
 
 
 class Language(nn.Module):
-    """Bytes in, and after each of them what may come next."""
+    """A decoder-only language model over bytes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +38,7 @@ class Language(nn.Module):
         self.out = nn.Linear(WIDTH, VOCABULARY)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Scores of each next byte."""
+        """Next-byte logits."""
         x = self.embed(tokens) + self.place(torch.arange(tokens.shape[1], device=tokens.device))
         for block in self.blocks:
             x = block(x)

@@ -1,9 +1,9 @@
-"""A Linear behind bare gRPC with TLS: the least that a forward pass elsewhere takes from Python.
+"""A linear layer behind bare gRPC with TLS: the lower bound for a remote forward pass in Python.
 
     python -m benchmarks.peers.linear_grpc serve WIDTH
     python -m benchmarks.peers.linear_grpc send TARGET CERTIFICATE_HEX
 
-As with p2pnet, torch has a thread of its own, and whoever asks another one than gRPC.
+As in p2pnet, torch and the caller each run on another thread than gRPC.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from benchmarks.peers import bulk_grpc, talk, timing
 
 
 async def serve(width: int) -> None:
-    """Computes until its driver is gone."""
+    """Serves forward passes until stdin closes."""
     import torch
 
     torch.set_num_threads(1)
@@ -39,7 +39,7 @@ async def serve(width: int) -> None:
 
 
 async def send(target: str, certificate: str) -> None:
-    """Asks when it is told to."""
+    """Sends requests on command."""
     loop = asyncio.get_running_loop()
     async with bulk_grpc.opened(target, certificate) as call:
 

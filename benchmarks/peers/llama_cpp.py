@@ -1,9 +1,9 @@
-"""llama.cpp's server with one thread, as a process that is driven over a pipe.
+"""llama.cpp's server with one thread; driven over a pipe.
 
-python -m benchmarks.peers.llama_cpp MODEL FILE.gguf
+    python -m benchmarks.peers.llama_cpp MODEL FILE.gguf
 
-It first writes the file, of a model like SmolLM2, as `llama-quantize` makes Q4_0: the embedding
-has 8 bits.
+It first converts MODEL, which must have SmolLM2's architecture, to FILE.gguf. Like
+`llama-quantize`, it uses Q4_0 with an 8-bit embedding.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _START_S = 60.0
 
 
 def write_file(model: str, path: Path) -> None:
-    """Converts and quantises."""
+    """Converts a checkpoint to GGUF and quantizes it."""
     checkpoint = open_checkpoint(Path(model))
     config, words = checkpoint.config, json.loads(checkpoint.files["tokenizer.json"])
     heads = {"q": config["num_attention_heads"], "k": config["num_key_value_heads"]}
@@ -44,12 +44,14 @@ def write_file(model: str, path: Path) -> None:
     writer.add_layer_norm_rms_eps(config["rms_norm_eps"])
     writer.add_rope_freq_base(config["rope_theta"])
     vocabulary = sorted(words["model"]["vocab"], key=words["model"]["vocab"].get)
-    special = {it["content"] for it in words["added_tokens"]}
+    special = {token["content"] for token in words["added_tokens"]}
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("smollm")
     writer.add_token_list(vocabulary)
     kinds = gguf.TokenType
-    writer.add_token_types([kinds.CONTROL if it in special else kinds.NORMAL for it in vocabulary])
+    writer.add_token_types(
+        [kinds.CONTROL if token in special else kinds.NORMAL for token in vocabulary]
+    )
     merges = words["model"]["merges"]  # newer tokenizers write pairs
     writer.add_token_merges([pair if isinstance(pair, str) else " ".join(pair) for pair in merges])
     writer.add_eos_token_id(config["eos_token_id"])
@@ -57,11 +59,13 @@ def write_file(model: str, path: Path) -> None:
     writer.add_chat_template(json.loads(checkpoint.files["tokenizer_config.json"])["chat_template"])
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
     known = {
-        it: name for name, (_, it) in names.mapping.items() if checkpoint.shape(f"{name}.weight")
+        gguf_name: name
+        for name, (_, gguf_name) in names.mapping.items()
+        if checkpoint.shape(f"{name}.weight")
     }
     for theirs, name in known.items():
         array = np.asarray(checkpoint.read(f"{name}.weight"), np.float32)
-        if theirs.endswith(("attn_q", "attn_k")):  # it has the values of a pair side by side
+        if theirs.endswith(("attn_q", "attn_k")):  # GGUF interleaves the pairs that RoPE rotates
             halves = array.reshape(heads[theirs[-1]], 2, -1, array.shape[1])
             array = halves.swapaxes(1, 2).reshape(array.shape)
         kind = Type.F32 if array.ndim == 1 else Type.Q8_0 if theirs == "token_embd" else Type.Q4_0
@@ -73,7 +77,7 @@ def write_file(model: str, path: Path) -> None:
 
 
 def _ask(port: int, prompt: list[int], tokens: int) -> int:
-    """Has it continue a text with the likeliest tokens; the status of its answer."""
+    """Requests a greedy completion; returns the HTTP status."""
     asked = {"prompt": prompt, "n_predict": tokens, "temperature": 0}
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=240)) as connection:
         body = json.dumps({**asked, "ignore_eos": True, "cache_prompt": False})
@@ -84,7 +88,7 @@ def _ask(port: int, prompt: list[int], tokens: int) -> int:
 
 
 def main(model: str, path: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     write_file(model, Path(path))
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]

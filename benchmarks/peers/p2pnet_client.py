@@ -1,8 +1,8 @@
-"""A client of a p2pnet swarm, as a process that is driven over a pipe.
+"""A p2pnet client; driven over a pipe.
 
     python -m benchmarks.peers.p2pnet_client DATA_DIR
 
-It goes through the node of that data directory, and straight to the hosts.
+It finds hosts through the node in DATA_DIR, and calls them directly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import control_pb2
 
 _WRITE_S = 200.0
-_WAIT_S = 60.0  # a deadline that only a bug meets
+_WAIT_S = 60.0  # only reached if something hangs
 
 
 _guess = Guesser.guess
@@ -43,7 +43,7 @@ def _no_guess(
 
 
 class _Peer:
-    """What it can be told to do; one network at a time is in its hands."""
+    """The commands that this process accepts."""
 
     def __init__(self, client: p2pnet.Client) -> None:
         self._client = client
@@ -52,21 +52,24 @@ class _Peer:
         self._serving: Generator[Serving, None, None] | None = None
 
     def wait(self, nodes: int) -> dict[str, Any]:
-        """Until so many nodes are here and have measured their speed, and their lines."""
+        """Waits until `nodes` members have measured their speed and bandwidth."""
         until = time.monotonic() + _WAIT_S
         while True:
             alive = [row for row in self._client.members() if row["state"] == "alive"]
-            lent = [row["capabilities"] for row in alive]
-            lines = [it["up_bytes_per_s"] + it["near_bytes_per_s"] > 0 for it in lent]
-            is_measured = [it["matmul_gflops"] > 0 for it in lent]
-            if sum(is_measured) >= nodes and (nodes == 1 or sum(lines) >= nodes):
+            offered = [row["capabilities"] for row in alive]
+            has_bandwidth = [
+                capabilities["up_bytes_per_s"] + capabilities["near_bytes_per_s"] > 0
+                for capabilities in offered
+            ]
+            is_measured = [capabilities["matmul_gflops"] > 0 for capabilities in offered]
+            if sum(is_measured) >= nodes and (nodes == 1 or sum(has_bandwidth) >= nodes):
                 return {}
             if time.monotonic() > until:
                 raise TimeoutError(f"{len(alive)} of {nodes} nodes are here")
             time.sleep(0.1)
 
     def plan(self, spec: dict[str, Any], samples: int) -> dict[str, Any]:
-        """What `p2pnet plan` forecasts for a network."""
+        """The forecast of `p2pnet plan` for a network."""
         graph = regrouped(load_spec(spec)).to_json()
         request = control_pb2.PlanRequest(graph=graph, batch_size=samples)
         asked = self._client.session.ask_node(request, _WAIT_S)
@@ -74,13 +77,13 @@ class _Peer:
         return {"predicted": found["predicted"], "copies": found["copies"]}
 
     def submit(self, spec: dict[str, Any], **terms: Any) -> dict[str, Any]:
-        """Submits a network; where its VNodes are."""
+        """Submits a network; returns the hosts of its VNodes."""
         network = self._client.submit(spec, **terms)
         self._networks[network.name] = network
         return {"hosts": _hosts(network)}
 
     def submit_language(self, name: str, settings: dict[str, Any], **terms: Any) -> dict[str, Any]:
-        """Submits the transformer of `language`, with new weights: hosts make them themselves."""
+        """Submits the transformer of `language`. The hosts initialize its weights."""
         from benchmarks.peers.language import CONTEXT, Language
         from p2pnet.client.from_torch.models import spec_of
 
@@ -96,7 +99,7 @@ class _Peer:
         return {**self.plan(spec, samples), **self.submit(spec, **terms)}
 
     def import_model(self, path: str, name: str, **how: Any) -> dict[str, Any]:
-        """Makes a network of a published language model, which has begun to answer then."""
+        """Imports a language model, and waits for its first token."""
         how = {"context": 2048, **how}
         self._networks[name] = self._client.import_model(path, name=name, **how)
         self.write(name, texts=1, tokens=1)
@@ -112,9 +115,9 @@ class _Peer:
         guess: bool = False,
         temperature: float = 0.0,
     ) -> dict[str, Any]:
-        """Has a model continue so many texts at once; tokens a second.
+        """Generates `texts` completions concurrently; returns tokens per second.
 
-        The texts are `prompt` random tokens, or `text`. Without `guess`, no token is guessed.
+        The prompt is `text`, or `prompt` random tokens. `guess` enables speculative decoding.
         """
         begin = self._rng.integers(100, 10_000, (texts, prompt)).tolist()
         Guesser.guess = _guess if guess else _no_guess  # type: ignore[method-assign]
@@ -128,7 +131,7 @@ class _Peer:
             writer = await self._networks[name]._twin.writer()
             if text:
                 begin[:] = [writer.tokenizer.encode(text)] * texts
-            else:  # as with the rivals, none ends early
+            else:  # ignore stop tokens, as the other systems do
                 vars(writer.tokenizer)["ends"] = frozenset()
             return sum(await asyncio.gather(*(one(writer, text) for text in begin)))
 
@@ -137,13 +140,13 @@ class _Peer:
         return {"a_second": written / (time.perf_counter() - began)}
 
     def forward(self, name: str, samples: int, limit_s: float) -> dict[str, Any]:
-        """Inference, one call after another."""
+        """Times sequential inference calls."""
         network, (x, _) = self._networks[name], self._batch(name, samples)
         network(x)
         return {"took_ms": timing.each(lambda: network(x), limit_s)}
 
     def train(self, name: str, samples: int, limit_s: float) -> dict[str, Any]:
-        """Training steps, each when the one before is decided."""
+        """Times training steps, each of which waits for the previous one."""
         network, (x, y) = self._networks[name], self._batch(name, samples)
         network.train_step(x, y)
         took_ms = timing.each(lambda: network.train_step(x, y), limit_s)
@@ -151,7 +154,7 @@ class _Peer:
         return {"took_ms": took_ms}
 
     def train_through(self, name: str, samples: int, steps: int) -> dict[str, Any]:
-        """Training as `Network.train` does it, with steps in flight; when each was decided, s."""
+        """Trains with `Network.train`, which pipelines steps; returns when each was decided."""
         batch = self._batch(name, samples)
         decided: list[float] = []
         self._networks[name].train(
@@ -160,8 +163,8 @@ class _Peer:
         )
         return {"decided_s": decided}
 
-    def train_apart(self, name: str, samples: int, steps: int) -> dict[str, Any]:
-        """Has the peers of a network train in rounds on a text; when each was committed, s."""
+    def train_in_rounds(self, name: str, samples: int, steps: int) -> dict[str, Any]:
+        """Trains in rounds on a text; returns when each round was committed."""
         decided: list[float] = []
         self._networks[name].train(
             f"python-reference:train[:{samples * steps}]",
@@ -171,13 +174,13 @@ class _Peer:
         return {"decided_s": decided}
 
     def at_once(self, name: str, samples: int, callers: int, limit_s: float) -> dict[str, Any]:
-        """Inference by so many callers at once; calls a second."""
+        """Runs inference from concurrent callers; returns calls per second."""
         network, (x, _) = self._networks[name], self._batch(name, samples)
         network(x)
         return {"a_second": timing.at_once([lambda: network(x)] * callers, limit_s)}
 
     def serve(self, name: str, copies: int) -> dict[str, Any]:
-        """Has so many other peers answer for a network, for LEASE_S; 0: those there stop."""
+        """Asks `copies` more peers to serve a network for one lease; 0 stops them."""
         if self._serving is not None:
             self._serving.close()
             self._serving = None
@@ -187,16 +190,16 @@ class _Peer:
                 pass
         info = self._networks[name].info
         while len(self._client.run(self._client.session.who_serves(info))) != copies:
-            time.sleep(0.1)  # until the local node has heard
-        self._networks[name] = self._client.network(name)  # it asks anew who answers
+            time.sleep(0.1)  # until the local node has seen the change
+        self._networks[name] = self._client.network(name)  # a new handle looks the servers up again
         return {}
 
     def used(self, name: str) -> dict[str, Any]:
-        """How many hosts a network has, those of copies included."""
+        """Counts a network's hosts, including those of replicas."""
         return {"hosts": len({row["peer_id"] for row in self._networks[name].locate()})}
 
     def cancel(self, name: str) -> dict[str, Any]:
-        """Ends a network."""
+        """Cancels a network."""
         self._networks.pop(name).cancel()
         return {}
 
@@ -212,7 +215,7 @@ class _Peer:
 
 
 def _hosts(network: Network) -> dict[str, str]:
-    """The host of each VNode, once the DHT has them all."""
+    """Waits until the DHT has the host of every VNode, and returns them."""
     until = time.monotonic() + _WAIT_S
     while True:
         hosts = {row["vnode"]: row["peer_id"] for row in network.locate() if row["role"] != STANDBY}
@@ -224,7 +227,7 @@ def _hosts(network: Network) -> dict[str, str]:
 
 
 def main(data_dir: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     with p2pnet.Client(data_dir=data_dir) as client:
         peer = _Peer(client)
         talk.say(ready=True)

@@ -1,4 +1,4 @@
-"""One p2pnet peer: its network and its DHT, as a node runs them, without the rest of a node."""
+"""One p2pnet peer with only its transport and DHT, configured as in a node."""
 
 from __future__ import annotations
 
@@ -25,14 +25,12 @@ _AUTHOR = KeyPair.from_seed(keys.sha256(b"benchmark"))
 
 
 class Peer(talk.Peer):
-    """See `talk.Peer`."""
-
     def __init__(self, dht: Dht) -> None:
         self._dht = dht
         self._records: dict[int, common_pb2.Signed] = {}
 
     async def prepare(self, number: int) -> None:
-        self._records[number] = _record(number)  # signing is its author's work
+        self._records[number] = _record(number)  # signing is not the DHT's work
 
     async def meet(self, addrs: Sequence[str]) -> None:
         for addr in addrs:
@@ -43,7 +41,7 @@ class Peer(talk.Peer):
         return int(self._dht.stats()["peers"] or 0)
 
     async def holds(self, number: int) -> bool:
-        held = self._dht._core.local.store.keys()  # nothing public tells
+        held = self._dht._core.local.store.keys()  # there is no public accessor
         return _key(number) in held
 
     async def put(self, number: int) -> bool:
@@ -85,7 +83,7 @@ def _key(number: int) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _body(number: int) -> bytes:
-    """A network's record as an orchestrator puts it, the owner's manifest included."""
+    """A network record like an orchestrator's, including the owner's manifest."""
     manifest = records_pb2.Manifest(
         owner=_AUTHOR.public_key,
         name=_name(number),
@@ -123,7 +121,7 @@ def _is_right(number: int, records: list[OpenRecord]) -> bool:
 
 
 async def main(listen: str) -> None:
-    """Runs a peer that listens there until its driver is gone."""
+    """Runs a peer on the address `listen` until stdin closes."""
     keypair = KeyPair.from_seed(random.randbytes(32))
     async with open_network(keypair, listen=[listen]) as network, trio.open_nursery() as nursery:
         dht = Dht(network, open_record, rng=random.Random(keypair.peer_id))

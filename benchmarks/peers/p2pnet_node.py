@@ -1,4 +1,4 @@
-"""A p2pnet node that says in its advert that gRPC is reached somewhere else: at a proxy.
+"""A p2pnet node that advertises a proxy's port as its gRPC address.
 
 python -m benchmarks.peers.p2pnet_node ADVERTISED_PORT JOIN_OPTIONS...
 """

@@ -1,4 +1,4 @@
-"""One peer of py-libp2p's own KadDHT, on its own host, with its defaults."""
+"""One peer of py-libp2p's KadDHT, with its default host and settings."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from multiaddr import Multiaddr
 
 from benchmarks.peers import talk
 
-# It has no bulk call, and its peers reset every request beyond twelve at a time.
+# It has no bulk call, and its peers reset requests beyond twelve concurrent ones.
 AT_ONCE = 4
 
 
 class Peer(talk.Peer):
-    """See `talk.Peer`. Its `put` confirms nothing, and goes to the 20 nearest."""
+    """Its `put` writes to the 20 nearest peers, without confirmation."""
 
     def __init__(self, dht: KadDHT) -> None:
         self._dht = dht
@@ -55,7 +55,7 @@ class Peer(talk.Peer):
         return await _several_at_once(self.get, numbers)
 
     async def prepare(self, number: int) -> None:
-        # Every peer is among the 20 nearest and holds a copy, which would be its answer.
+        # Every peer is among the 20 nearest, and would answer from its own replica.
         self._dht.value_store.remove(_key(number).encode())
 
 
@@ -80,7 +80,7 @@ async def _several_at_once(do: Callable[[int], Awaitable[bool]], numbers: Sequen
 
 
 async def main(listen: str) -> None:
-    """Runs a peer that listens there until its driver is gone."""
+    """Runs a peer on the address `listen` until stdin closes."""
     logging.disable(logging.CRITICAL)
     host = new_host(key_pair=create_new_key_pair(secrets.token_bytes(32)))
     async with host.run(listen_addrs=[Multiaddr(listen)]):

@@ -1,6 +1,6 @@
-"""A peer process and whoever drives it: one JSON object a line, in and out.
+"""The protocol between a benchmarked process and its driver: one JSON object per line.
 
-Standard library alone: the peers of other systems run in environments of their own.
+Uses only the standard library, since other systems' peers run in their own environments.
 """
 
 from __future__ import annotations
@@ -12,57 +12,57 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-# What a peer stores is about as large as the record that an orchestrator signs.
+# About the size of a record that an orchestrator signs.
 VALUE_BYTES = 460
 QUORUM = 3
 REPLICAS = 8
 
 
 def value(number: int) -> bytes:
-    """What the systems that sign nothing store under a key."""
+    """The value that systems without signed records store under a key."""
     return (b"%d " % number * VALUE_BYTES)[:VALUE_BYTES]
 
 
 class Peer:
-    """What a peer can be told to do. Keys go by number; every get checks what it got."""
+    """The operations of a DHT peer. Keys are numbered, and every get checks its result."""
 
     async def meet(self, addrs: Sequence[str]) -> None:
         """Joins the swarm through these peers."""
         raise NotImplementedError
 
     async def known(self) -> int:
-        """How many others are in its routing table."""
+        """The size of the routing table."""
         raise NotImplementedError
 
     async def holds(self, number: int) -> bool:
-        """Whether a get here would find a copy without asking anybody."""
+        """Whether this peer has a local replica of the key."""
         raise NotImplementedError
 
     async def put(self, number: int) -> bool:
-        """Stores one; whether that was confirmed."""
+        """Stores a key; returns whether the write was confirmed."""
         raise NotImplementedError
 
     async def get(self, number: int) -> bool:
-        """Whether the right value was found."""
+        """Reads a key with a quorum; returns whether the value is correct."""
         raise NotImplementedError
 
     async def get_any(self, number: int) -> bool:
-        """The same where the first copy will do, whatever its age."""
+        """Like `get`, but accepts the first replica, however old."""
         return await self.get(number)
 
     async def put_all(self, numbers: Sequence[int]) -> int:
-        """Stores all in one call or at once; how many were confirmed."""
+        """Stores keys in bulk or concurrently; returns the number of confirmed writes."""
         raise NotImplementedError
 
     async def get_all(self, numbers: Sequence[int]) -> int:
-        """Gets all in one call or at once; how many right values were found."""
+        """Reads keys in bulk or concurrently; returns the number of correct values."""
         raise NotImplementedError
 
     async def prepare(self, number: int) -> None:
-        """Before an operation on that key, unmeasured: what is not the DHT's work."""
+        """Untimed preparation of an operation on this key."""
 
     async def obey(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Carries a command out and says what came of it."""
+        """Executes a command and returns its result."""
         numbers = command.get("numbers", [])
         match command["do"]:
             case "meet":
@@ -89,7 +89,7 @@ class Peer:
 async def _one_by_one(
     do: Callable[[int], Awaitable[bool]], numbers: Sequence[int], limit_s: float
 ) -> dict[str, Any]:
-    """Times each; begins none after `limit_s`. What fails counts as not good, with its time."""
+    """Times each operation, starting none after `limit_s`. Failed ones are timed too."""
     took_ms: list[float] = []
     good = 0
     error = ""
@@ -107,16 +107,16 @@ async def _one_by_one(
 
 
 def listen() -> dict[str, Any] | None:
-    """The next command; None when whoever drives us is gone."""
+    """Reads the next command; None if stdin is closed."""
     line = sys.stdin.readline()
     return json.loads(line) if line else None
 
 
 def say(**answer: object) -> None:
-    """One answer."""
+    """Writes one reply."""
     os.write(_answers, json.dumps(answer).encode() + b"\n")
 
 
-# What libraries print goes where their logs go.
+# Keep libraries' prints out of the replies: redirect stdout to stderr.
 _answers = os.dup(1)
 os.dup2(2, 1)

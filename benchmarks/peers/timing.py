@@ -1,4 +1,4 @@
-"""How long calls take, in a process that is measured from. Standard library alone."""
+"""Times calls inside a benchmarked process. Uses only the standard library."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 
 def each(do: Callable[[], object], limit_s: float) -> list[float]:
-    """One call after another for so long; what each took, ms."""
+    """Calls `do` sequentially for `limit_s`; returns each call's milliseconds."""
     took_ms: list[float] = []
     until = time.perf_counter() + limit_s
     while (began := time.perf_counter()) < until:
@@ -18,7 +18,7 @@ def each(do: Callable[[], object], limit_s: float) -> list[float]:
 
 
 def at_once(callers: Sequence[Callable[[], object]], limit_s: float) -> float:
-    """All callers at once, each one call after another in a thread of its own; calls a second."""
+    """Runs each caller in a loop on its own thread; returns the total calls per second."""
     counts = [0] * len(callers)
     start = threading.Barrier(len(callers) + 1)
     until = 0.0

@@ -1,4 +1,4 @@
-"""Plain torch in one process, as a process that is driven over a pipe.
+"""Plain torch in one process; driven over a pipe.
 
 python -m benchmarks.peers.torch_alone [THREADS]
 """
@@ -15,7 +15,7 @@ from benchmarks.peers import talk, timing
 
 
 def forward(width: int, samples: int, limit_s: float) -> dict[str, Any]:
-    """One Linear's forward."""
+    """Times a linear layer's forward pass."""
     layer, (x, _) = nn.Linear(width, width), batch_of(width, samples)
     with torch.no_grad():
         layer(x)
@@ -30,7 +30,7 @@ def train(
     micro_batches: int = 1,
     activation: str = "",
 ) -> dict[str, Any]:
-    """Steps of a chain of Linears with an MSELoss and SGD, over micro-batches."""
+    """Times training steps of an MLP with MSELoss and SGD, over micro-batches."""
     model = nn.Sequential(*modules_of(width, layers, activation))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     x, y = batch_of(width, samples)
@@ -51,7 +51,7 @@ def train(
 
 
 def modules_of(width: int, layers: int, activation: str) -> list[nn.Module]:
-    """A chain of Linears."""
+    """The layers of an MLP."""
     modules: list[nn.Module] = []
     for number in range(layers):
         modules.append(nn.Linear(width, width))
@@ -61,17 +61,17 @@ def modules_of(width: int, layers: int, activation: str) -> list[nn.Module]:
 
 
 def batch_of(width: int, samples: int) -> tuple[Tensor, Tensor]:
-    """Always the same batch."""
+    """A fixed random batch."""
     torch.manual_seed(0)
     return torch.randn(samples, width), torch.randn(samples, width)
 
 
 def main(threads: str = "1") -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(int(threads))
-    verbs = {"forward": forward, "train": train}
+    handlers = {"forward": forward, "train": train}
     while command := talk.listen():
-        do = verbs[command.pop("do")]
+        do = handlers[command.pop("do")]
         talk.say(**do(**command))
 
 

@@ -1,8 +1,8 @@
-"""One of several processes that train a model with torch's DistributedDataParallel over gloo.
+"""One rank of torch's DistributedDataParallel over gloo.
 
-python -m benchmarks.peers.torch_ddp RANK PROCESSES FILE
+    python -m benchmarks.peers.torch_ddp RANK PROCESSES FILE
 
-They meet in FILE. Each is driven over a pipe, and all must be told the same.
+FILE is the rendezvous. All ranks must receive the same commands.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from benchmarks.peers.torch_alone import batch_of, modules_of
 
 
 def train(samples: int, steps: int, chain: dict[str, Any] | None = None) -> dict[str, Any]:
-    """Steps on this process's share of each batch; seconds for them.
+    """Times steps on this rank's share of each batch.
 
-    Of a `chain` of Linears, or of the transformer of `language`.
+    The model is the MLP that `chain` describes, or else the transformer of `language`.
     """
     share = samples // distributed.get_world_size()
     model: nn.Module
@@ -53,7 +53,7 @@ def train(samples: int, steps: int, chain: dict[str, Any] | None = None) -> dict
 
 
 def main(rank: str, processes: str, file: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     distributed.init_process_group(
         "gloo", init_method=f"file://{file}", rank=int(rank), world_size=int(processes)

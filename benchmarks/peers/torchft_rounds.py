@@ -1,9 +1,9 @@
-"""One of two processes that train a transformer in rounds with torchft's `DiLoCo` over gloo.
+"""One of two processes that train a transformer with torchft's `DiLoCo` over gloo.
 
-python -m benchmarks.peers.torchft_rounds ADDRESS [LIGHTHOUSE]
+    python -m benchmarks.peers.torchft_rounds ADDRESS [LIGHTHOUSE]
 
-ADDRESS is this process's own, LIGHTHOUSE the URL that the first one says. It is driven over a pipe,
-and both must be told the same.
+ADDRESS is this process's IP address, LIGHTHOUSE the URL that the first process prints. Both must
+receive the same commands.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from benchmarks.peers import talk
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
 
 PORT = 29510
-PATIENCE = timedelta(seconds=120)
+TIMEOUT = timedelta(seconds=120)
 
 
 def train(manager: Manager, model: Language, samples: int, steps: int) -> dict[str, Any]:
-    """A round of so many steps on half of the samples; samples a second, after the first step."""
+    """Runs one round on half of the batch; returns samples per second after the first step."""
     x, y = torch.randint(0, VOCABULARY, (2, samples // 2, CONTEXT))
     inner = torch.optim.AdamW(model.parameters(), lr=1e-3)
     outer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.8, nesterov=True)
@@ -43,7 +43,7 @@ def train(manager: Manager, model: Language, samples: int, steps: int) -> dict[s
 
 
 def main(address: str, lighthouse: str = "") -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     meeting, name = None, "peer_1"
@@ -54,13 +54,13 @@ def main(address: str, lighthouse: str = "") -> None:
     store = TCPStore(address, 0, is_master=True, wait_for_workers=False)
     model = Language()
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=PATIENCE),
+        pg=ProcessGroupGloo(timeout=TIMEOUT),
         load_state_dict=model.load_state_dict,
         state_dict=model.state_dict,
         min_replica_size=2,
         use_async_quorum=False,
         init_sync=False,  # both begin with the same weights
-        timeout=PATIENCE,
+        timeout=TIMEOUT,
         rank=0,
         world_size=1,
         store_addr=address,

@@ -1,4 +1,4 @@
-"""transformers' `generate` in one process, as a process that is driven over a pipe.
+"""transformers' `generate` in one process; driven over a pipe.
 
 python -m benchmarks.peers.transformers_chat MODEL DTYPE
 """
@@ -16,12 +16,12 @@ from benchmarks.peers import talk
 
 
 def main(name: str, dtype: str) -> None:
-    """Does what it is told to until its driver is gone."""
+    """Executes commands until stdin closes."""
     torch.set_num_threads(1)
     model = AutoModelForCausalLM.from_pretrained(name, dtype=getattr(torch, dtype))
 
     def write(prompt: list[int], tokens: int) -> dict[str, Any]:
-        """Continues a text with the likeliest tokens."""
+        """Greedy decoding."""
         began = time.perf_counter()
         found = model.generate(
             torch.tensor([prompt]),

@@ -1,1 +1,1 @@
-"""The VNode runtime beside hivemind, plain torch, bare gRPC and TCP; docs/performance.md."""
+"""Training and inference against hivemind, torch, bare gRPC and TCP; see docs/performance.md."""

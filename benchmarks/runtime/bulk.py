@@ -1,4 +1,4 @@
-"""16 MiB one way, until the other side says that it has them: hops, bare gRPC, plain TCP."""
+"""Throughput of an acknowledged 16 MiB transfer over hops, bare gRPC and plain TCP."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _LIMIT_S = 0.8
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     rates: dict[str, list[float]] = {who: [] for who in _PEERS}
     with Processes(directory) as processes:
         senders = {who: _start(processes, module) for who, module in _PEERS.items()}
         for sender in senders.values():
-            _mb_per_s(sender)  # connections and caches
+            _mb_per_s(sender)  # warm-up
         for _ in range(run.rounds):
             for who, sender in senders.items():
                 rates[who].append(_mb_per_s(sender))
@@ -34,7 +34,7 @@ def measure(directory: Path, run: Run) -> Found:
 
 
 def _start(processes: Processes, module: str) -> Process:
-    """One that takes, and one that sends to it, which is returned."""
+    """Starts a receiver and a sender; returns the sender."""
     command = [sys.executable, "-m", f"benchmarks.peers.{module}"]
     arguments = json.loads(processes.start([*command, "serve"], ROOT).line())["arguments"]
     return processes.start([*command, "send", *arguments], ROOT)

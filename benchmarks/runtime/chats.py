@@ -1,7 +1,8 @@
-"""A published language model, beside transformers with the same weights.
+"""Generation speed of a published language model, against transformers with the same weights.
 
-transformers computes in float32 and in the checkpoint's own bfloat16; the faster one is the rival.
-All have one thread each: two wait for each other whenever something else needs a core.
+transformers runs in float32 and in the checkpoint's bfloat16; the faster is the baseline.
+Everything uses one thread, since two threads stall each other whenever another process needs a
+core.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from benchmarks.runtime.nodes import Swarm
 from benchmarks.systems import ROOT
 
 TOKENS, PROMPT, CHATS = 100, 500, 8
-_SMALLEST = 4, 20  # tokens that are written, and of the prompt
+_SMALLEST = 4, 20  # generated tokens, prompt tokens
 NODES = 3
 ONE, THREE = "1 node", f"{NODES} nodes"
 MANY, RIVAL, LLAMA = f"{CHATS} chats", "transformers", "llama.cpp"
@@ -28,15 +29,14 @@ EXACT = "transformers in float32"
 
 
 class Sharing(Swarm):
-    """Nodes of which none has room for the whole model."""
+    """Nodes that each have too little memory for the whole model."""
 
     def options(self, number: int) -> list[str]:
-        """See `Swarm`."""
         return [*super().options(number), "--memory", "366MiB"]
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     model = checkpoint(SMOL, directory, run)
     tokens, prompt = run.size((TOKENS, PROMPT), _SMALLEST)
     rates: Rates = defaultdict(list)
@@ -79,7 +79,7 @@ def measure(directory: Path, run: Run) -> Found:
 
 
 def measure_gguf(directory: Path, run: Run, model: str = SMOL) -> Found:
-    """The same with 4-bit weights, beside llama.cpp with the same file."""
+    """Generation with 4-bit weights, against llama.cpp with the same file."""
     if not shutil.which("llama-server"):
         raise Skipped("llama.cpp's `llama-server` is not in PATH")
     source = checkpoint(run.size(model, SMOL), directory, run)

@@ -1,6 +1,6 @@
-"""What it costs to check hosts: two nodes with a copy each, whose network is checked or not.
+"""The cost of verification: two nodes with a replica each, with and without `check: auto`.
 
-The nodes have a good record by then: a hundred steps of theirs were checked before.
+A hundred verified steps come first, so that both nodes have a good reputation.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from benchmarks.runtime.nodes import SGD, chain_of
 from benchmarks.runtime.steps import mean_s
 
 BATCH, TEXTS = 256, 4
-STEPS = 100  # several times as many as between two checks
-SNAPSHOT_EVERY = 20  # the default, with which one step in 20 is checked at least
+STEPS = 100  # several times the interval between verifications
+SNAPSHOT_EVERY = 20  # the default, with which at least one step in 20 is verified
 UNCHECKED = "unchecked"
 COPIES = {"replicas": 2, "cut_every": SNAPSHOT_EVERY}
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
     steps = run.size(STEPS, 1)
@@ -41,7 +41,7 @@ def measure(directory: Path, run: Run) -> Found:
                 text[who].append(TEXTS / mean_s(swarm.client, f"text-{who}", TEXTS, steps))
     return Found(
         [
-            _line(f"MLP 8 x 1024, batch {BATCH}, checked by a second node: training", chain),
+            _line(f"MLP 8 x 1024, batch {BATCH}, verified by a second node: training", chain),
             _line(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text),
         ],
         samples={"mlp": dict(chain), "transformer": dict(text)},

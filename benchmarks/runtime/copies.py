@@ -1,8 +1,7 @@
-"""Training with a copy of the whole network on each of two nodes, beside one node and others.
+"""Data-parallel training on two nodes, against one node, torch and hivemind.
 
-Every process has a core of its own and computes with one thread. Torch's is
-DistributedDataParallel over gloo, with half of the batch in each of two processes; hivemind's are
-two peers with its Optimizer.
+Every process has its own core and one thread. torch uses DistributedDataParallel over gloo, with
+half of the batch in each of two processes. hivemind uses its Optimizer on two peers.
 """
 
 from __future__ import annotations
@@ -19,25 +18,24 @@ from benchmarks.runtime.nodes import SGD, SNAPSHOT_EVERY, WIDTH, Swarm, chain_of
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
-Rates = dict[str, list[float]]  # samples a second, by who: a figure a round
+Rates = dict[str, list[float]]  # samples per second by variant, one value per round
 CHAIN = {"width": WIDTH, "layers": 8, "activation": "ReLU"}
-BATCH, STEPS = 256, 16  # of the chain
-TEXTS, TEXT_STEPS = 32, 4  # of the transformer
+BATCH, STEPS = 256, 16  # for the MLP
+TEXTS, TEXT_STEPS = 32, 4  # for the transformer
 HIVEMIND_STEPS = 8  # each takes more than a second
 ONE, DDP = "one node", "torch DDP"
 SHARED = {"lanes": 2, "micro_batches": 2, "replicas": 2}
 
 
 class Pinned(Swarm):
-    """Nodes with a core each."""
+    """Nodes that are each pinned to a core."""
 
     def command(self, number: int) -> list[str]:
-        """See `Swarm`."""
         return [*on_core(number), *super().command(number)]
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     chain: Rates = defaultdict(list)
     text: Rates = defaultdict(list)
     texts = run.size(TEXTS, 2)
@@ -63,13 +61,13 @@ def measure(directory: Path, run: Run) -> Found:
             text[DDP].append(_samples_per_s(ranks, texts, text_steps, None))
         peers = (
             _hivemind(processes) if run.hivemind else []
-        )  # which would take time from the others
+        )  # started last: they would take CPU time from the others
         for number in range(run.rounds if peers else 0):
             rate = _samples_per_s(peers, BATCH, hivemind_steps, CHAIN, run=f"round{number}")
             chain[HIVEMIND].append(rate)
     return Found(
         [
-            *_lines(f"MLP 8 x 1024, batch {BATCH}, a copy on each of 2 nodes: training", chain),
+            *_lines(f"MLP 8 x 1024, batch {BATCH}, 2 replicas: training", chain),
             *_lines(f"transformer, 10.7 million parameters, {TEXTS} texts: training", text),
         ],
         samples={"mlp": dict(chain), "transformer": dict(text)},
@@ -80,8 +78,8 @@ def _lines(what: str, rates: Rates) -> list[Line]:
     figures = {who: over(found) for who, found in rates.items()}
     goals = {
         DDP: (what, 1.0),
-        ONE: ("  beside one node", 1.7),
-        HIVEMIND: ("  beside hivemind", 2.0),
+        ONE: ("  against one node", 1.7),
+        HIVEMIND: ("  against hivemind", 2.0),
     }
     return [
         Line(name, "samples/s", figures, rival=rival, goal=Goal(ratio_min=least))

@@ -1,8 +1,8 @@
-"""A proxy before every node adds a delay to each hop: `chain` against `local`.
+"""Step time against link delay, for backpropagation (`chain`) and local learning (`local`).
 
-A chain of four blocks, one to a node. Everything over gRPC goes through the proxy of the node
-that it goes to, and back: activations, gradients, what the feeder feeds, what the hosts
-report and what is decided. Membership and DHT do not.
+Four blocks run on four nodes. A proxy in front of each node delays all its gRPC traffic in both
+directions: batches, activations, gradients, reports and decisions. Gossip and the DHT are not
+delayed.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ RULES = ("chain", "local")
 _NODES = 4
 _WIDTH = 256
 _BATCH = 64
-# Under `local` 32 steps may be in flight: they have to be under way before it is steady.
+# `local` keeps up to 32 steps in flight, so it needs a longer warm-up.
 _STEPS = {"chain": 8, "local": 64}
 _WARM = {"chain": 4, "local": 48}
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """At each delay both rules, in one swarm. Raises `processes.Failed`."""
+    """Measures both rules at each delay, in one swarm. Raises `processes.Failed`."""
     took_ms: dict[str, list[float]] = {rule: [] for rule in RULES}
     with Processes(directory) as processes:
         proxies = processes.start(
@@ -57,7 +57,7 @@ def measure(directory: Path, run: Run) -> Found:
                 took_ms[rule].append(1000 * seconds)
     lines = [
         Line(
-            f"a step, {delay_ms} ms added to each hop",
+            f"step time, {delay_ms} ms added to each hop",
             "ms",
             {"local": over([local]), "chain": over([chain])},
             ours="local",
@@ -69,19 +69,19 @@ def measure(directory: Path, run: Run) -> Found:
 
 
 def crossover(took_ms: Mapping[str, Sequence[float]]) -> str:
-    """From which delay on a step of `chain` takes longer than one of `local`, in a sentence."""
+    """Describes the delay above which `local` is faster than `chain`."""
     ahead_ms = [c - n for c, n in zip(took_ms["chain"], took_ms["local"], strict=True)]
     if ahead_ms[0] >= 0:
-        return "a step of local takes less than one of chain at every delay"
+        return "local is faster than chain at every delay"
     for (low, before), (high, after) in pairwise(zip(DELAYS_MS, ahead_ms, strict=True)):
         if before < 0 <= after:
             at_ms = low + (high - low) * -before / (after - before)
-            return f"from {at_ms:.0f} ms a hop on, a step of local takes less than one of chain"
-    return f"up to {DELAYS_MS[-1]} ms a hop, a step of chain takes less than one of local"
+            return f"above {at_ms:.0f} ms per hop, local is faster than chain"
+    return f"up to {DELAYS_MS[-1]} ms per hop, chain is faster than local"
 
 
 class _Delayed(Swarm):
-    """Each of its nodes advertises a proxy, which leads to it once it is up."""
+    """A swarm whose nodes each advertise a delaying proxy."""
 
     def __init__(self, processes: Processes, directory: Path, nodes: int, proxies: Process) -> None:
         self._proxies = proxies

@@ -1,7 +1,7 @@
-"""Step time against the number of VNodes: chains of small Linears over the same four nodes.
+"""Step time against the number of VNodes, for chains of small linear layers on four nodes.
 
-The depth's hops are the edges of the chain whose ends are on different nodes: each is
-crossed twice a step, one after another.
+The depth in hops is the number of edges between different nodes. A step crosses each of them twice,
+sequentially.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _STEPS = 10
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """One network at a time. Raises `processes.Failed`."""
+    """Measures one network at a time. Raises `processes.Failed`."""
     sizes = run.size(VNODES, VNODES[:2])
     lines = []
     remarks = []

@@ -1,6 +1,6 @@
-"""What p2pnet computes on this machine's GPU, beside plain torch on the same one; else on its CPU.
+"""Compares p2pnet with plain torch on this machine's GPU, or on its CPU if it has none.
 
-Everything that it needs is here: the networks are small, and the language model is made first.
+Nothing is downloaded: the networks are small, and the language model has random weights.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from p2pnet.base.units import CPU
 from p2pnet.features.verification.comparison import TOLERANCE
 from p2pnet.node.hardware import find_devices
 
-_RUN_S = 500.0  # a deadline that only a bug meets
+_RUN_S = 500.0  # only reached if something hangs
 _TEXTS, _PICTURES = 8, 64
 
 
 class Mixed(Swarm):
-    """Two nodes, of which the first, or both, compute on the GPU."""
+    """Two nodes, each with its own compute device."""
 
     def __init__(self, processes: Processes, directory: Path, devices: tuple[str, str]) -> None:
         self._devices = devices
@@ -36,40 +36,39 @@ class Mixed(Swarm):
         self.twin.line(120.0)
 
     def options(self, number: int) -> list[str]:
-        """See `Swarm`."""
         options = super().options(number)
         options[options.index("--device") + 1] = self._devices[number]
         return options
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs everything once, as equality has no median. Raises `processes.Failed`."""
-    found = [it for it in find_devices() if it != CPU]
+    """Runs each comparison once, since results are deterministic. Raises `processes.Failed`."""
+    found = [name for name in find_devices() if name != CPU]
     device = found[0].split()[0] if found else CPU
-    # On one thread of a CPU torch always adds in the same order; on a GPU it may not.
+    # torch is deterministic on one CPU thread, but not always on a GPU.
     near = 0.0 if device == CPU else TOLERANCE
     transformer: dict[str, Any] = {"kind": "text", "samples": _TEXTS, "settings": SHARED}
     with Processes(directory) as processes:
         same = Mixed(processes, directory / "same", (device, device))
         digits = _ask(same, "train", kind="digits", samples=_PICTURES, settings=SHARED)
         made = {
-            "the demo's network, a copy on each of 2 nodes": digits,
-            "a transformer, a copy on each of 2 nodes": _ask(same, "train", **transformer),
+            "the demo's network, 2 replicas": digits,
+            "a transformer, 2 replicas": _ask(same, "train", **transformer),
             "an imported model": _ask(same, "chat", directory=str(directory / "model")),
         }
         mixed = Mixed(processes, directory / "mixed", (device, CPU))
         made[unlike := f"the transformer, on {device} and on cpu"] = _ask(
             mixed, "train", **transformer
         )
-        for first in (digits, made[unlike]):  # with which these nodes have loaded torch
+        for first in (digits, made[unlike]):  # their memory includes loading torch
             del first["used_bytes"]
-    lines = [line for what, it in made.items() for line in _lines(what, it, near)]
+    lines = [line for what, result in made.items() for line in _lines(what, result, near)]
     where = f"computed on {found[0]}" if found else "no GPU is here: all of it ran on the CPU"
     return Found(lines, remarks=[where], samples=made)
 
 
 def _ask(swarm: Mixed, do: str, **arguments: object) -> dict[str, Any]:
-    """Also the most that it took of the nodes' memory, if they compute on the CPU."""
+    """Runs a command. On a CPU, also measures the nodes' peak memory."""
     before = sum(node.resident_bytes() for node in swarm.nodes)
     made = swarm.twin.ask(do, _RUN_S, **arguments)
     if not made["used_bytes"]:
@@ -80,14 +79,14 @@ def _ask(swarm: Mixed, do: str, **arguments: object) -> dict[str, Any]:
 def _lines(what: str, made: Mapping[str, Any], near: float) -> list[Line]:
     def line(name: str, unit: str, goal: Goal | None = None, **figures: float) -> Line:
         rival = "" if len(figures) == 1 else next(reversed(figures))
-        return Line(name, unit, {who: over([it]) for who, it in figures.items()}, rival, goal)
+        return Line(name, unit, {who: over([value]) for who, value in figures.items()}, rival, goal)
 
-    lines = [line(f"{what}: away from torch", "", Goal(value_max=near), p2pnet=made["away"])]
+    lines = [line(f"{what}: error against torch", "", Goal(value_max=near), p2pnet=made["away"])]
     if "same" in made:
         same = float(made["same"])
         lines.append(line("  the same answer in a chat", "", Goal(value_min=1.0), p2pnet=same))
     speeds = {"p2pnet": made["a_second"], "torch": made["torch_a_second"]}
-    lines.append(line("  speed", "a second", **speeds))
+    lines.append(line("  speed", "per second", **speeds))
     if "used_bytes" in made:
         memory = {"p2pnet": made["used_bytes"] / MIB, "counted": made["counted_bytes"] / MIB}
         lines.append(line("  memory", "MiB", Goal(ratio_max=1.0), **memory))

@@ -1,9 +1,9 @@
-"""Eight Linears on one host, each trained by itself with Adam: processes and memory.
+"""Process count and memory of a host with eight linear layers, each trained separately with Adam.
 
-p2pnet: eight networks of one Linear on one node. hivemind: a Server with eight experts. Each
-expert has been trained, so that parameters, gradients and Adam's state are there on both sides.
-Only the host is weighed, not who trains, and while nothing of the other runs: they map the same
-libraries, and a page's weight is shared by all who map it.
+p2pnet hosts eight one-layer networks on one node, hivemind a Server with eight experts. Each expert
+is trained first, so that parameters, gradients and Adam's state exist in both. Only the host is
+measured, and the systems run one after the other, since PSS would divide their shared libraries
+between them.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ UIDS = [f"linear.{number}" for number in range(EXPERTS)]
 _TRAIN_S = 0.1
 _SETTLE_S = 2.0
 
-# Starts a system's experts and trains each; who hosts them, when all others have ended.
+# Starts and trains a system's experts; returns the hosting processes after stopping all others.
 Start = Callable[[Processes, Path], Sequence[Process]]
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Starts each system once: memory hardly moves. Raises `processes.Failed`."""
+    """Measures each system once, since memory hardly varies. Raises `processes.Failed`."""
     counts, memory = weigh(
         directory, {P2PNET: _nodes, **({HIVEMIND: servers} if run.hivemind else {})}
     )
@@ -40,7 +40,7 @@ def measure(directory: Path, run: Run) -> Found:
 
 
 def weigh(directory: Path, starts: dict[str, Start]) -> tuple[dict[str, Figure], dict[str, Figure]]:
-    """The hosts' number of processes and their memory, by system, one system after another."""
+    """The hosts' process count and memory, by system."""
     counts: dict[str, Figure] = {}
     memory: dict[str, Figure] = {}
     for who, start in starts.items():
@@ -71,7 +71,7 @@ def servers(processes: Processes, directory: Path) -> list[Process]:
 
 
 def train_each(client: Process) -> None:
-    """A hivemind client trains each expert a little, and ends."""
+    """Trains each expert briefly with a hivemind client, then stops the client."""
     for uid in UIDS:
         client.ask("train", uid=uid, samples=SAMPLES, limit_s=_TRAIN_S)
     client.end()

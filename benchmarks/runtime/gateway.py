@@ -1,11 +1,12 @@
-"""hivemind's own client asks a p2pnet gateway, and hivemind's own Server, in turns.
+"""A hivemind client calls a p2pnet gateway and hivemind's own Server, alternately.
 
-p2pnet: a node that hosts networks of one part each, which callers may train, and
-`p2pnet gateway hivemind` beside it. hivemind: a Server for each class of experts. Both are asked
-by the same client: `RemoteExpert`, found by its uid in the DHT. Forward is `expert(x)`, and
-forward and backward are that, an MSE loss and `backward()`, which applies the optimizer too: on
-the one side as a decided step of the network, on the other in the server's memory. The client's
-callers at once are threads: RemoteExpert has no other way.
+p2pnet runs a node with one trainable network per expert, and `p2pnet gateway hivemind`. hivemind
+runs one Server per expert class. Both are called through `RemoteExpert`, found by its uid in the
+DHT.
+
+Forward is `expert(x)`. Forward and backward adds an MSE loss and `backward()`, which also applies
+the optimizer: as a decided step in p2pnet, in the server's memory in hivemind. Concurrent callers
+are threads, as RemoteExpert requires.
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ from benchmarks.systems import LOOPBACK, ROOT
 CALLERS = 16
 _LIMIT_S, _WARM_UP_S = 0.7, 0.2
 _LIMIT_AT_ONCE_S = 1.5
-_SETTLE_S = 7.0  # a gateway commits 5 s after the last training call: not in another's turn
+_SETTLE_S = 7.0  # a gateway commits 5 s after the last training call; wait for that
 _CALLS = {"forward": "forward", "train": "forward and backward"}
-_KINDS = {"linear": f"Linear {WIDTH}", "ffn": f"hivemind's FFN {WIDTH}"}  # classes of a Server
+_KINDS = {"linear": f"Linear {WIDTH}", "ffn": f"hivemind's FFN {WIDTH}"}  # expert classes
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which the systems take turns. Raises `processes.Failed`."""
+    """Measures the systems in alternating rounds. Raises `processes.Failed`."""
     sides: list[_Side] = []
     with Processes(directory) as processes:
         networks = [network_of(f"{kind}.0", kind, optimizer=SGD) for kind in _KINDS]
@@ -65,14 +66,14 @@ def measure(directory: Path, run: Run) -> Found:
     lines = [line for kind in _KINDS for line in _lines(kind, sides)]
     lines += [
         Line(f"{experts.EXPERTS} Linear experts with Adam: processes", "", counts),
-        Line("  memory of all that serves them (PSS)", "MiB", memory, goal=Goal(ratio_max=1.0)),
+        Line("  memory of the serving processes (PSS)", "MiB", memory, goal=Goal(ratio_max=1.0)),
     ]
     samples = {f"{side.who}, {side.kind}": dict(side.values) for side in sides}
     return Found(lines, samples=samples)
 
 
 def _round(sides: Sequence[_Side]) -> None:
-    """One expert of each system: they take turns at each thing that is measured."""
+    """Measures one expert class, alternating between the systems."""
     for call in _CALLS:
         for side in sides:
             side.warm_up(call)
@@ -85,9 +86,9 @@ def _round(sides: Sequence[_Side]) -> None:
 
 
 def network_of(name: str, kind: str, **more: Any) -> dict[str, Any]:
-    """The spec of a network that is one expert of hivemind's, for callers to train.
+    """The spec of a trainable network that acts as one hivemind expert.
 
-    `more` are keys of the spec's own.
+    `more` are further keys of the spec.
     """
     return {
         "name": name,
@@ -109,7 +110,7 @@ def _linear(name: str, inputs: int, outputs: int) -> dict[str, Any]:
 _FFN = [
     {**node, "group": "ffn"}
     for node in (
-        {"id": "in", "type": "Identity"},  # so that x, which two nodes take, goes there once
+        {"id": "in", "type": "Identity"},  # so that x, which two nodes consume, is sent once
         _linear("up", WIDTH, 4 * WIDTH),
         {"id": "gelu", "type": "GELU", "config": {"approximate": "tanh"}},
         _linear("down", 4 * WIDTH, WIDTH),
@@ -126,7 +127,7 @@ _FFN = [
 def _gateway(
     processes: Processes, directory: Path, networks: Sequence[dict[str, Any]]
 ) -> tuple[Process, list[Process]]:
-    """A hivemind client, and who serves it: a node with these networks, and its gateway."""
+    """Starts a node with these networks and a gateway; returns a hivemind client, and both."""
     swarm = Swarm(processes, directory, 1)
     for spec in networks:
         swarm.submit(spec)
@@ -148,11 +149,10 @@ def _eight(processes: Processes, directory: Path) -> Sequence[Process]:
 
 @dataclass
 class _Side:
-    """An expert of one system, who asks it, and what was measured.
+    """One system's expert, its client, and the measurements.
 
     Attributes:
-        values: what took how long, ms; how much CPU of the hosts it took, ms; calls at once,
-            samples a second. A figure a round.
+        values: one value per round, of latency (ms), host CPU time (ms) and throughput (samples/s).
     """
 
     who: str
@@ -162,12 +162,12 @@ class _Side:
     values: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
 
     def warm_up(self, call: str) -> None:
-        """The first calls find hosts, and begin a training run."""
+        """The first calls locate hosts and start a training run."""
         for samples in (SAMPLES, 1):
             self._ask(call, samples=samples, limit_s=_WARM_UP_S)
 
     def one_by_one(self, call: str, samples: int) -> None:
-        """One call after another."""
+        """Times sequential calls."""
         cpu_s = cpu_s_of(self.hosts)
         took_ms: list[float] = self._ask(call, samples=samples, limit_s=_LIMIT_S)["took_ms"]
         cpu_ms = 1000 * (cpu_s_of(self.hosts) - cpu_s)
@@ -175,7 +175,7 @@ class _Side:
         self.values[f"{call} {samples} CPU"].append(cpu_ms / len(took_ms))
 
     def at_once(self, call: str) -> None:
-        """Many callers."""
+        """Measures the throughput of concurrent callers."""
         done = self._ask(
             "at_once", call=call, samples=SAMPLES, callers=CALLERS, limit_s=_LIMIT_AT_ONCE_S
         )
@@ -195,7 +195,9 @@ def _lines(kind: str, sides: Sequence[_Side]) -> list[Line]:
             took = figures(f"{call} {samples}")
             title = f"{_KINDS[kind]}, batch {samples}: {name} p50"
             lines.append(Line(title, "ms", took, goal=Goal(ratio_max=1.0)))
-            lines.append(Line("  CPU of who serves it", "ms", figures(f"{call} {samples} CPU")))
+            lines.append(
+                Line("  CPU of the serving processes", "ms", figures(f"{call} {samples} CPU"))
+            )
     for call, name in _CALLS.items():
         title = f"{name}, {CALLERS} callers of {SAMPLES} samples"
         at_once = figures(f"{call} at once")

@@ -1,7 +1,7 @@
-"""Homes on this machine: hosts of a small internet, each behind a line of its own.
+"""Emulates home connections on this machine, with network namespaces.
 
-`tc` limits the rates. The delay is netem's where the kernel has it, else that of Debian's
-vde-wirefilter, between two tap devices that stand between a host and the internet.
+`tc` limits the bandwidth. The delay comes from netem if the kernel has it, and otherwise from
+Debian's vde-wirefilter, between two tap devices on the host's uplink.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _START_S = 10.0
 
 @dataclass(frozen=True)
 class Speed:
-    """Of a home's line; the delay is that of a round trip between two such homes."""
+    """A home link's bandwidth, and the round-trip time between two such homes."""
 
     up_mbit: float = 20
     down_mbit: float = 100
@@ -37,7 +37,7 @@ _FAST = Speed(1000, 1000, 4)
 
 
 def why_no_homes() -> str:
-    """What this machine lacks to make homes with lines, in one sentence; "" if nothing."""
+    """What this machine lacks to emulate home links, in one sentence; empty if nothing."""
     if why := why_not():
         return why
     if _has_netem() or all(map(shutil.which, _TAPS)):
@@ -50,13 +50,13 @@ def _has_netem() -> bool:
 
 
 class HomeLines(Internet):
-    """An internet whose homes have lines. Its processes end with `processes`.
+    """A virtual internet whose hosts have slow links. Its processes end with `processes`.
 
     Args:
-        fast: all links are fast, whatever is asked for.
+        fast: make all links fast, whatever is requested.
 
     Raises:
-        processes.Skipped: this machine cannot make one.
+        processes.Skipped: this machine cannot emulate it.
     """
 
     def __init__(self, processes: Processes, directory: Path, *, fast: bool = False) -> None:
@@ -67,10 +67,10 @@ class HomeLines(Internet):
         self._netem, self._fast = _has_netem(), fast
 
     def at_line(self, speed: Speed) -> str:
-        """A host behind a line, whose router lets others in."""
+        """Adds a publicly reachable host behind a slow link."""
         host, speed = self.public(), _FAST if self._fast else speed
-        here = f"p{self._count}"  # its end in the internet
-        one_way_ms = speed.round_trip_ms / 4  # each packet passes two lines
+        here = f"p{self._count}"  # the link's end in the core network
+        one_way_ms = speed.round_trip_ms / 4  # each packet crosses two links
         if self._netem:
             delay = ("netem", "delay", f"{one_way_ms}ms", "limit", "10000")
             for where, device in ((host, "out"), ("core", here)):
@@ -81,17 +81,17 @@ class HomeLines(Internet):
         return host
 
     def change(self, host: str, speed: Speed) -> None:
-        """Gives a host's line other rates."""
+        """Changes the bandwidth of a host's link."""
         here, speed = f"p{host.removeprefix('pub')}", _FAST if self._fast else speed
         for where, device, mbit in ((host, "out", speed.up_mbit), ("core", here, speed.down_mbit)):
             self.limit(where, device, mbit, *(("parent", "1:1") if self._netem else ()))
 
     def address_of(self, host: str) -> str:
-        """A host's address, if it is behind a line."""
+        """The IP address of a host added by `at_line`."""
         return f"11.0.{host.removeprefix('pub')}.2"
 
     def sent_bytes(self, hosts: Sequence[str]) -> int:
-        """What hosts have sent over their lines so far."""
+        """The bytes that these hosts have sent so far."""
         total = 0
         for host in hosts:
             show = self.command(host, "ip", "-s", "-j", "link", "show", "dev", "out")
@@ -100,7 +100,7 @@ class HomeLines(Internet):
         return total
 
     def _delay(self, device: str, one_way_ms: float) -> None:
-        """Puts device - bridge - tap - wirefilter - tap where the device was plugged in."""
+        """Inserts bridge - tap - wirefilter - tap between the device and the core network."""
         bridge, near, far = (f"{kind}-{device}" for kind in ("b", "n", "f"))
         self._in("core", "ip", "link", "add", bridge, "type", "bridge")
         for tap, of in ((near, bridge), (far, "bridge0")):
@@ -123,10 +123,11 @@ class HomeLines(Internet):
 
 
 class AtHome(Swarm):
-    """Nodes in homes, and a client in the first one, which has a core of its own.
+    """Nodes behind home links, and a client on the first one, which has its own core.
 
     Args:
-        memory: what each lends, such as "1GiB"; `first_memory`: if the first one lends more.
+        memory: each node's limit, such as "1GiB".
+        first_memory: the first node's limit, if it differs.
     """
 
     listen = "/ip4/0.0.0.0/tcp/0"
@@ -147,9 +148,7 @@ class AtHome(Swarm):
         super().__init__(processes, directory, len(speeds))
 
     def at(self, number: int, *command: str) -> list[str]:
-        """See `Swarm`."""
         return self._internet.command(self.homes[number], *on_core(min(number, 1)), *command)
 
     def options(self, number: int) -> list[str]:
-        """See `Swarm`."""
         return [*super().options(number), "--memory", self._memory[min(number, 1)]]

@@ -1,6 +1,7 @@
-"""Training and chats between homes, beside one home alone: a slow line must not make it slower.
+"""Training and chat across home connections, against one machine alone.
 
-Each home has 20 Mbit/s up, 100 down, and is 50 ms from the others. A node computes with one thread.
+Adding a machine over a slow link must not make either slower. Each home has 20 Mbit/s up, 100 down,
+and a round-trip time of 50 ms to the others. Each node uses one thread.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from benchmarks.runtime.steps import mean_s
 
 ONE, TWO, THREE = "one home", "2 homes", "3 homes"
 AWAY = "from another home"
-FORECAST = "2 homes, as `plan` says"
+FORECAST = "2 homes, forecast by `plan`"
 _COPIES = {"lanes": 2, "replicas": "auto"}
-# What each line of the table is called, whether every home has room for all, how the network is
-# trained, and the least ratio to one home that trains as many lanes.
+# Per row: its name, whether each node can hold the whole network, the spec's settings, and the
+# minimum ratio to one machine with the same number of shards.
 _TRAININGS: tuple[tuple[str, bool, dict[str, Any], float], ...] = (
     ("transformer, 10.7 million parameters: training", True, {}, 0.98),
     ("  replicas: auto", True, _COPIES, 0.98),
     ("  replicas: auto, exchange: int8", True, {**_COPIES, "exchange": "int8"}, 0.98),
-    ("  neither home has room for all", False, {}, 0.6),
+    ("  too large for either node", False, {}, 0.6),
 )
-_NARROW = "1000MiB"  # it needs 1.8 GiB
-_STEPS, _WARM = 2, 1  # of seconds each
+_NARROW = "1000MiB"  # the network needs 1.8 GiB
+_STEPS, _WARM = 2, 1  # each step takes seconds
 TOKENS, PROMPT = 60, 300
 _IMPORT_S = 600.0
 
 
 def measure_training(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     alone, others = (defaultdict[str, list[float]](list) for _ in range(2))
     forecast = defaultdict[str, list[float]](list)
     placed: dict[str, int] = {}
@@ -57,11 +58,11 @@ def measure_training(directory: Path, run: Run) -> Found:
             for number, (name, has_room, settings, _) in enumerate(_TRAININGS):
                 alone[name].append(by_shards[settings.get("lanes", 1)])
                 swarm = wide if has_room else narrow
-                rate, foretold, placed[name] = _train(
+                rate, predicted, placed[name] = _train(
                     swarm, f"text{turn}-{number}", settings, texts
                 )
                 others[name].append(rate)
-                forecast[name].append(foretold)
+                forecast[name].append(predicted)
     lines = [
         Line(
             name,
@@ -82,11 +83,11 @@ def measure_training(directory: Path, run: Run) -> Found:
 
 
 def measure_chats(directory: Path, run: Run) -> Found:
-    """A language model that every home has room for. Raises `processes.Failed`."""
+    """Chat with a model that fits on each node. Raises `processes.Failed`."""
     tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
     first: Rates = defaultdict(list)
-    path = checkpoint(SMOL, directory, run)  # homes reach nothing but each other
+    path = checkpoint(SMOL, directory, run)  # the namespaces have no internet access
     with (
         Processes(directory) as processes,
         HomeLines(processes, directory, fast=run.smoke) as internet,
@@ -115,7 +116,7 @@ def measure_chats(directory: Path, run: Run) -> Found:
         [
             _line("SmolLM2-135M, one chat", "tokens/s", written, Goal(ratio_min=0.9)),
             Line(
-                "  whose own home lends no memory",
+                "  from a node that hosts nothing",
                 "tokens/s",
                 {who: written[who] for who in (AWAY, ONE)},
                 ours=AWAY,
@@ -129,7 +130,7 @@ def measure_chats(directory: Path, run: Run) -> Found:
 
 
 def measure_guesses(directory: Path, run: Run) -> Found:
-    """The same where no home has room for all, with and without guesses of the next tokens."""
+    """Chat with a model split over three nodes, with and without speculative decoding."""
     tokens = run.size(TOKENS, 4)
     rates: Rates = defaultdict(list)
     with (
@@ -139,7 +140,7 @@ def measure_guesses(directory: Path, run: Run) -> Found:
         clients: dict[str, Process] = {}
         for model in dict.fromkeys(row[0] for row in _WRITTEN):
             guesser = _MODELS[model][1].get("guesser", "")
-            # The home that asks has room for the guesser, and none for all of the other model.
+            # The client's node can hold the draft model; no node can hold the whole target model.
             room = (
                 {"memory": "316MiB", "first_memory": "676MiB"} if guesser else {"memory": "366MiB"}
             )
@@ -153,7 +154,7 @@ def measure_guesses(directory: Path, run: Run) -> Found:
             for model, kind, text, temperature, _ in _WRITTEN:
                 write = {"name": model, "texts": 1, "text": text, "temperature": temperature}
                 clients[model].ask("write", 240.0, tokens=1, **write)
-                for guess in (True, False):  # both find the text read
+                for guess in (True, False):  # both runs find the prompt in the KV cache
                     done = clients[model].ask("write", 240.0, tokens=tokens, guess=guess, **write)
                     rates[f"{model}, {kind}, {guess}"].append(done["a_second"])
     return Found(
@@ -162,11 +163,11 @@ def measure_guesses(directory: Path, run: Run) -> Found:
                 f"{model} over 3 homes, {kind}",
                 "tokens/s",
                 {
-                    "guessed": over(rates[f"{model}, {kind}, True"]),
-                    "each": over(rates[f"{model}, {kind}, False"]),
+                    "speculative": over(rates[f"{model}, {kind}, True"]),
+                    "plain": over(rates[f"{model}, {kind}, False"]),
                 },
-                ours="guessed",
-                rival="each",
+                ours="speculative",
+                rival="plain",
                 goal=Goal(ratio_min=least),
             )
             for model, kind, *_, least in _WRITTEN
@@ -186,18 +187,18 @@ _POINT = """    def add(self, other):
         return Point(self.x * other.x, self.y * other.y)
 
 """
-_CODE = 2 * _POINT + _POINT[:55]  # it goes on as it did before
+_CODE = 2 * _POINT + _POINT[:55]  # repetitive, so that prompt lookup can draft tokens
 _PROSE = "It was a cold morning when she came to the village, and nobody was in the street. She"
 _GPT2 = {"context": 1024, "weights": "bfloat16", "guesser": "distilgpt2"}
-_MODELS: dict[str, tuple[str, dict[str, Any]]] = {  # what is imported, and how
+_MODELS: dict[str, tuple[str, dict[str, Any]]] = {  # source and import options
     "SmolLM2-135M": (SMOL, {}),
     "gpt2": (GPT2, _GPT2),
     "distilgpt2": (DISTILGPT2, {"context": 1024, "weights": "int8"}),
 }
-_WRITTEN = (  # the temperature, and the goal
+_WRITTEN = (  # model, label, prompt, temperature, minimum speed-up
     ("SmolLM2-135M", "code that repeats itself", _CODE, 0.0, 4.0),
     ("SmolLM2-135M", "prose", _PROSE, 0.0, 0.95),
-    ("gpt2", "prose, guessed by distilgpt2", _PROSE, 0.0, 1.8),
+    ("gpt2", "prose, drafted by distilgpt2", _PROSE, 0.0, 1.8),
     ("gpt2", "the same with a temperature of 0.8", _PROSE, 0.8, 1.8),
 )
 
@@ -209,11 +210,11 @@ def _line(name: str, unit: str, figures: Any, goal: Goal) -> Line:
 def _train(
     swarm: AtHome, name: str, settings: dict[str, Any], texts: int
 ) -> tuple[float, float, int]:
-    """Samples of the transformer a second, measured and forecast, and how many hosts it has."""
+    """Returns measured and forecast samples per second, and the number of hosts."""
     settings = {"batch_max": TEXTS, "cut_every": SNAPSHOT_EVERY, **settings}
     made = swarm.client.ask("submit_language", 120.0, name=name, settings=settings)
     rate = texts / mean_s(swarm.client, name, texts, _STEPS, _WARM)
     used: int = swarm.client.ask("used", name=name)["hosts"]
     swarm.client.ask("cancel", name=name)
-    foretold = made["predicted"]["pipelined"] or made["predicted"]  # which `submit` chooses
-    return rate, TEXTS / foretold["step_ms"] * 1e3, used
+    forecast = made["predicted"]["pipelined"] or made["predicted"]  # which `submit` chooses
+    return rate, TEXTS / forecast["step_ms"] * 1e3, used

@@ -1,11 +1,10 @@
-"""One Linear on one remote host, by one client and by sixteen: beside hivemind's RemoteExpert.
+"""One remote linear layer with one and with sixteen clients, against hivemind's RemoteExpert.
 
-p2pnet: a node that hosts a network of that one Linear, and a client process. Forward is
-`net(x)`; forward and backward are one `train_step` with an MSELoss, its decision included.
-hivemind: a Server with that one expert, and a client process. Forward is `expert(x)`;
-forward and backward are that, an MSE loss and `backward()`, which applies the optimizer too.
-The clients at once are threads of the client process: RemoteExpert has no other way.
-Bare gRPC with TLS does nothing but a forward pass: no hop of any system in Python takes less.
+p2pnet: forward is `net(x)`; forward and backward is one `train_step` with an MSELoss, including its
+decision. hivemind: forward is `expert(x)`; forward and backward adds an MSE loss and `backward()`,
+which also applies the optimizer. Each has one host and one client process. Concurrent clients are
+threads, as RemoteExpert requires. Bare gRPC with TLS is the lower bound for a forward pass in
+Python.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ _LOCAL = "local"
 _GRPC = "bare gRPC, TLS"
 _UID = "linear.0"
 
-Values = dict[str, list[float]]  # by what is measured: a figure a round
+Values = dict[str, list[float]]  # by measurement, one value per round
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which the systems take turns. Raises `processes.Failed`."""
+    """Measures the systems in alternating rounds. Raises `processes.Failed`."""
     with Processes(directory) as processes:
         swarm = Swarm(processes, directory, 1)
         swarm.submit(chain_of("linear", 1, optimizer=SGD))
@@ -57,11 +56,11 @@ def measure(directory: Path, run: Run) -> Found:
 
 
 class _Side:
-    """A client, whom it asks, and what was measured of the two.
+    """A client, its hosts, and their measurements.
 
     Attributes:
-        values: "forward" and "train", ms; "forward CPU" and "train CPU", of both, ms;
-            "at once", samples a second. A figure a round.
+        values: one value per round. "forward" and "train" in ms; "forward CPU" and "train CPU"
+            in ms, for client and hosts together; "at once" in samples per second.
     """
 
     def __init__(self, client: Process, hosts: Sequence[Process], **arguments: Any) -> None:
@@ -84,7 +83,7 @@ class _Side:
 
 
 def _over_grpc(processes: Processes) -> tuple[Process, list[Process]]:
-    """A client, and whom it asks."""
+    """Starts the bare gRPC client and server."""
     command = [sys.executable, "-m", "benchmarks.peers.linear_grpc"]
     host = processes.start([*command, "serve", str(WIDTH)], ROOT)
     arguments = json.loads(host.line())["arguments"]

@@ -1,4 +1,4 @@
-"""What the benchmark of the runtime finds: lines, figures, and whether a goal is met."""
+"""Results of the runtime benchmarks: table lines, figures and goals."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Run:
-    """How the rows are run.
+    """Options for running the rows.
 
     Attributes:
-        hivemind: it is installed, and measured too.
-        smoke: only to show that they work; the figures mean nothing.
+        hivemind: it is installed, and is measured too.
+        smoke: only check that the rows run; the figures are meaningless.
     """
 
     rounds: int
@@ -28,13 +28,13 @@ class Run:
     smoke: bool = False
 
     def size(self, full: T, smallest: T) -> T:
-        """One of two sizes of a row."""
+        """Chooses between a row's full size and its smoke-test size."""
         return smallest if self.smoke else full
 
 
 @dataclass(frozen=True)
 class Goal:
-    """What our figure is to be: its ratio to a rival's, and in itself."""
+    """Bounds for p2pnet's figure, and for its ratio to the rival's."""
 
     ratio_max: float = math.inf
     ratio_min: float = 0.0
@@ -42,7 +42,7 @@ class Goal:
     value_min: float = 0.0
 
     def verdict(self, ours: float | None, rivals: float | None) -> str:
-        """Whether it is met, in words."""
+        """Describes the goal and whether it is met."""
         about_ratio = self.ratio_max < math.inf or self.ratio_min > 0
         if ours is None or (about_ratio and not rivals):
             return "not measured"
@@ -63,8 +63,8 @@ class Line:
     """One line of the table.
 
     Attributes:
-        figures: by whose they are, in the order of the columns.
-        ours, rival: the ratio is of the one's figure to the other's.
+        figures: by system, in column order.
+        ours, rival: the numerator and denominator of the ratio.
     """
 
     name: str
@@ -76,13 +76,13 @@ class Line:
 
     @property
     def ratio(self) -> float | None:
-        """Our figure to the rival's; None where either is missing."""
+        """Our figure divided by the rival's; None if either is missing."""
         ours, rivals = self._value(self.ours), self._value(self.rival)
         return ours / rivals if ours is not None and rivals else None
 
     @property
     def verdict(self) -> str:
-        """Whether the goal is met; "" where there is none."""
+        """Whether the goal is met; empty if there is none."""
         if self.goal is None:
             return ""
         ours, rivals = self._value(self.ours), self._value(self.rival)
@@ -95,11 +95,11 @@ class Line:
 
 @dataclass(frozen=True)
 class Found:
-    """What one row of the benchmark found.
+    """The results of one benchmark row.
 
     Attributes:
-        remarks: sentences that belong under the table.
-        samples: all that was measured, for the JSON.
+        remarks: sentences to print below the table.
+        samples: the raw measurements, for the JSON.
     """
 
     lines: Sequence[Line]
@@ -108,5 +108,5 @@ class Found:
 
 
 def over(values: Sequence[float]) -> Figure:
-    """The median over the rounds, the least and the greatest."""
+    """The median, minimum and maximum over the rounds."""
     return Figure(statistics.median(values), min(values), max(values), len(values))

@@ -35,10 +35,10 @@ _END = "<|endoftext|>"
 
 
 def checkpoint(name: str, directory: Path, run: Run) -> str:
-    """The directory of a model. A smoke run makes one with random weights, beside the row's.
+    """Returns a model's directory. A smoke run creates a stand-in with random weights.
 
     Raises:
-        processes.Skipped: it cannot be downloaded.
+        processes.Skipped: the model cannot be downloaded.
     """
     if run.smoke:
         path = directory.parent / "models" / name

@@ -1,4 +1,4 @@
-"""A p2pnet swarm to measure, and hivemind's counterpart of it."""
+"""Starts a p2pnet swarm, or its hivemind counterpart, for a benchmark."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from benchmarks.processes import Process, Processes
 from benchmarks.systems import HIVEMIND_PEERS, LOOPBACK, ROOT
 
 WIDTH = 1024
-SAMPLES = 32  # of [WIDTH] float32: 128 KiB
+SAMPLES = 32  # rows of WIDTH float32 values: 128 KiB
 _SUBMIT_S = 120.0
-_HANDLERS = 1  # of hivemind's: the most that two cores gain from; more are slower
+_HANDLERS = 1  # hivemind's connection handlers: the fastest setting on two cores
 
 
 class Swarm:
-    """Nodes on loopback, and a client of the first; ends with the `Processes`."""
+    """Nodes on loopback and a client of the first one. They end with the `Processes`."""
 
     listen = LOOPBACK
 
@@ -31,26 +31,26 @@ class Swarm:
         self.client = self._join()
 
     def end(self) -> None:
-        """Ends it before the others."""
+        """Stops this swarm early."""
         for process in (self.client, *self.nodes):
             process.end()
 
     def submit(self, spec: dict[str, Any], hosts_min: int = 0) -> dict[str, str]:
-        """Submits a network; the host of each VNode."""
+        """Submits a network; returns the host of each VNode."""
         done = self.client.ask("submit", _SUBMIT_S, spec=spec, hosts_min=hosts_min)
         hosts: dict[str, str] = done["hosts"]
         return hosts
 
     def command(self, number: int) -> list[str]:
-        """What starts a node."""
+        """The command that starts a node."""
         return [sys.executable, "-m", "p2pnet", "join", *self.options(number)]
 
     def at(self, number: int, *command: str) -> list[str]:
-        """A command as it runs where a node is."""
+        """Wraps a command to run in a node's environment."""
         return [*command]
 
     def options(self, number: int) -> list[str]:
-        """Of `p2pnet join`."""
+        """The options of `p2pnet join`."""
         options = ["--json", "--until-eof", "--listen", self.listen, "--device", "cpu"]
         options += ["--dedicated"]
         options += ["--data-dir", str(self.data_dir(number))]
@@ -59,7 +59,7 @@ class Swarm:
         return options
 
     def started(self, number: int, ready: dict[str, Any]) -> None:
-        """A node has said that it is ready."""
+        """Called when a node reports that it is ready."""
 
     def _start(self, number: int) -> Process:
         node = self._processes.start(self.at(number, *self.command(number)), ROOT)
@@ -76,12 +76,11 @@ class Swarm:
         return client
 
     def data_dir(self, number: int) -> Path:
-        """Of a node."""
         return self._directory / f"n{number}"
 
 
 def on_core(number: int) -> list[str]:
-    """Keeps a command on one of this machine's cores."""
+    """A command prefix that pins a process to one core."""
     cores = sorted(os.sched_getaffinity(0))
     return ["taskset", "-c", str(cores[number % len(cores)])]
 
@@ -96,10 +95,10 @@ def chain_of(
     optimizer: dict[str, Any] | None = None,
     **more: Any,
 ) -> dict[str, Any]:
-    """The spec of Linears one after another; `more` are keys of the spec's own.
+    """The spec of an MLP. `more` are further keys of the spec.
 
     Args:
-        groups: into so many groups they are cut, each of which goes to one node; 0: none.
+        groups: the number of groups, each of which is placed on one node; 0 for none.
     """
     nodes: list[dict[str, Any]] = []
     for number in range(layers):
@@ -125,14 +124,14 @@ def chain_of(
 
 SGD = {"type": "SGD", "lr": 1e-3}
 ADAM = {"type": "Adam", "lr": 1e-3}
-SNAPSHOT_EVERY = 1000  # what it is compared with commits nothing while it is measured
+SNAPSHOT_EVERY = 1000  # the rivals write no checkpoints while they are measured
 
 
 class Experts:
-    """A hivemind Server and a client of it.
+    """A hivemind Server and a client.
 
     Args:
-        kind: the class of its experts: "linear", or one of hivemind's own.
+        kind: the expert class: "linear", or one of hivemind's.
     """
 
     def __init__(
@@ -149,7 +148,7 @@ class Experts:
 
 
 def ask_experts(processes: Processes, addr: str, uids: Sequence[str]) -> Process:
-    """A hivemind client that has found these experts through the peer at `addr`."""
+    """Starts a hivemind client that has found these experts through the peer at `addr`."""
     client = _start_hivemind(processes, "hivemind_client.py", [WIDTH, addr, *uids])
     client.line()
     return client

@@ -1,9 +1,8 @@
-"""Training an MLP of 8 x 1024, batch 256, over four nodes, beside plain torch on the same cores.
+"""Pipeline-parallel training of an 8 x 1024 MLP on four nodes, against torch on the same cores.
 
-Four groups of two layers, one to a node, so that micro-batches follow each other through
-them; every node computes with one thread. Plain torch is one process over the same
-micro-batches, with one thread and with as many as there are cores: the rival is the faster
-of the two. It also trains on whole batches, which does more work at a time.
+Each node has two layers and one thread; the batch is 256. Plain torch runs the same micro-batches
+in one process, with one thread and with all cores, and the faster is the baseline. It is also
+measured on whole batches, which are more efficient.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ ACTIVATION = "ReLU"
 _STEPS = 16
 _LIMIT_S = 1.5
 
-Rates = dict[str, list[float]]  # samples a second, by who: a figure a round
+Rates = dict[str, list[float]]  # samples per second by variant, one value per round
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     parts: Rates = defaultdict(list)  # over micro-batches
     whole: Rates = defaultdict(list)  # on the full batch
     with Processes(directory) as processes:

@@ -1,4 +1,4 @@
-"""A picture of the step times over the delay, by matplotlib (the extra `p2pnet[plot]`)."""
+"""Plots step time against link delay, with matplotlib (the extra `p2pnet[plot]`)."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 
 
 def plot(row: Mapping[str, Any], path: Path) -> None:
-    """Draws a curve a rule; the file's suffix says the format.
+    """Draws one curve per learning rule. The file's suffix selects the format.
 
     Args:
-        row: what the JSON has of `runtime.delays`; nothing is drawn of one that failed.
+        row: the JSON of `runtime.delays`. Nothing is drawn if that row failed.
     """
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -25,7 +25,7 @@ def plot(row: Mapping[str, Any], path: Path) -> None:
     for rule, took_ms in samples.items():
         axes.plot(delays_ms, took_ms, marker="o", label=rule)
     axes.set_xlabel("delay added to each hop, ms")
-    axes.set_ylabel("a step, ms")
+    axes.set_ylabel("step time, ms")
     axes.set_ylim(bottom=0.0)
     axes.grid(alpha=0.3)
     axes.legend()

@@ -1,9 +1,9 @@
-"""Two homes that train apart, in rounds, beside two nodes that know nothing of each other.
+"""DiLoCo rounds between two home connections, against two unconnected nodes.
 
-Each home has 20 Mbit/s up, 100 down, and is 50 ms from the others; each node has a core of its own.
-So have two processes with hivemind's `Optimizer(use_local_updates=True)`, which sends float16, and
-two with torchft's `DiLoCo` over gloo, which sends float32, if TORCHFT_PYTHON names a Python that
-has it. `--quick` leaves them out.
+Each home has 20 Mbit/s up, 100 down, and a round-trip time of 50 ms to the other; each node has its
+own core. Two rivals run under the same conditions: hivemind's `Optimizer(use_local_updates=True)`,
+which sends float16, and torchft's `DiLoCo` over gloo, which sends float32, if TORCHFT_PYTHON names
+a Python that has it. `--quick` omits the rivals.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from benchmarks.runtime.nodes import on_core
 from benchmarks.runtime.steps import mean_s
 from benchmarks.systems import ROOT
 
-APART, ALONE, TORCHFT = "2 homes", "2 alone", "torchft's DiLoCo"
-VALUES = 10_893_568  # of the transformer
+IN_ROUNDS, ALONE, TORCHFT = "2 homes", "2 alone", "torchft's DiLoCo"
+VALUES = 10_893_568  # the transformer's parameters
 ROUND, ROUNDS = 30, 3  # steps; the first round is a warm-up
-_FAST = Speed(up_mbit=200, down_mbit=200)  # until all have the weights
-_STEPS, _WARM = 8, 1  # of seconds each
+_FAST = Speed(up_mbit=200, down_mbit=200)  # until all nodes have the weights
+_STEPS, _WARM = 8, 1  # each step takes seconds
 _TRAIN_S = 450.0
 _LOOK_S = 1.0
 _TORCHFT_PYTHON = os.environ.get("TORCHFT_PYTHON", "")
@@ -40,18 +40,17 @@ _SETTINGS: dict[str, Any] = {"batch_max": TEXTS}
 
 
 class _Size(NamedTuple):
-    texts: int  # in a step
-    steps: int  # in a round
+    texts: int  # per step
+    steps: int  # per round
     steps_alone: int
 
 
 class _OnCore(AtHome):
-    """One node, on a core that it does not share with the other's."""
+    """One node, pinned to its own core."""
 
     core = 0
 
     def at(self, number: int, *command: str) -> list[str]:
-        """See `Swarm`."""
         return self._internet.command(self.homes[number], *on_core(self.core), *command)
 
 
@@ -60,7 +59,7 @@ class _OnOtherCore(_OnCore):
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Measures each once, as it takes minutes; one round: no rivals. Raises `processes.Failed`."""
+    """Measures each variant once, as that takes minutes. Raises `processes.Failed`."""
     size = run.size(_Size(TEXTS, ROUND, _STEPS), _Size(8, 3, 1))
     with (
         Processes(directory) as processes,
@@ -71,12 +70,12 @@ def measure(directory: Path, run: Run) -> Found:
             for kind in (_OnCore, _OnOtherCore)
         ]
         before = _side_by_side(alone, "before", size)
-        apart = AtHome(processes, directory / "apart", internet, [_FAST] * 2)
-        sent = dict[str, float]()  # by each home, of a parameter and step
-        rate, sent[APART] = _apart(apart, internet, size)
-        apart.end()
-        # A machine's speed drifts by more than what is to be measured.
-        rates = {ALONE: (before + _side_by_side(alone, "after", size)) / 2, APART: rate}
+        connected = AtHome(processes, directory / "rounds", internet, [_FAST] * 2)
+        sent = dict[str, float]()  # bytes per home, parameter and step
+        rate, sent[IN_ROUNDS] = _in_rounds(connected, internet, size)
+        connected.end()
+        # Measured before and after: the machine's speed drifts by more than the effect.
+        rates = {ALONE: (before + _side_by_side(alone, "after", size)) / 2, IN_ROUNDS: rate}
         for swarm in alone:
             swarm.end()
         pythons = {HIVEMIND: sys.executable if run.hivemind else "", TORCHFT: _TORCHFT_PYTHON}
@@ -87,19 +86,20 @@ def measure(directory: Path, run: Run) -> Found:
     name = f"transformer, 10.7 million parameters: rounds of {ROUND} steps"
     figures = {who: over([rate]) for who, rate in rates.items()}
     lines = [
-        Line(name, "samples/s", figures, ours=APART, rival=who, goal=Goal(ratio_min=least))
+        Line(name, "samples/s", figures, ours=IN_ROUNDS, rival=who, goal=Goal(ratio_min=least))
         for who, least in ((ALONE, 0.95), (HIVEMIND, 1.05), (TORCHFT, 1.05))
         if who in rates
     ]
     sent_line = Line(
-        "  sent, a parameter and step", "bytes",
-        {who: over([each]) for who, each in sent.items()}, ours=APART, goal=Goal(value_max=0.08),
+        "  sent per parameter and step", "bytes",
+        {who: over([each]) for who, each in sent.items()},
+        ours=IN_ROUNDS, goal=Goal(value_max=0.08),
     )  # fmt: skip
     return Found([*lines, sent_line], samples={"rates": rates, "bytes": sent})
 
 
 def _side_by_side(swarms: Sequence[AtHome], name: str, size: _Size) -> float:
-    """The samples a second of all together."""
+    """The total samples per second of unconnected nodes."""
 
     def alone(swarm: AtHome) -> float:
         swarm.client.ask("submit_language", 120.0, name=name, settings=_SETTINGS)
@@ -111,12 +111,12 @@ def _side_by_side(swarms: Sequence[AtHome], name: str, size: _Size) -> float:
         return sum(both.map(alone, swarms))
 
 
-def _apart(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, float]:
-    """Samples a second, and the bytes that each home sends for a parameter and step."""
+def _in_rounds(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, float]:
+    """Returns samples per second, and the bytes sent per home, parameter and step."""
     settings = {**_SETTINGS, "rounds": {"steps": size.steps}}
-    swarm.client.ask("submit_language", 120.0, name="apart", settings=settings)
-    train = {"do": "train_apart", "name": "apart", "samples": size.texts}
-    swarm.client.tell(_TRAIN_S, **train, steps=1)  # so all have the weights
+    swarm.client.ask("submit_language", 120.0, name="rounds", settings=settings)
+    train = {"do": "train_in_rounds", "name": "rounds", "samples": size.texts}
+    swarm.client.tell(_TRAIN_S, **train, steps=1)  # distributes the weights
     for home in swarm.homes:
         internet.change(home, Speed())
     steps = size.steps * ROUNDS
@@ -127,7 +127,7 @@ def _apart(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, floa
             wait([ask], timeout=_LOOK_S)
             sent[time.perf_counter()] = internet.sent_bytes(swarm.homes)
     decided_s = ask.result()["decided_s"]
-    swarm.client.ask("cancel", name="apart")
+    swarm.client.ask("cancel", name="rounds")
     first, last = np.interp([decided_s[0], decided_s[-1]], list(sent), list(sent.values()))
     steps = size.steps * (len(decided_s) - 1)
     each = float(last - first) / len(swarm.homes) / VALUES / steps
@@ -137,7 +137,7 @@ def _apart(swarm: AtHome, internet: HomeLines, size: _Size) -> tuple[float, floa
 def _rival(
     processes: Processes, internet: HomeLines, python: str, script: str, size: _Size
 ) -> tuple[float, float]:
-    """The same of two processes of another system, which meet over such lines."""
+    """Like `_in_rounds`, for two processes of another system."""
     homes = [internet.at_line(Speed()) for _ in range(2)]
     peers: list[Process] = []
     meeting: list[str] = []

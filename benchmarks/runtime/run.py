@@ -1,4 +1,4 @@
-"""Every row of the benchmark of the runtime, one after another."""
+"""The table of runtime benchmarks, and the loop that runs them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from benchmarks.runtime import (
 from benchmarks.runtime.lines import Found, Run
 from benchmarks.runtime.models import SMOL_LARGE
 
-# A row starts processes in a directory of its own, measures, and ends them.
+# A row starts processes in its own directory, measures, and stops them.
 Measure = Callable[[Path, Run], Found]
 
 ROWS: dict[str, tuple[str, Measure]] = {
@@ -41,27 +41,27 @@ ROWS: dict[str, tuple[str, Measure]] = {
     "experts": ("Eight experts on one host", experts.measure),
     "gateway": ("hivemind's client, a gateway and hivemind's server", gateway.measure),
     "pipeline": ("A pipeline of four nodes", pipeline.measure),
-    "copies": ("A copy on each of two nodes", copies.measure),
-    "checks": ("Checking what hosts compute", checks.measure),
+    "copies": ("Data parallelism on two nodes", copies.measure),
+    "checks": ("The cost of verification", checks.measure),
     "serving": ("Inference with two nodes", serving.measure),
-    "stored": ("Data from elsewhere, and states", stored.measure),
+    "stored": ("Remote data, and storing states", stored.measure),
     "chats": ("A language model", chats.measure),
     "gguf": ("A language model with 4-bit weights", chats.measure_gguf),
     "gguf-large": ("A larger one", partial(chats.measure_gguf, model=SMOL_LARGE)),
     "homes-training": ("Training between homes", homes.measure_training),
-    "homes-rounds": ("Training apart, between homes", rounds_at_home.measure),
+    "homes-rounds": ("DiLoCo rounds between homes", rounds_at_home.measure),
     "homes-chats": ("A chat between homes", homes.measure_chats),
-    "homes-guesses": ("Several tokens a journey", homes.measure_guesses),
+    "homes-guesses": ("Speculative decoding between homes", homes.measure_guesses),
     "delays": ("Delays between four nodes", delays.measure),
     "depth": ("Step time by the number of VNodes", depth.measure),
-    "device": ("A GPU, or else the CPU, beside plain torch on it", device.measure),
+    "device": ("A GPU, or else the CPU, against plain torch", device.measure),
 }
 
 
 def run(
     console: Console, names: Sequence[str], how: Run, directory: Path, outcomes: Outcomes
 ) -> dict[str, Any]:
-    """Measures and shows; returns what the JSON has, by row. A row without figures says why."""
+    """Runs and prints rows; returns their JSON by name, with the reason if one has no figures."""
     out: dict[str, Any] = {}
     for name in names:
         title, measure = ROWS[name]

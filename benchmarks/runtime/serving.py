@@ -1,6 +1,6 @@
-"""Inference with one machine that answers, and with another that serves the whole network, too.
+"""Inference throughput with one node, and with a second one that serves the whole network.
 
-Each node has a core of its own, and computes with one thread.
+Each node has its own core and one thread.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from benchmarks.processes import Processes
 from benchmarks.runtime.copies import ONE, TEXTS, Pinned, Rates
 from benchmarks.runtime.lines import P2PNET, Found, Goal, Line, Run, over
 
-CALLERS = 16  # so that each node computes several texts at a time
-MEASURED_S = 10.0  # less than peers promise to serve at a time
+CALLERS = 16  # enough for each node to batch requests
+MEASURED_S = 10.0  # shorter than a serving lease
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     rates: Rates = defaultdict(list)
     limit_s = run.size(MEASURED_S, 0.5)
     with Processes(directory) as processes:

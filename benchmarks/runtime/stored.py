@@ -1,7 +1,7 @@
-"""What it costs that data come from elsewhere, and that states are kept.
+"""The cost of reading remote data and of storing states.
 
 Training reads the same samples from memory, a file, the web, an object store and peers. States of
-64 MiB go into a directory and an object store, beside the plain calls that do only that.
+64 MiB are written to a directory and an object store, and compared with plain writes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ COMMITTED = 20  # steps between two commits, the default
 
 
 def measure(directory: Path, run: Run) -> Found:
-    """Runs rounds, in which they take turns. Raises `processes.Failed`."""
+    """Measures the variants in alternating rounds. Raises `processes.Failed`."""
     read: Rates = defaultdict(list)
     written: dict[str, Rates] = {"directory": defaultdict(list), "bucket": defaultdict(list)}
     commits: Rates = defaultdict(list)
@@ -98,18 +98,18 @@ def _figures(rates: Rates) -> dict[str, Any]:
 
 
 def _trained(network: p2pnet.Network, data: tuple[Any, Any]) -> float:
-    """Samples a second, once it runs."""
+    """Samples per second in the second epoch."""
     found = network.train(lambda epoch: batches(*data, BATCH, 0, epoch), epochs=2)
     return float(found[-1]["samples_per_s"])
 
 
 def _states(rates: Rates, url: str, plainly: Callable[[str, str, bytes], None]) -> None:
-    """MB/s of new states, by us and plainly."""
+    """Measures MB/s for storing new states, by p2pnet and by a plain write."""
     store = open_state(url, 64 << 30)
     for _ in range(STATES):
         for who in (P2PNET, PLAIN):
             data = os.urandom(STATE_BYTES)
-            digest = hashlib.sha256(data).hexdigest()  # which hosts have anyway
+            digest = hashlib.sha256(data).hexdigest()  # untimed: hosts have it anyway
             began = time.perf_counter()
             if who == PLAIN:
                 plainly(url, digest, data)
@@ -132,7 +132,7 @@ def _put_plainly(url: str, name: str, data: bytes) -> None:
 
 @contextmanager
 def _served(directory: Path) -> Iterator[str]:
-    """A web server; its URL."""
+    """Serves a directory over HTTP; yields its URL."""
     handler = functools.partial(_Quiet, directory=str(directory))
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -147,7 +147,7 @@ class _Quiet(SimpleHTTPRequestHandler):
 
 @contextmanager
 def _bucket() -> Iterator[str]:
-    """An object store on this machine; the URL of a bucket."""
+    """Runs a local object store; yields a bucket's URL."""
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()

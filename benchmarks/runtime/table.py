@@ -1,4 +1,4 @@
-"""What was found, for people: the ratio first."""
+"""Prints the runtime benchmarks' results, ratios first."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.runtime.lines import Found, Line
 
 
 def show(console: Console, title: str, found: Found) -> None:
-    """One table a row, as its columns differ."""
+    """Prints one benchmark row as its own table, since columns differ between rows."""
     shown = Table(title=title)
     shown.add_column("")
     shown.add_column("ratio", justify="right")
@@ -31,5 +31,5 @@ def show(console: Console, title: str, found: Found) -> None:
 
 
 def _columns(lines: Sequence[Line]) -> list[str]:
-    """Whose figures there are, as they come."""
+    """The systems that have figures, in order of appearance."""
     return list(dict.fromkeys(name for line in lines for name in line.figures))

@@ -1,6 +1,6 @@
-"""The documentation as a site, which `make docs` builds.
+"""Sphinx configuration for `make docs`.
 
-Its source is the whole repository, so that links work as they do on a code host.
+The source directory is the whole repository, so that links work as they do on a code host.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ root_doc = "README"
 include_patterns = ["*.md", "docs/**.md", "docs/site/*.rst"]
 exclude_patterns = [".*", "build"]  # .venv has pages, too
 
-smartquotes = False  # "peer_id" stays what has to be typed
-default_role = "py:obj"  # in docstrings and help texts: a link, if it names something
+smartquotes = False  # keep quotes as users must type them
+default_role = "py:obj"  # links to the named object, if there is one
 myst_heading_anchors = 4
 autodoc_member_order = "bysource"
 autodoc_typehints_format = "short"
@@ -52,7 +52,7 @@ templates_path = ["templates"]
 html_css_files = ["site.css"]
 html_sidebars = {"**": ["pages.html"]}
 html_copy_source = False
-html_show_search_summary = False  # a browser reads no files for that
+html_show_search_summary = False  # summaries need file access, which browsers deny
 html_theme_options = {
     "navbar_center": [],
     "navbar_persistent": ["search-button-field"],
@@ -62,7 +62,7 @@ html_theme_options = {
     "show_prev_next": False,
 }
 
-# What is made from the code, below the row of README's table that it belongs to.
+# Generated pages, by the row of the README's table that they belong to.
 GENERATED = {
     "Reference": [
         f"docs/site/{name}" for name in ("commands", "api", "errors", "metrics", "protocol")
@@ -83,33 +83,31 @@ def add_contents(_: Sphinx, page: str, source: list[str]) -> None:
 
 
 class LinkCommands(SphinxPostTransform):
-    """Has `p2pnet VERB …` in a text lead to the verb's help."""
+    """Links `p2pnet COMMAND …` in a text to that command's help."""
 
     default_priority = 500
 
     def run(self, **_: object) -> None:
-        """See Sphinx."""
-        verbs = self.env.get_doctree("docs/site/commands").ids
+        anchors = self.env.get_doctree("docs/site/commands").ids
         page = self.app.builder.get_relative_uri(self.env.docname, "docs/site/commands")
         for literal in list(self.document.findall(nodes.literal)):
             words = re.match(r"p2pnet [a-z-]+(?: [a-z-]+)?", literal.astext())
             if words is None or isinstance(literal.parent, nodes.reference | nodes.title):
                 continue
             ids = [words[0].replace(" ", "-"), "-".join(words[0].split()[:2])]
-            if found := next((it for it in ids if it in verbs), None):
+            if found := next((anchor for anchor in ids if anchor in anchors), None):
                 link = nodes.reference("", "", internal=True, refuri=f"{page}#{found}")
                 literal.replace_self(link)
                 link += literal
 
 
 def finish(app: Sphinx, error: Exception | None) -> None:
-    """Has the folder itself open the first page."""
+    """Copies the README's page to index.html."""
     if error is None and app.builder.format == "html":
         shutil.copyfile(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
 
 
 def setup(app: Sphinx) -> None:
-    """See Sphinx."""
     app.connect("source-read", add_contents)
     app.connect("build-finished", finish)
     app.add_post_transform(LinkCommands)

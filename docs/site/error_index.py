@@ -1,4 +1,4 @@
-"""Lists the error messages of the code, with what to do: the directive `error-index`."""
+"""The directive `error-index`, which lists the error messages in the code."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from p2pnet import errors
 
 CODE = Path(errors.__file__).parent
 FOR_USERS = (errors.UsageError, errors.LocalError, errors.UnreachableError, errors.RefusedError)
-WORDS_MIN = 3  # with fewer, it is little else than another message
+WORDS_MIN = 3  # shorter messages only wrap another one
 
 
 def template(message: ast.expr) -> str:
-    """A message as the code has it, with "…" for what is filled in."""
+    """The text of a message, with "…" for interpolated values."""
     match message:
         case ast.Constant(value=str(text)):
             return text
@@ -32,7 +32,7 @@ def template(message: ast.expr) -> str:
 
 
 def messages() -> Iterator[tuple[type[errors.P2PNetError], str]]:
-    """Each message that users can see, with its kind."""
+    """Yields each user-facing message with its error class."""
     for file in sorted(CODE.rglob("*.py")):
         for node in ast.walk(ast.parse(file.read_text())):
             match node:
@@ -48,7 +48,6 @@ class ErrorIndex(SphinxDirective):
     """A section for each kind of error."""
 
     def run(self) -> list[nodes.Node]:
-        """See docutils."""
         by_kind: dict[type[errors.P2PNetError], dict[str, None]] = {}
         for kind, text in messages():
             by_kind.setdefault(kind, {})[text] = None
@@ -59,7 +58,7 @@ class ErrorIndex(SphinxDirective):
         section += nodes.title(text=kind.__name__)
         section += nodes.paragraph(text=(inspect.getdoc(kind) or "").split("\n\n")[0])
         listed = nodes.bullet_list()
-        for text in sorted(texts, key=lambda it: it.strip("…: ").lower()):
+        for text in sorted(texts, key=lambda message: message.strip("…: ").lower()):
             words = [
                 nodes.literal(text=part) if i % 2 else nodes.Text(part)
                 for i, part in enumerate(text.split("`"))
@@ -74,6 +73,5 @@ def _order(kind: type[errors.P2PNetError]) -> int:
 
 
 def setup(app: Sphinx) -> dict[str, bool]:
-    """See Sphinx."""
     app.add_directive("error-index", ErrorIndex)
     return {"parallel_read_safe": True}

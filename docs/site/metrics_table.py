@@ -11,18 +11,24 @@ from sphinx.util.docutils import SphinxDirective
 
 from p2pnet.features.dashboard.metrics import Seen, write
 
-LENT = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
+CAPABILITIES = ("cpus", "memory_bytes", "memory_used_bytes", "matmul_gflops")
 DHT = ("peers", "records", "record_bytes", "round_trip_s", "records_refused")
 REQUESTS = ("requests_sent", "requests_failed", "requests_answered")
 NETWORK = {"network": "n", "network_id": "i", "step": 1, "loss": 1.0, "accuracy": 1.0}
 
 
-def of_a_node() -> str:
-    """What a node answers that has seen everything once."""
-    lent = {**dict.fromkeys(LENT, 1), "device": "cpu", "reach": "direct"}
+def sample_metrics() -> str:
+    """The metrics page of a node for which every metric has a value."""
+    capabilities = {**dict.fromkeys(CAPABILITIES, 1), "device": "cpu", "reach": "direct"}
     members: list[dict[str, Any]] = [
-        {"peer_id": it, "state": "alive", "round_trip_s": 1.0, "vnodes": 1, "capabilities": lent}
-        for it in ("me", "other")
+        {
+            "peer_id": peer_id,
+            "state": "alive",
+            "round_trip_s": 1.0,
+            "vnodes": 1,
+            "capabilities": capabilities,
+        }
+        for peer_id in ("me", "other")
     ]
     dht = dict.fromkeys((*DHT, *REQUESTS), 1.0)
     seen = Seen("me", 1, members, dht, {"decided": 1}, [NETWORK], {("n", "i"): 1})
@@ -33,9 +39,8 @@ class Metrics(SphinxDirective):
     """A definition for each metric."""
 
     def run(self) -> list[nodes.Node]:
-        """See docutils."""
         listed = nodes.definition_list()
-        for family in text_string_to_metric_families(of_a_node()):
+        for family in text_string_to_metric_families(sample_metrics()):
             first = family.samples[0]
             labels = f", by {' and '.join(first.labels)}" if first.labels else ""
             listed += nodes.definition_list_item(
@@ -49,6 +54,5 @@ class Metrics(SphinxDirective):
 
 
 def setup(app: Sphinx) -> dict[str, bool]:
-    """See Sphinx."""
     app.add_directive("metrics", Metrics)
     return {"parallel_read_safe": True}
