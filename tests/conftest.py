@@ -1,13 +1,13 @@
-"""For tests of any directory: event loops for coroutines, short forms, figures, and Ctrl-C.
+"""Shared pytest set-up: event loops for async tests, test sizes, figures, and Ctrl-C.
 
-A test that is a coroutine says which event loop it runs on, or its module does for all:
+An async test, or its module, names its event loop:
 
     pytestmark = pytest.mark.runs_on("virtual asyncio")
 
-In virtual time, the clock jumps over waits. `limit_s` is how long a test may take, by
-its loop's own clock: `runs_on("trio", limit_s=20)`.
+In virtual time the clock skips over waits. `limit_s` is a test's deadline on its loop's clock:
+`runs_on("trio", limit_s=20)`.
 
-Long tests have a short form; with `--as-written` they do all that they were written for.
+Long tests run in a short form; `--as-written` runs them at full size.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def _on_asyncio(test: Test, limit_s: float = REAL_LIMIT_S) -> None:
 
 
 def _on_virtual_asyncio(test: Test, limit_s: float = VIRTUAL_LIMIT_S) -> None:
-    from virtual_time import play  # heavy: all that nodes are made of
+    from virtual_time import play  # slow: imports all of a node
 
     play(test(), limit_s=limit_s)
 
@@ -99,7 +99,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """With `--dist loadfile`, all files that fork processes from one server have one worker."""
+    """With `--dist loadfile`, gives all files that share a fork server to one worker."""
     from xdist.scheduler import LoadFileScheduling
 
     class Together(LoadFileScheduling):
@@ -110,27 +110,27 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """What takes longest begins first."""
+    """Starts the slowest tests first."""
     items.sort(key=lambda item: not _forking(item.nodeid))
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """One of several workers never lets go of its modules: no search for garbage sees them."""
+    """In an xdist worker, excludes the loaded modules from garbage collection."""
     if hasattr(session.config, "workerinput"):
-        for name in ("hypothesis", "torch._dynamo"):  # of which some would come only later
+        for name in ("hypothesis", "torch._dynamo"):  # parts of them are imported lazily
             importlib.import_module(name)
         gc.freeze()
 
 
 def _forking(nodeid: str) -> str:
-    """The directory whose processes are forked from one server, and may share a swarm."""
-    return next((it for it in _FORKING if nodeid.startswith(it)), "")
+    """The test's directory if its tests share a fork server and perhaps a swarm."""
+    return next((folder for folder in _FORKING if nodeid.startswith(folder)), "")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Tests of mutants are for `make more`: they prove the tests, not p2pnet.
+    """Marks mutant tests `more`, since they test the tests rather than p2pnet.
 
-    So is what needs the machine for itself, as all cores but one would have nothing to do.
+    Tests that need the machine to themselves are marked too, since they leave other cores idle.
     """
     if "mutant" in item.name or item.get_closest_marker("alone"):
         item.add_marker("more")
@@ -144,7 +144,7 @@ def scale() -> Scale:
 
 @pytest.fixture
 def figure(record_property: Callable[[str, object], None]) -> Callable[[str], None]:
-    """Takes a line with what was measured; all are shown at the end of the run."""
+    """Records a line with a measurement; all are printed at the end of the run."""
     return lambda line: record_property(_FIGURE, line)
 
 
@@ -154,13 +154,13 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line("markers", "alone: measures time, and needs the machine for itself")
     config.addinivalue_line("markers", "more: for `make more`, not for `make test`")
-    # Thousands of small files: in memory, where that has room.
+    # Tests write thousands of small files: use a RAM disk if it has room.
     in_memory = Path("/dev/shm")
     if in_memory.is_dir() and shutil.disk_usage(in_memory).free > _ROOM_BYTES:
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(in_memory))
-    # Unknown where pytest was started in another directory: then it is the short form.
+    # The option is unknown if pytest was started in another directory; then use the short form.
     SCALE.as_written = bool(config.getoption("--as-written", default=False))
-    # A shell has what it runs in the background ignore SIGINT, and children inherit that.
+    # Shells start background jobs with SIGINT ignored, and children would inherit that.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 

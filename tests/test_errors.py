@@ -1,4 +1,4 @@
-"""Whose fault it is, by type; and what of a group of errors a person is told."""
+"""The error hierarchy, and which error of an exception group is reported."""
 
 from __future__ import annotations
 
@@ -39,29 +39,29 @@ THEIRS = (
 USERS = (BatchError, SpecError, TooLongError, NotFoundError)
 
 
-def test_every_error_is_somebodys() -> None:
+def test_every_error_has_one_responsible_party() -> None:
     for kind in (*OURS, *THEIRS, *USERS):
         assert issubclass(kind, P2PNetError)
         assert issubclass(kind, LocalError) == (kind in OURS)
         assert issubclass(kind, RemoteError) == (kind in THEIRS)
         assert issubclass(kind, UsageError) == (kind in USERS)
-    defined = [it for it in vars(errors).values() if isinstance(it, type)]
+    defined = [value for value in vars(errors).values() if isinstance(value, type)]
     known = (P2PNetError, RemoteError, UsageError, *OURS, *THEIRS, *USERS)
     assert sorted(map(str, defined)) == sorted({*map(str, known)})
 
 
-def test_a_refusal_says_what_the_peer_knows() -> None:
+def test_refusal_carries_the_peers_details() -> None:
     plain = RefusedError("no")
     assert (str(plain), plain.code, plain.epoch, plain.host) == ("no", 0, 0, "")
     full = VersionError("too old", code=3, epoch=7, host="peer")
     assert (str(full), full.code, full.epoch, full.host) == ("too old", 3, 7, "peer")
 
 
-def test_a_network_that_went_back_says_what_to_feed_again() -> None:
+def test_rollback_error_names_the_step_to_resume_from() -> None:
     assert RolledBackError("it went back", step=7).step == 7
 
 
-def test_of_a_group_the_root_is_what_a_person_can_act_on() -> None:
+def test_root_of_a_group_is_the_actionable_error() -> None:
     ours = ResourceError("the disk is full")
     assert root_of(ours) is ours
     bug = ValueError("a bug")
@@ -72,7 +72,7 @@ def test_of_a_group_the_root_is_what_a_person_can_act_on() -> None:
 
 
 @pytest.mark.parametrize("depth", [1, 50])
-def test_groups_in_groups(depth: int) -> None:
+def test_nested_groups(depth: int) -> None:
     error: Exception = UsageError("give --data-dir")
     root = error
     for _ in range(depth):

@@ -1,4 +1,4 @@
-"""The proxy for bad links itself: what it does to a connection is what its quality says."""
+"""The fault proxy applies the configured link quality."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PIECES = [bytes([n]) * 500 for n in range(40)]
 
 @asynccontextmanager
 async def proxied(quality: Quality) -> AsyncIterator[tuple[Proxy, trio.SocketStream]]:
-    """A connection through a proxy to somebody who echoes."""
+    """A connection through a proxy to an echo server."""
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -39,8 +39,8 @@ async def _echo(stream: trio.SocketStream) -> None:
         await stream.send_all(data)
 
 
-async def there_and_back(stream: trio.SocketStream, data: bytes) -> float:
-    """Sends, waits for all of it to come back, and says how long that took."""
+async def round_trip(stream: trio.SocketStream, data: bytes) -> float:
+    """Sends data, waits for the whole echo, and returns the time taken."""
     began, back = trio.current_time(), b""
     await stream.send_all(data)
     while len(back) < len(data):
@@ -49,18 +49,18 @@ async def there_and_back(stream: trio.SocketStream, data: bytes) -> float:
     return trio.current_time() - began
 
 
-async def test_what_is_sent_arrives_in_order_however_bad_the_link() -> None:
+async def test_data_arrives_in_order_on_a_bad_link() -> None:
     async with proxied(Quality(delay_s=0.005, jitter_s=0.02, loss=0.3)) as (proxy, stream):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(there_and_back, stream, b"".join(PIECES))
+            nursery.start_soon(round_trip, stream, b"".join(PIECES))
         assert proxy.bytes == 2 * sum(map(len, PIECES))
         assert proxy.stalls > 0
 
 
-async def test_a_round_trip_takes_two_delays_and_the_first_two_more() -> None:
+async def test_round_trip_takes_two_delays_and_handshake_two_more() -> None:
     async with proxied(Quality(delay_s=0.04)) as (proxy, stream):
-        assert await there_and_back(stream, b"first") >= 0.16  # the handshake, before all
-        assert await there_and_back(stream, b"second") >= 0.08
+        assert await round_trip(stream, b"first") >= 0.16  # includes the handshake
+        assert await round_trip(stream, b"second") >= 0.08
         assert proxy.stalls == 0
 
 
@@ -68,26 +68,26 @@ async def test_a_lost_segment_is_a_stall() -> None:
     async with proxied(Quality(loss=0.1)) as (proxy, stream):
         took_s = 0.0
         while not proxy.stalls:
-            took_s = await there_and_back(stream, b"x")
+            took_s = await round_trip(stream, b"x")
         assert took_s >= RTO_S_MIN
 
 
 async def test_bandwidth() -> None:
     async with proxied(Quality(bytes_per_s=100000)) as (_, stream):
-        assert await there_and_back(stream, bytes(20_000)) >= 20_000 / 100_000
+        assert await round_trip(stream, bytes(20_000)) >= 20_000 / 100_000
 
 
-async def test_bursts_let_nothing_pass_while_they_last() -> None:
+async def test_bursts_block_all_traffic() -> None:
     async with proxied(Quality(burst_s=0.05, burst_every_s=0.5)) as (proxy, stream):
         took_s = 0.0
         while not proxy.stalls:
-            took_s = await there_and_back(stream, b"x")
+            took_s = await round_trip(stream, b"x")
         assert took_s >= RTO_S_MIN
 
 
-async def test_a_half_open_link_swallows_all_and_stays_open() -> None:
+async def test_half_open_link_drops_data_and_stays_open() -> None:
     async with proxied(PERFECT) as (proxy, stream):
-        await there_and_back(stream, b"before")
+        await round_trip(stream, b"before")
         proxy.cut = True
         await stream.send_all(b"after")
         with pytest.raises(trio.TooSlowError):
@@ -95,17 +95,17 @@ async def test_a_half_open_link_swallows_all_and_stays_open() -> None:
                 await stream.receive_some()
 
 
-async def test_an_end_and_a_reset_are_passed_on() -> None:
+async def test_close_and_reset_are_forwarded() -> None:
     async with proxied(PERFECT) as (proxy, stream):
-        await there_and_back(stream, b"all")
+        await round_trip(stream, b"all")
         await stream.send_eof()
         assert await stream.receive_some() == b""
-        proxy.to(1)  # nobody is there
+        proxy.to(1)  # a closed port
         async with await trio.open_tcp_stream("127.0.0.1", parse(proxy.addr).port) as other:
             assert await other.receive_some() == b""
 
 
-async def test_proxies_in_a_process_of_their_own_do_what_they_are_told() -> None:
+async def test_standalone_proxies_execute_commands() -> None:
     async def drive(
         told: queue.Queue[str], said: trio.MemoryReceiveChannel[str], target: int
     ) -> None:
@@ -114,9 +114,9 @@ async def test_proxies_in_a_process_of_their_own_do_what_they_are_told() -> None
         told.put(json.dumps({"to": {"1": target}, "delay_s": 0.04}))
         assert json.loads(await said.receive()) == {}
         async with await trio.open_tcp_stream("127.0.0.1", ports[1]) as near:
-            await there_and_back(near, b"first")
-            assert await there_and_back(near, b"second") >= 0.08
-        told.put("")  # its driver is gone: it ends, or this never does
+            await round_trip(near, b"first")
+            assert await round_trip(near, b"second") >= 0.08
+        told.put("")  # end of input: it must exit, or this test hangs
 
     told: queue.Queue[str] = queue.Queue()
     say, said = trio.open_memory_channel[str](10)

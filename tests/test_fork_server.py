@@ -1,4 +1,4 @@
-"""What tests start processes with ends them, too."""
+"""The fork server cleans up its processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from fork_server import ForkServer
 
 
-def test_a_command_that_takes_too_long_is_killed_and_leaves_no_open_file(tmp_path: Path) -> None:
+def test_timed_out_command_is_killed_and_leaks_no_file(tmp_path: Path) -> None:
     server = ForkServer()
     forever = [sys.executable, "-c", "import signal; signal.pause()"]
     try:

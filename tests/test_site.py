@@ -1,4 +1,4 @@
-"""The documentation's site, as `make docs` has built it: whole by itself, without another host."""
+"""The site built by `make docs` has no broken links, and loads nothing from other hosts."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ import pytest
 
 SITE = Path(__file__).parents[1] / "build" / "docs"
 LOADED = {("link", "href"), ("script", "src"), ("img", "src"), ("iframe", "src")}
-NAMES_ONLY = ("canonical", "search", "index", "next", "prev")  # links that no browser loads
+NAMES_ONLY = ("canonical", "search", "index", "next", "prev")  # links that browsers do not load
 
 
 class Page(HTMLParser):
-    """What a page links to and loads, and the places in it that links can lead to."""
+    """A page's links, loaded resources and anchors."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -25,7 +25,6 @@ class Page(HTMLParser):
         self.feed(path.read_text())
 
     def handle_starttag(self, tag: str, attributes: list[tuple[str, str | None]]) -> None:
-        """See HTMLParser."""
         given = {name: value or "" for name, value in attributes}
         self.places |= {given[name] for name in ("id", "name") if name in given}
         for name in given.keys() & {"href", "src"}:
@@ -55,7 +54,7 @@ def broken(site: dict[Path, Page]) -> Iterator[str]:
                 yield f"{path.relative_to(SITE)}: {link} is no place there"
 
 
-def test_links_within_the_site_lead_somewhere(site: dict[Path, Page]) -> None:
+def test_internal_links_resolve(site: dict[Path, Page]) -> None:
     assert len(site) > 20
     assert list(broken(site)) == []
 

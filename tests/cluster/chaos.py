@@ -1,9 +1,8 @@
-"""A run of `digits` while processes are killed all the time; and what was seen of it.
+"""Trains `digits` while processes are killed repeatedly, and records what happens.
 
-Every few seconds a process dies (SIGKILL), drawn from all that run: the bootstrap peers,
-the network's orchestrator and keepers among them. It comes back later, in its old data
-dir and on its old ports. Only who feeds the batches lives on. The seed decides who dies
-and for how long; what the machine does in between it does not.
+Every few seconds a random node gets SIGKILL, including bootstrap peers, the orchestrator and log
+replicas. It restarts later with its old data directory and ports. Only the feeder is spared. The
+seed determines the victims and their downtime, but not the scheduling in between.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ from p2pnet.log.entries import placement_of
 from p2pnet.v1 import common_pb2, log_pb2
 
 NODES = 5
-BOOTSTRAPS = 2  # of them
+BOOTSTRAPS = 2  # of the nodes
 EVERY_S = 5.0
-DOWN_S = (1.5, 6.0)  # between these: with EVERY_S at most two are down at a time
+DOWN_S = (1.5, 6.0)  # range of downtimes: with EVERY_S, at most two are down at once
 QUIET_STEPS = 5  # before the first kill
 BATCH = 32
 SNAPSHOT_EVERY = 10
@@ -42,22 +41,22 @@ FIND_S = 2.0
 
 @dataclass(frozen=True)
 class Kill:
-    """A process that was killed. Times in seconds, on this process's monotonic clock."""
+    """One kill. Times are in seconds, on this process's monotonic clock."""
 
     at_s: float
     node: int
     down_s: float
-    orchestrated: bool  # the network, as far as could be found out
+    orchestrated: bool  # whether it was the network's orchestrator, as far as known
 
 
 class Chaos:
-    """Kills and restarts the nodes of a swarm, on a thread of its own, from `start` on.
+    """Kills and restarts a swarm's nodes from a background thread.
 
     Args:
-        seed: of who dies when, and for how long.
-        for_s: how long to go on; `over` is set then.
-        orchestrator: says who it is at present, by peer id, or "". It is the first to die.
-        spare_it: never kill it instead.
+        seed: determines the victims and their downtime.
+        for_s: how long to keep killing; then `over` is set.
+        orchestrator: returns the current orchestrator's peer id, or "". It is killed first.
+        spare_it: never kill the orchestrator instead.
     """
 
     def __init__(
@@ -86,12 +85,11 @@ class Chaos:
         self._error: BaseException | None = None
 
     def start(self) -> None:
-        """Begins."""
         self.begun.set()
         self._thread.start()
 
     def end(self) -> None:
-        """Stops the killing, brings everybody back and waits until all see all."""
+        """Stops killing, restarts all nodes, and waits until membership has converged."""
         self._stopped.set()
         if self.begun.is_set():
             self._thread.join(START_S)
@@ -108,13 +106,13 @@ class Chaos:
 
     def _run(self) -> None:
         try:
-            self._hunt()
+            self._kill_loop()
         except BaseException as error:
             self._error = error
         finally:
             self.over.set()
 
-    def _hunt(self) -> None:
+    def _kill_loop(self) -> None:
         start = time.monotonic()
         next_kill = start
         while not self._stopped.is_set():
@@ -132,18 +130,18 @@ class Chaos:
             self._stopped.wait(max(0.0, wake - time.monotonic()))
 
     def _choose(self) -> tuple[int, bool]:
-        """Whom, and whether that is the network's orchestrator."""
+        """Chooses a victim; also returns whether it is the orchestrator."""
         peers = [node.peer_id for node in self._swarm.nodes]
         now = self._orchestrator()
-        it = peers.index(now) if now in peers else -1
+        leader = peers.index(now) if now in peers else -1
         alive = [n for n in range(len(peers)) if n not in self._back_at]
         if self._spare_it:
-            alive = [n for n in alive if n != it]
-        # Drawn also where it is not used, so that the same seed draws the same afterwards.
+            alive = [n for n in alive if n != leader]
+        # Drawn even if unused, so that later draws do not depend on this branch.
         chosen = self._rng.choice(alive)
-        if not self.kills and it in alive:
-            chosen = it
-        return chosen, chosen == it
+        if not self.kills and leader in alive:
+            chosen = leader
+        return chosen, chosen == leader
 
     def _kill(self, number: int, *, orchestrates: bool) -> None:
         down_s = self._rng.uniform(*DOWN_S)
@@ -159,14 +157,14 @@ class Chaos:
 
 
 def _ports(node: Node) -> tuple[str, ...]:
-    """The options with which it comes back where it was."""
+    """The options that restart a node on its old ports."""
     listen = node.addr.partition("/p2p/")[0]
     return ("--listen", listen, "--grpc-port", node.ready["grpc"].rpartition(":")[2])
 
 
 @dataclass
 class Story:
-    """A run that was disturbed, and all that was seen of it."""
+    """Everything observed in a run with kills."""
 
     seed: int
     steps: int
@@ -174,19 +172,19 @@ class Story:
     committed: int
     kills: list[Kill]
     recoveries: list[str]
-    heard_at: list[float]  # of each step, in order
+    heard_at: list[float]  # when each step was reported, in order
     recording: Recording
     quiet: Quiet
     losses_after: dict[int, float]  # by step, of another network in the same swarm
 
     def violations(self) -> list[Violation]:
-        """What the history checker has to say."""
+        """The history checker's findings."""
         return check(self.recording, golden=self.quiet.states.get, loss=self.quiet.losses.get)
 
     def pauses_s(self) -> list[float]:
-        """After each kill, how long the feeder waited for a step at the longest.
+        """The feeder's longest wait for a step after each kill.
 
-        A wait in which several died counts for the first of them.
+        A wait that spans several kills counts for the first.
         """
         pauses = [0.0] * len(self.kills)
         for before, after in itertools.pairwise(self.heard_at):
@@ -198,7 +196,7 @@ class Story:
         return pauses
 
     def claims(self) -> list[log_pb2.Claim]:
-        """Of its log, in order."""
+        """The claims in its log, in order."""
         entries = {}
         for seen in self.recording.seen:
             if isinstance(seen, Decided):
@@ -207,7 +205,7 @@ class Story:
         return [entries[slot].claim for slot in sorted(entries) if entries[slot].HasField("claim")]
 
     def figures(self) -> Iterator[str]:
-        """What a reader wants to know of it."""
+        """Summary lines for the test report."""
         claims = self.claims()
         takeovers = sum(a.orchestrator != b.orchestrator for a, b in itertools.pairwise(claims))
         moved = sum(_moved(a, b) for a, b in itertools.pairwise(claims))
@@ -240,11 +238,11 @@ def _moved(before: log_pb2.Claim, after: log_pb2.Claim) -> int:
 
 
 def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool = True) -> Story:
-    """Grows a swarm, trains while it is torn at, and the same in peace.
+    """Starts a swarm, trains while nodes are killed, and repeats the training undisturbed.
 
     Args:
         for_s: how long processes are killed.
-        orchestrators: whether the network's orchestrator may be killed, too; it is the first.
+        orchestrators: whether the orchestrator is killed too; if so, it is the first.
     """
     grow(swarm)
     everybody = [node.addr for node in swarm.nodes]
@@ -257,7 +255,7 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
             try:
                 found = client.run(client.session.locate(network.info), FIND_S)
             except (P2PNetError, TimeoutError):
-                return ""  # it is being taken over just now
+                return ""  # a takeover is in progress
             return str(found.orchestrator)
 
         chaos = Chaos(
@@ -310,7 +308,7 @@ def grow(swarm: Swarm) -> None:
 
 
 def until_over(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
-    """Batches as long as processes are killed, and then for two cuts more."""
+    """Yields batches while processes are being killed, and for two more snapshots."""
     last = 0
     for given, batch in enumerate(endless(), 1):
         yield batch
@@ -321,14 +319,14 @@ def until_over(chaos: Chaos) -> Iterator[tuple[Array, Array]]:
 
 
 def endless() -> Iterator[tuple[Array, Array]]:
-    """As `digits.digits_batches`, without end."""
+    """Like `digits.digits_batches`, but endless."""
     x, y = open_data("digits:train")
     for epoch in itertools.count(1):
         yield from batches(x, y, BATCH, SEED, epoch)
 
 
 def entries_at(client: p2pnet.Client, node: Node, network_id: str) -> list[common_pb2.Signed]:
-    """What a node holds to be decided in a network's log."""
+    """The decided entries in one node's replica of a network's log."""
     entries: list[common_pb2.Signed] = []
     while True:
         request = log_pb2.ReadLogRequest(network_id=network_id, from_slot=len(entries) + 1)
@@ -340,10 +338,10 @@ def entries_at(client: p2pnet.Client, node: Node, network_id: str) -> list[commo
 
 
 def judge(story: Story, *, kills: int) -> None:
-    """What has to hold of every such run."""
+    """Asserts the invariants of every chaos run."""
     assert len(story.kills) == kills
     assert any(kill.orchestrated for kill in story.kills)
-    assert len({claim.orchestrator for claim in story.claims()}) > 1  # it was taken over
+    assert len({claim.orchestrator for claim in story.claims()}) > 1  # a takeover happened
     heard = [seen.step for seen in story.recording.seen if isinstance(seen, Heard)]
     assert heard == list(range(1, story.steps + 1))
     assert story.committed == story.steps

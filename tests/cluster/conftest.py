@@ -1,4 +1,4 @@
-"""A swarm that many tests share, and what its processes said where a test fails."""
+"""A swarm that many tests share, and its processes' output in failure reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pnet.vnode.state import model_digest
 
 @pytest.fixture(scope="session")
 def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """Five nodes. A test that adds some takes them away again; nobody kills these."""
+    """Five nodes that no test kills. A test that adds nodes removes them again."""
     with Swarm(tmp_path_factory.mktemp("calm")) as swarm:
         swarm.grow(5, "--faults")
         yield swarm
@@ -22,7 +22,7 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 @pytest.fixture(scope="session")
 def quiet(calm: Swarm) -> p2pnet.Network:
-    """The digits network, trained in peace for all its steps; orchestrated by node 1."""
+    """The digits network, fully trained without faults; orchestrated by node 1."""
     network = calm.nodes[1].client.submit({**DIGITS, "name": "quiet"}, hosts_min=5)
     for x, y in digits_batches():
         network.train_step(x, y)
@@ -32,7 +32,7 @@ def quiet(calm: Swarm) -> p2pnet.Network:
 
 @pytest.fixture(scope="session")
 def quiet_digest() -> str:
-    """What every run over the same batches has to end with, whatever happens to it: torch's."""
+    """Plain torch's digest, which every run on the same batches must reach despite faults."""
     return model_digest(plainly_trained())
 
 

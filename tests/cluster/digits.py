@@ -1,4 +1,4 @@
-"""The digits network of these tests, its batches, and the same training in plain torch."""
+"""The digits network of these tests, its batches, and its plain torch reference."""
 
 from __future__ import annotations
 
@@ -40,16 +40,18 @@ DIGITS: dict[str, Any] = {
 
 
 def memory_for(hosts: int, *graphs: CompiledGraph) -> tuple[str, str]:
-    """What nodes lend when a network, the digits by default, is to need so many of them.
+    """The `--memory` option with which a network (by default digits) needs `hosts` nodes.
 
-    Without a limit it is on as few as the round trips say, and these are long on a busy machine.
+    Without a limit, placement would depend on round-trip times, which vary with the load.
     """
-    needs = (sum(map(it.memory_bytes, it.vnodes())) for it in graphs or [load_spec(DIGITS)])
+    needs = (
+        sum(map(graph.memory_bytes, graph.vnodes())) for graph in graphs or [load_spec(DIGITS)]
+    )
     return "--memory", str(min(needs) * 9 // 10 // (hosts - 1))
 
 
 def digits_batches(steps: int = STEPS, batch_size: int = BATCH) -> list[tuple[Array, Array]]:
-    """The first batches of an endless run; at 64 samples, number 23 is a ragged one."""
+    """The first batches of an endless run; with 64 samples, number 23 is smaller."""
     x, y = open_data("digits:train")
     found: list[tuple[Array, Array]] = []
     epoch = 0
@@ -60,7 +62,7 @@ def digits_batches(steps: int = STEPS, batch_size: int = BATCH) -> list[tuple[Ar
 
 
 def a_few_samples(directory: Path) -> str:
-    """Eight samples that are soon trained."""
+    """A dataset of eight samples."""
     file = directory / "few.npz"
     np.savez(file, x=np.zeros((8, 64), np.float32), y=np.arange(8))
     return f"file://{file}"
@@ -86,7 +88,7 @@ class Plain(nn.Module):
 def plainly_trained(
     steps: int = STEPS, batch_size: int = BATCH, lr: float = DIGITS["optimizer"]["lr"]
 ) -> dict[str, Array]:
-    """The weights after `steps`, of one process, one thread and one autograd graph."""
+    """The weights after `steps` steps of single-threaded torch."""
     with one_thread():
         model = Plain()
         optimizer = torch.optim.Adam(model.parameters(), lr=lr)
@@ -100,7 +102,7 @@ def plainly_trained(
 
 @contextmanager
 def one_thread() -> Iterator[None]:
-    """As hosts compute: sums over several threads come out differently."""
+    """Uses one thread, like hosts: multi-threaded sums round differently."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -1,4 +1,4 @@
-"""Takes the manual's pictures of pages anew: `python tests/cluster/pictures.py`.
+"""Takes the manual's screenshots: `python tests/cluster/screenshots.py`.
 
 It needs Chromium, and downloads a small language model.
 """
@@ -25,7 +25,7 @@ ANSWER_MS = 300_000
 
 
 def take(page: Page, name: str) -> None:
-    """Keeps what the page shows, in few colours: a third of the bytes."""
+    """Saves a screenshot with a small palette, which needs a third of the bytes."""
     file = IMAGES / name
     page.screenshot(path=file)
     Image.open(file).convert("RGB").quantize(128).save(file, optimize=True)
@@ -33,11 +33,11 @@ def take(page: Page, name: str) -> None:
 
 
 def dashboard(page: Page, swarm: Swarm) -> None:
-    """A network in training, over five hosts."""
-    lends = ("--memory", "4MiB")  # so that it takes several
-    node = swarm.join("--dashboard", "127.0.0.1:0", *lends)
+    """A network training on five hosts."""
+    memory = ("--memory", "4MiB")  # so that it needs several hosts
+    node = swarm.join("--dashboard", "127.0.0.1:0", *memory)
     swarm.bootstrap.write_text(node.addr + "\n")
-    swarm.grow(4, *lends)
+    swarm.grow(4, *memory)
     network = swarm.nodes[1].client.submit(DIGITS)
     page.goto(node.ready["dashboard"])
     for x, y in digits_batches(40):
@@ -47,7 +47,7 @@ def dashboard(page: Page, swarm: Swarm) -> None:
 
 
 def chat(page: Page, swarm: Swarm) -> None:
-    """A published language model that answers."""
+    """A chat with a published language model."""
     node = swarm.join("--api", "127.0.0.1:0")
     imported = swarm.cli("import", MODEL, "--name", "smol", "--json", node=node)
     assert imported.rc == 0, imported
@@ -61,7 +61,7 @@ def chat(page: Page, swarm: Swarm) -> None:
 
 
 def main() -> None:
-    """Each picture has a swarm of its own."""
+    """Takes each screenshot with its own swarm."""
     path = shutil.which("chromium") or shutil.which("google-chrome")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=OFFLINE)

@@ -1,4 +1,4 @@
-"""A training run in one process, where nobody dies: what a run over real ones has to come to."""
+"""A fault-free training run in one process: the reference for runs on real processes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _LIMIT_S = 36_000.0  # of virtual time
 
 @dataclass(frozen=True)
 class Quiet:
-    """What it has come to. `states` are the digests by step and VNode, where it cut."""
+    """Its result. `states` has the digests by snapshot step and VNode."""
 
     digest: str
     losses: Mapping[int, float]
@@ -38,7 +38,7 @@ def live_quietly(
     batches: Iterable[tuple[Array, Array]],
     states: Mapping[str, bytes] | None = None,
 ) -> Quiet:
-    """Trains a network of one input in memory; `states` are those that it begins with."""
+    """Trains a single-input network in memory, starting from `states`."""
 
     async def live() -> Quiet:
         async with MemorySwarm(directory) as swarm:

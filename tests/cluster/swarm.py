@@ -1,4 +1,4 @@
-"""A swarm of real processes on loopback, for tests: started, asked, killed and always ended."""
+"""A swarm of real processes on loopback for tests, which are always stopped afterwards."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from p2pnet.v1 import control_pb2
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 COMMAND = (sys.executable, "-m", "p2pnet")
-START_S = 60.0  # deadlines that only a bug meets, on a busy machine too
+START_S = 60.0  # deadlines that are only reached if something hangs, even under load
 STOP_S = 30.0
 CLI_S = 90.0
 _POLL_S = 0.05
 
-Figure = Callable[[str], None]  # the fixture `figure`: shows what was measured
+Figure = Callable[[str], None]  # the `figure` fixture, which reports a measurement
 
 
 def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
-    """The first true value of `condition`, which is polled; fails after `timeout_s`.
+    """Polls `condition` and returns its first true value; fails after `timeout_s`.
 
-    For what tells nobody that it has changed, such as another process's view.
+    For state that sends no notification, such as another process's view.
     """
     deadline = time.monotonic() + timeout_s
     never = threading.Event()
@@ -52,18 +52,18 @@ def until(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
 
 @functools.cache
 def loaded() -> ForkServer:
-    """Forks processes that have loaded what nodes, their hosts and clients load."""
+    """A fork server with the modules of nodes, hosts and clients preloaded."""
     return ForkServer(
         *("p2pnet.cli", "p2pnet.node.pnode", "p2pnet.client.api", "p2pnet.vnode.layers.components"),
-        "torch._dynamo",  # a process's first optimizer imports it: more than a second's work
+        "torch._dynamo",  # imported by the first optimizer, which takes over a second
     )
 
 
 @functools.cache
 def speed_of_this_machine() -> bytes:
-    """What a node keeps in its data dir of its machine's speed, measured once for all of them.
+    """The speed measurement that a node caches in its data directory, made once for all nodes.
 
-    So none spends a second on it at its start, and placement finds them all alike.
+    This saves each node a second at start-up, and makes all look equal to placement.
     """
     with tempfile.TemporaryDirectory() as directory:
         trio.run(measure_matmul_gflops, Path(directory))
@@ -71,10 +71,10 @@ def speed_of_this_machine() -> bytes:
 
 
 def environment(home: Path, **more: str) -> dict[str, str]:
-    """What our processes see: a home of their own, and nothing of the user's p2pnet.
+    """The environment of test processes: their own home directory, and no p2pnet settings.
 
-    They may write bytecode, so that not each of them compiles all of p2pnet. Nodes do not pause
-    where the machine is busy with other tests.
+    They may write bytecode, so that p2pnet is compiled only once. Nodes do not pause when other
+    tests load the machine.
     """
     hidden = ("P2PNET_", "PYTHONDONTWRITEBYTECODE")
     ours = {k: v for k, v in os.environ.items() if not k.startswith(hidden)}
@@ -84,7 +84,7 @@ def environment(home: Path, **more: str) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Result:
-    """A command that has ended."""
+    """A finished command."""
 
     rc: int
     out: str
@@ -98,11 +98,11 @@ class Result:
 
     @property
     def lines(self) -> list[Any]:
-        """Standard output as one JSON value a line."""
+        """Standard output as one JSON value per line."""
         return [json.loads(line) for line in self.out.splitlines()]
 
     def sentence(self) -> str:
-        """What a failed command said: one sentence on stderr, after reports of long waits."""
+        """A failed command's error: one sentence on stderr, after any reports of long waits."""
         assert self.rc == 1, self
         assert self.out == "", self
         *waits, last = self.err.splitlines() or [""]
@@ -135,7 +135,7 @@ def run(
 
 
 class Process:
-    """A command that runs until it is told to stop. Its stdin is ours: it ends when we do."""
+    """A long-running command. It ends when its stdin closes, so it cannot outlive the tests."""
 
     def __init__(
         self,
@@ -161,16 +161,15 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """The process."""
         return self.popen.pid
 
     @property
     def err(self) -> str:
-        """What it wrote on stderr up to now."""
+        """Its stderr so far."""
         return self.log.read_text()
 
     def next_line(self, timeout_s: float = START_S) -> str | None:
-        """Its next line on stdout; None when it has closed it."""
+        """Its next line on stdout; None at the end."""
         try:
             line = self._lines.get(timeout=timeout_s)
         except queue.Empty:
@@ -180,11 +179,11 @@ class Process:
         return line
 
     def is_silent(self) -> bool:
-        """Whether it has no line for `next_line` yet."""
+        """Whether `next_line` would block."""
         return self._lines.empty()
 
     def next_event(self, name: str, timeout_s: float = START_S) -> dict[str, Any]:
-        """Its next line, which has to be that event."""
+        """Reads its next line, and asserts that it is this event."""
         line = self.next_line(timeout_s)
         assert line is not None, f"ended before {name!r}: {self.describe()}"
         event: dict[str, Any] = json.loads(line)
@@ -196,16 +195,16 @@ class Process:
         self.popen.send_signal(number)
 
     def wait(self, timeout_s: float = STOP_S) -> int:
-        """Its exit code."""
+        """Waits for its exit code."""
         try:
             return self.popen.wait(timeout_s)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"still running: {self.describe()}") from None
 
     def end(self) -> None:
-        """Ends it, whatever state it is in."""
+        """Kills it, whatever its state."""
         if self.popen.poll() is None:
-            self.popen.kill()  # also where it is stopped
+            self.popen.kill()  # works on a stopped process too
         self.popen.wait(STOP_S)
         self._reader.join(STOP_S)
         for pipe in (self.popen.stdin, self.popen.stdout):
@@ -213,7 +212,7 @@ class Process:
                 pipe.close()
 
     def describe(self) -> str:
-        """All that it said."""
+        """All its output."""
         return (
             f"{self.command}\n  exit code {self.popen.poll()}\n"
             f"--- stdout\n{''.join(self._seen)}--- stderr\n{self.err}"
@@ -229,7 +228,7 @@ class Process:
 
 @dataclass
 class Node:
-    """A PNode that is up."""
+    """A running PNode."""
 
     process: Process
     data_dir: Path
@@ -240,33 +239,32 @@ class Node:
 
     @property
     def peer_id(self) -> str:
-        """As it said when it was ready."""
         return str(self.ready["peer_id"])
 
     @property
     def addr(self) -> str:
-        """A multiaddr to start from."""
+        """Its bootstrap multiaddr."""
         return str(self.ready["addrs"][0])
 
     @property
     def client(self) -> p2pnet.Client:
-        """A client through this node, in our own process."""
+        """A client of this node, in the test's process."""
         if self._client is None:
             self._client = p2pnet.Client(data_dir=self.data_dir)
         return self._client
 
     def alive(self) -> list[str]:
-        """Who this node thinks is alive."""
+        """The members that this node considers alive."""
         return [row["peer_id"] for row in self.client.members() if row["state"] == "alive"]
 
     def stop_at(self, point: str, vnode: str, step: int = 0) -> int:
-        """Returns when a VNode on this node has stopped at the point, with the step."""
+        """Waits until a VNode on this node stops at a breakpoint; returns the step."""
         request = control_pb2.BreakRequest(point=point, vnode=vnode, step=step)
         call = self.client.session.ask_node(request, timeout_s=60)
         return int(self.client.run(call).step)
 
     def wait_until_nothing_is_hosted(self) -> None:
-        """Until this node sees that every host has let go of what it hosted: there is room."""
+        """Waits until this node sees that no member hosts anything."""
 
         def empty() -> bool:
             return not any(
@@ -278,12 +276,12 @@ class Node:
         until(empty, START_S, "nothing is hosted")
 
     def events(self) -> Events:
-        """What happens in it from now on."""
+        """Follows its events from now on."""
         self._events.append(Events(self.client))
         return self._events[-1]
 
     def kill(self, number: signal.Signals = signal.SIGKILL) -> float:
-        """Signals it; returns when, on this process's monotonic clock."""
+        """Signals it; returns the time on this process's monotonic clock."""
         at = time.monotonic()
         self.process.signal(number)
         if number == signal.SIGKILL:
@@ -291,7 +289,7 @@ class Node:
         return at
 
     def leave(self) -> None:
-        """Has it leave in good order, and checks that it did."""
+        """Shuts it down gracefully, and asserts that this succeeded."""
         self.client.run(self.client.session.ask_node(control_pb2.LeaveRequest()))
         self.hang_up()
         self.process.next_event("left")
@@ -304,20 +302,20 @@ class Node:
         return int(line.split()[1]) * 1024
 
     def page_faults(self) -> int:
-        """How many pages of memory it has been given by the kernel (proc_pid_stat(5): minflt)."""
+        """Its minor page faults (proc_pid_stat(5): minflt)."""
         return int(Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[7])
 
     def libraries(self) -> str:
-        """What is mapped into it."""
+        """Its memory mappings."""
         return Path(f"/proc/{self.process.pid}/maps").read_text()
 
     def end(self) -> None:
-        """Ends it without a goodbye, and every connection to it."""
+        """Kills it, and closes all connections to it."""
         self.hang_up()
         self.process.end()
 
     def hang_up(self) -> None:
-        """Ends every connection to it."""
+        """Closes all connections to it."""
         if self._client is not None:
             self._client.close()
             self._client = None
@@ -326,7 +324,7 @@ class Node:
 
 
 class Events:
-    """The events of a node as they come, each with the time at which it came."""
+    """A node's live events, each with its arrival time."""
 
     def __init__(self, client: p2pnet.Client) -> None:
         self._client = client
@@ -336,7 +334,7 @@ class Events:
         self.next("following")
 
     def next(self, name: str, timeout_s: float = START_S) -> tuple[float, dict[str, Any]]:
-        """The next event of that name; others before it are passed over."""
+        """The next event with this name, skipping others."""
         deadline = time.monotonic() + timeout_s
         while True:
             try:
@@ -347,14 +345,14 @@ class Events:
                 return at, event
 
     def join(self) -> None:
-        """Waits for the end, which comes when the client or the node is gone."""
+        """Waits until the stream ends, because the client or the node is gone."""
         self._thread.join(STOP_S)
 
     def _follow(self) -> None:
         try:
             self._client.run(self._read(self._client.session), timeout_s=600)
         except P2PNetError:
-            pass  # the node is gone, or the client
+            pass  # the node or the client is gone
 
     async def _read(self, session: Session) -> None:
         async with session.control_stream(control_pb2.EventsRequest(follow=True), 600) as stream:
@@ -363,11 +361,12 @@ class Events:
 
 
 class Swarm:
-    """PNodes on loopback. Whatever happens in the block, its processes end with it.
+    """PNodes on loopback. A context manager that always stops its processes.
 
     Args:
-        directory: for data dirs, logs and the bootstrap file. Short: it holds sockets.
-        cold: start what runs for long from nothing, as users do, and not from a fork server.
+        directory: for data directories, logs and the bootstrap file. Keep its path short,
+            as it contains sockets.
+        cold: start long-running processes normally, not from the fork server.
     """
 
     def __init__(self, directory: Path, *, cold: bool = False) -> None:
@@ -395,11 +394,11 @@ class Swarm:
             sys.stdout.write(self.describe())
 
     def describe(self) -> str:
-        """What every process said."""
+        """The output of all processes."""
         return "\n".join(process.describe() for process in self._processes)
 
     def grow(self, count: int, *options: str) -> list[Node]:
-        """Starts nodes at once and waits until each sees all; the first one ever is bootstrap."""
+        """Starts nodes concurrently and waits for convergence. The first is the bootstrap peer."""
         new: list[Node] = []
         if not self.nodes:
             new.append(self.join(*options))
@@ -414,11 +413,11 @@ class Swarm:
 
     @property
     def up_nodes(self) -> list[Node]:
-        """Those that run."""
+        """The running nodes."""
         return [node for node in self.nodes if node.process.popen.poll() is None]
 
     def wait_until_all_see_all(self) -> None:
-        """Until every node that has not been killed sees all the others, and only them."""
+        """Waits until every running node sees exactly the running nodes."""
         up = self.up_nodes
         everybody = sorted(node.peer_id for node in up)
 
@@ -438,7 +437,7 @@ class Swarm:
             command += ["--listen", LOOPBACK]
         if "--bootstrap" not in options and self.bootstrap.exists():
             command += ["--bootstrap", str(self.bootstrap)]
-        if "--device" not in options:  # what is computed is compared with torch on the CPU
+        if "--device" not in options:  # results are compared with torch on the CPU
             command += ["--device", "cpu"]
         if self._server is not None and not data_dir.exists():
             data_dir.mkdir(parents=True, mode=0o700)
@@ -458,7 +457,7 @@ class Swarm:
         return process
 
     def cli(self, *args: str, node: Node | None = None) -> Result:
-        """Runs `p2pnet ARGS` to its end, against a node where one is given."""
+        """Runs `p2pnet ARGS` to completion, against `node` if given."""
         through = [] if node is None else ["--data-dir", str(node.data_dir)]
         return run([*COMMAND, *args, *through], self.env, server=loaded())
 

@@ -1,4 +1,4 @@
-"""A terminal in which a command runs, and what its window shows."""
+"""Runs a command in an emulated terminal, and reads its screen."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from pathlib import Path
 import pyte
 from swarm import COMMAND, START_S, STOP_S, environment, until
 
-# The first terminal that a new session opens is the one from which it gets Ctrl-C.
+# The first terminal that a new session opens becomes its controlling terminal.
 IN_TERMINAL = ("sh", "-c", 'exec "$@" <"$0" >"$0" 2>&1')
 
 
 class Terminal:
-    """A window in which `p2pnet ARGS` runs, with these environment variables."""
+    """A terminal that runs `p2pnet ARGS` with these environment variables."""
 
     def __init__(
         self, home: Path, *args: str, size: tuple[int, int] = (80, 24), **variables: str
@@ -31,7 +31,7 @@ class Terminal:
         self.raw = b""
         self.resize(*size)
         env = {**environment(home), "TERM": "xterm", **variables}
-        for name in ("CI", "COLUMNS", "LINES"):  # readline gives pytest's workers the last two
+        for name in ("CI", "COLUMNS", "LINES"):  # readline sets the last two in pytest's workers
             env.pop(name, None)
         self.process = subprocess.Popen(
             [*IN_TERMINAL, os.ttyname(self._slave), *COMMAND, *args],
@@ -42,38 +42,38 @@ class Terminal:
 
     @property
     def lines(self) -> list[str]:
-        """What the window shows."""
+        """The lines on the screen."""
         with self._lock:
             return [line.rstrip() for line in self._screen.display]
 
     @property
     def colours(self) -> set[str]:
-        """Those of text and background; "default" is the terminal's own."""
+        """The foreground and background colours in use; "default" is the terminal's."""
         with self._lock:
             shown = [char for row in self._screen.buffer.values() for char in row.values()]
             return {colour for char in shown for colour in (char.fg, char.bg)}
 
     @property
     def echoes(self) -> bool:
-        """Whether it writes what is typed, as a shell expects."""
+        """Whether echo is on, as a shell expects."""
         return bool(termios.tcgetattr(self._slave)[3] & termios.ECHO)
 
     def shows(self, text: str) -> None:
-        """Waits until the window shows a text."""
+        """Waits until the screen shows a text."""
         try:
             until(lambda: any(text in line for line in self.lines), START_S, text)
         except AssertionError:
             raise AssertionError("\n".join([f"no {text!r} in", *self.lines])) from None
 
     def resize(self, columns: int, lines: int) -> None:
-        """Gives the window another size."""
+        """Resizes the terminal."""
         with self._lock:
             self._screen.resize(lines, columns)
         size = struct.pack("HHHH", lines, columns, 0, 0)
         fcntl.ioctl(self._master, termios.TIOCSWINSZ, size)
 
     def is_redrawn(self, columns: int, lines: int) -> None:
-        """Waits until all is written anew in a window of another size."""
+        """Resizes the terminal, and waits for a full redraw."""
         before = len(self.raw)
         self.resize(columns, lines)
         until(lambda: b"\x1b[H" in self.raw[before:], START_S, "the window is drawn anew")
@@ -83,7 +83,7 @@ class Terminal:
         os.write(self._master, keys.encode())
 
     def close(self) -> None:
-        """Ends what runs there, and closes the window."""
+        """Stops the command, and closes the terminal."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait(STOP_S)
@@ -95,7 +95,7 @@ class Terminal:
         while True:
             try:
                 data = os.read(self._master, 1 << 16)
-            except OSError:  # nobody has it open any more
+            except OSError:  # the other end is closed
                 return
             with self._lock:
                 self.raw += data

@@ -1,4 +1,4 @@
-"""What people get wrong: one clear sentence each, exit 1 or 2, and nobody else is harmed."""
+"""User errors produce one clear sentence and exit code 1 or 2, and harm nothing else."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ NOBODY = KeyPair.from_seed(b"n" * 32).peer_id
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Swarm]:
-    """A swarm of what a test starts itself."""
+    """An empty swarm."""
     with Swarm(tmp_path) as swarm:
         yield swarm
 
 
 @contextmanager
 def taken_port() -> Iterator[int]:
-    """A port of loopback that somebody listens on."""
+    """A loopback port that is in use."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.getsockname()[1]
 
@@ -42,7 +42,7 @@ def closed_port() -> int:
         return port
 
 
-def test_a_broken_line_in_a_bootstrap_file_is_named_and_the_others_used(calm: Swarm) -> None:
+def test_broken_bootstrap_line_is_reported_and_skipped(calm: Swarm) -> None:
     file = calm.directory / "broken.txt"
     file.write_text(f"# peers\n/ip4/nonsense\n{calm.nodes[0].addr}\n")
     asked = calm.cli("members", "--bootstrap", str(file), "--json")
@@ -57,7 +57,7 @@ def test_a_broken_line_in_a_bootstrap_file_is_named_and_the_others_used(calm: Sw
         assert len(said.splitlines()) == 1, said
 
 
-def test_with_all_bootstraps_dead_a_node_keeps_trying_and_answers(alone: Swarm) -> None:
+def test_node_keeps_retrying_dead_bootstrap_peers(alone: Swarm) -> None:
     node = alone.join("--bootstrap", f"/ip4/127.0.0.1/tcp/{closed_port()}/p2p/{NOBODY}")
     assert not node.ready["new_network"]
     members = alone.cli("members", "--json", node=node)
@@ -68,7 +68,7 @@ def test_with_all_bootstraps_dead_a_node_keeps_trying_and_answers(alone: Swarm) 
     assert len(said.splitlines()) == 1
 
 
-def test_a_client_that_reaches_nobody_says_so(alone: Swarm) -> None:
+def test_client_reports_unreachable_swarm(alone: Swarm) -> None:
     nobody = f"/ip4/127.0.0.1/tcp/{closed_port()}/p2p/{NOBODY}"
     asked = alone.cli("whereis", "digits", "--bootstrap", nobody)
     assert "bootstrap" in asked.sentence()
@@ -90,7 +90,7 @@ def test_a_port_in_use(alone: Swarm, what: str) -> None:
 
 
 @pytest.mark.more
-def test_a_gpu_that_is_not_there(alone: Swarm) -> None:
+def test_missing_gpu(alone: Swarm) -> None:
     data_dir = str(alone.directory / "node")
     sentence = alone.cli("join", "--device", "cuda:99", "--data-dir", data_dir).sentence()
     assert sentence.startswith("p2pnet: --device cuda:99: ")
@@ -102,7 +102,7 @@ def test_more_threads_than_cpus(alone: Swarm) -> None:
     assert "2 threads are more than the 1.5 CPUs" in alone.cli("join", *options).sentence()
 
 
-def test_a_node_says_what_it_computes_on(tmp_path: Path) -> None:
+def test_node_reports_its_device(tmp_path: Path) -> None:
     with Swarm(tmp_path, cold=True) as swarm:
         node = swarm.join("--device", "cpu", "--cpus", "0.5")
         assert node.ready["device"] == "cpu"
@@ -127,19 +127,19 @@ def test_a_data_dir_that_cannot_be_made(alone: Swarm) -> None:
     assert "--data-dir" in sentence
 
 
-def test_a_data_dir_whose_path_is_too_long_for_a_socket(alone: Swarm) -> None:
+def test_data_dir_path_too_long_for_a_socket(alone: Swarm) -> None:
     node = alone.join(data_dir=alone.directory / ("long" * 40) / "node")
     members = alone.cli("members", "--json", node=node)
     assert [row["peer_id"] for row in members.json] == [node.peer_id]
     socket_path = Path((node.data_dir / "control.path").read_text())
     assert socket_path.exists()
     node.leave()
-    assert not socket_path.parent.exists()  # nothing stays behind among the temporary files
+    assert not socket_path.parent.exists()  # no temporary file is left
 
 
-def test_who_reads_no_more_events_sees_no_error(calm: Swarm) -> None:
+def test_closed_stdout_ends_events_quietly(calm: Swarm) -> None:
     reads, writes = os.pipe()
-    os.close(reads)  # as `| head` does when it has enough
+    os.close(reads)  # like `| head`
     node = calm.nodes[0]
     with os.fdopen(writes) as pipe:
         done = subprocess.run(
@@ -149,7 +149,7 @@ def test_who_reads_no_more_events_sees_no_error(calm: Swarm) -> None:
     assert (done.returncode, done.stderr) == (1, b"")
 
 
-def test_no_node_here(alone: Swarm) -> None:
+def test_no_local_node(alone: Swarm) -> None:
     empty = str(alone.directory / "empty")
     assert "start one with `p2pnet join`" in alone.cli("members", "--data-dir", empty).sentence()
 
@@ -188,17 +188,17 @@ SPECS = {
 
 
 @pytest.mark.parametrize("name", first(SPECS))
-def test_a_spec_that_cannot_be(calm: Swarm, name: str) -> None:
+def test_invalid_spec(calm: Swarm, name: str) -> None:
     text, expected = SPECS[name]
     file = calm.directory / "bad.yaml"
     file.write_text(text)
     sentence = calm.cli("submit", str(file), "--json", node=calm.nodes[2]).sentence()
     for word in expected:
         assert word in sentence
-    assert calm.cli("whereis", "bad", node=calm.nodes[2]).rc == 1  # nothing is left of it
+    assert calm.cli("whereis", "bad", node=calm.nodes[2]).rc == 1  # nothing was submitted
 
 
-def test_a_spec_that_is_not_there(calm: Swarm) -> None:
+def test_missing_spec(calm: Swarm) -> None:
     missing = str(calm.directory / "missing.yaml")
     assert missing in calm.cli("submit", missing, node=calm.nodes[0]).sentence()
 
@@ -219,10 +219,10 @@ def test_an_unknown_network(calm: Swarm, verb: str) -> None:
 def test_an_unknown_vnode(calm: Swarm, quiet: p2pnet.Network) -> None:
     sentence = calm.cli("whereis", "quiet/fc9", node=calm.nodes[0]).sentence()
     assert "fc9" in sentence
-    assert "fc1" in sentence  # what there is
+    assert "fc1" in sentence  # it lists the existing ones
 
 
-def test_a_name_that_is_taken(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_duplicate_network_name(calm: Swarm, quiet: p2pnet.Network) -> None:
     file = calm.directory / "again.yaml"
     file.write_text(yaml.safe_dump({**DIGITS, "name": "quiet"}))
     assert "exists already" in calm.cli("submit", str(file), node=calm.nodes[4]).sentence()
@@ -240,7 +240,7 @@ def test_peers_that_cannot_orchestrate(calm: Swarm) -> None:
     assert f"the chosen orchestrator {other}" in sentence
 
 
-def test_a_network_ends_by_its_owners_word_alone_and_then_for_good(calm: Swarm) -> None:
+def test_only_the_owner_cancels_and_cancelling_is_final(calm: Swarm) -> None:
     owner, stranger = calm.nodes[2], calm.nodes[3]
     file = calm.directory / "doomed.yaml"
     file.write_text(yaml.safe_dump({**DIGITS, "name": "doomed"}))
@@ -273,7 +273,7 @@ ARRAYS: dict[str, tuple[Any, tuple[str, ...]]] = {
 
 
 @pytest.mark.parametrize("name", first(ARRAYS))
-def test_an_input_that_does_not_fit(calm: Swarm, quiet: p2pnet.Network, name: str) -> None:
+def test_input_with_wrong_shape(calm: Swarm, quiet: p2pnet.Network, name: str) -> None:
     array, expected = ARRAYS[name]
     source, output = calm.directory / "bad.npy", calm.directory / "bad-out.npy"
     np.save(source, array)
@@ -285,7 +285,7 @@ def test_an_input_that_does_not_fit(calm: Swarm, quiet: p2pnet.Network, name: st
     assert not output.exists()
 
 
-def test_an_input_that_is_no_npy(calm: Swarm) -> None:
+def test_input_that_is_not_npy(calm: Swarm) -> None:
     source = calm.directory / "no.npy"
     source.write_text("not numbers")
     sentence = calm.cli(
@@ -294,7 +294,7 @@ def test_an_input_that_is_no_npy(calm: Swarm) -> None:
     assert str(source) in sentence
 
 
-def test_data_that_is_not_there(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_missing_data(calm: Swarm, quiet: p2pnet.Network) -> None:
     sentence = calm.cli("train", "quiet", "--data", "nonsense", node=calm.nodes[0]).sentence()
     assert "'nonsense' is not training data" in sentence
 
@@ -324,6 +324,6 @@ def test_wrong_usage_exits_with_2(alone: Swarm, name: str) -> None:
 @pytest.mark.parametrize(
     "addr", first(["/ip4/127.0.0.1/udp/1", "nonsense", "/ip4/256.0.0.1/tcp/0"])
 )
-def test_an_address_to_listen_on_that_is_none(alone: Swarm, addr: str) -> None:
+def test_invalid_listen_address(alone: Swarm, addr: str) -> None:
     data_dir = str(alone.directory / "node")
     assert addr in alone.cli("join", "--listen", addr, "--data-dir", data_dir).sentence()

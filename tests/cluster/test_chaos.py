@@ -1,6 +1,6 @@
-"""A process is killed every five seconds, orchestrators and bootstraps included (short form).
+"""A process is killed every five seconds, including orchestrators and bootstrap peers.
 
-The row as written, 60 s, is in tests/bar/test_chaos_run.py.
+This is the short form; the full 60 s run is in tests/bar.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def story(
 
 
 @pytest.mark.more
-def test_a_run_under_fire_ends_as_a_quiet_one(story: Story, figure: Figure) -> None:
+def test_chaos_run_matches_undisturbed_run(story: Story, figure: Figure) -> None:
     for line in story.figures():
         figure(line)
     judge(story, kills=round(FOR_S / EVERY_S))

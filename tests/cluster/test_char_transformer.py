@@ -1,4 +1,4 @@
-"""The example that trains a language model on real English and samples from it, in short."""
+"""A short run of the example that trains a byte-level transformer and samples from it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LIMIT_S = 240.0
 
 
 @pytest.mark.more
-def test_the_transformer_learns_and_writes(tmp_path: Path) -> None:
+def test_transformer_learns_and_generates(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLE), "--blocks", "1", "--steps", "40", "--tokens", "70"]
     done = run([*command, "--prompt", "Ab ovo "], environment(tmp_path), LIMIT_S, loaded())
     assert done.rc == 0, done.err
@@ -25,7 +25,7 @@ def test_the_transformer_learns_and_writes(tmp_path: Path) -> None:
     bits = re.search(r"not seen: ([0-9.]+) bits a character", done.out)
     assert bits is not None
     assert float(bits[1]) < 4.8
-    # The context is 64 bytes: the text is longer, so that it begins anew once.
+    # The text is longer than the context of 64 bytes, so the window restarts once.
     written = re.search(r"^Ab ovo (.*?)\n\n[0-9]+ characters a second", done.out, re.M | re.S)
     assert written is not None
     assert 35 <= len(written[1]) <= 70

@@ -83,7 +83,7 @@ LANGUAGE: dict[str, Any] = {
 
 @dataclass(frozen=True)
 class Data:
-    """A network for a kind of data, SAMPLES samples, and a few of one class to validate with."""
+    """A network for one kind of data, SAMPLES samples, and single-class validation data."""
 
     spec: dict[str, Any]
     train: str
@@ -110,7 +110,7 @@ def write_files(folder: Path) -> None:
 
 
 class Files(SimpleHTTPRequestHandler):
-    def log_message(self, *said: Any) -> None:
+    def log_message(self, *arguments: Any) -> None:
         pass
 
 
@@ -190,7 +190,7 @@ class Case:
 
 
 def trains(case: Case, option: str) -> str:
-    """Trains to the end; returns the name of the network that has learned."""
+    """Trains to completion; returns the trained network's name."""
     trained = f"{case.name}-adapter" if option == "adapter" else case.name
     lines = case.lines(*case.train(EPOCHS), *case.flags(option))
     if case.mode == "detached":
@@ -212,7 +212,7 @@ def trains(case: Case, option: str) -> str:
 
 
 def resumes(case: Case) -> str:
-    """Interrupts a run that has no end in sight, twice; the second goes on with the first."""
+    """Interrupts a long run twice; the second run must resume the first."""
     command, steps = case.train(10_000), 0
     if case.mode == "detached":
         case.lines(*command)

@@ -1,4 +1,4 @@
-"""The Dockerfile and the compose file, as far as that goes without a Docker engine."""
+"""Checks the Dockerfile and the compose file as far as possible without a Docker engine."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ INSTRUCTIONS = ("FROM", "RUN", "COPY", "WORKDIR", "ENV", "USER", "VOLUME", "EXPO
 
 @pytest.fixture(scope="module")
 def services() -> dict[str, Any]:
-    """Those of the compose file, with what they share."""
+    """The compose file's services, with shared settings merged in."""
     found: dict[str, Any] = yaml.safe_load((ROOT / "compose.yaml").read_text())["services"]
     return found
 
 
 def node(command: list[str]) -> click.Context:
-    """What a container's command, after `p2pnet`, would join with."""
+    """Parses a container's `p2pnet join` command."""
     assert command[0] == "join"
     return join.make_context("join", command[1:])
 
 
-def test_the_image_is_built_from_what_is_there_and_joins() -> None:
+def test_image_copies_existing_files_and_joins() -> None:
     text = (ROOT / "Dockerfile").read_text()
     steps = [line.partition(" ")[::2] for line in text.splitlines() if line and line[0] != "#"]
     assert {name for name, _ in steps} == {*INSTRUCTIONS, "CMD"}
-    last = dict(steps)  # a later one replaces an earlier one
+    last = dict(steps)  # later instructions override earlier ones
     assert json.loads(last["ENTRYPOINT"]) == ["p2pnet"]
     params = node(json.loads(last["CMD"])).params
     assert last["EXPOSE"].split() == [params["listen"][0].rpartition("/")[2], "4002"]
@@ -55,20 +55,20 @@ def test_the_image_is_built_from_what_is_there_and_joins() -> None:
 
 
 def test_five_nodes_share_a_bucket(services: dict[str, Any]) -> None:
-    nodes = [it for it in services.values() if it.get("image") == "p2pnet"]
-    assert sum(it.get("deploy", {}).get("replicas", 1) for it in nodes) == 5
+    nodes = [service for service in services.values() if service.get("image") == "p2pnet"]
+    assert sum(service.get("deploy", {}).get("replicas", 1) for service in nodes) == 5
     store = services["s3"]
-    for it in nodes:
-        url = node(it["command"]).params["state_url"]
+    for container in nodes:
+        url = node(container["command"]).params["state_url"]
         check_state(url)
-        assert it["stop_grace_period"] == f"{STOP_S}s"
+        assert container["stop_grace_period"] == f"{STOP_S}s"
         assert f"create -name {urlsplit(url).netloc}'" in store["healthcheck"]["test"]
-        assert urlsplit(it["environment"]["AWS_ENDPOINT_URL"]).hostname in services
-        assert store["environment"].items() < it["environment"].items()
-        assert all("healthcheck" in services[name] for name in it["depends_on"])
+        assert urlsplit(container["environment"]["AWS_ENDPOINT_URL"]).hostname in services
+        assert store["environment"].items() < container["environment"].items()
+        assert all("healthcheck" in services[name] for name in container["depends_on"])
 
 
-def test_the_first_node_writes_down_where_the_others_find_it(
+def test_first_node_writes_the_bootstrap_file(
     services: dict[str, Any], calm: Swarm, tmp_path: Path
 ) -> None:
     (source,) = node(services["others"]["command"]).params["bootstrap"]

@@ -1,4 +1,4 @@
-"""The dashboard of a running node: for programs, for strangers, and in a real browser."""
+"""A running node's dashboard: metrics, access control, and the page in a real browser."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
 @dataclass(frozen=True)
 class Watched:
-    """A swarm with a network that has been trained a little; the first node has a dashboard."""
+    """A swarm with a briefly trained network; the first node serves a dashboard."""
 
     swarm: Swarm
     node: Node
     network: p2pnet.Network
 
     def get(self, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
-        """The status and text of an answer."""
+        """Returns a response's status and body."""
         asked = HTTPConnection(urlsplit(self.node.ready["dashboard"]).netloc, timeout=START_S)
         asked.request(method, path, headers=headers)
         reply = asked.getresponse()
@@ -62,12 +62,12 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
         yield Watched(swarm, node, network)
 
 
-def test_programs_read_metrics_and_health(watched: Watched) -> None:
+def test_metrics_and_health_endpoints(watched: Watched) -> None:
     ready = watched.node.ready
     assert ready["metrics"] == f"{ready['dashboard']}/metrics"
     assert watched.swarm.nodes[1].ready["dashboard"] is None
     status, text = watched.get("/metrics")
-    found = {it.name: it for it in text_string_to_metric_families(text)}
+    found = {family.name: family for family in text_string_to_metric_families(text)}
     assert status == 200
     assert found["p2pnet_members"].samples[0].value == 4
     assert found["p2pnet_process_cpu_seconds"].samples[0].value > 0
@@ -77,7 +77,7 @@ def test_programs_read_metrics_and_health(watched: Watched) -> None:
     assert watched.get("/ready") == (200, json.dumps({"status": "ready", "members": 4}))
 
 
-def test_it_answers_only_this_machines_user_and_changes_nothing(watched: Watched) -> None:
+def test_dashboard_is_local_and_read_only(watched: Watched) -> None:
     for headers in (
         {"Host": "evil.example"},
         {"Origin": "http://evil.example"},
@@ -96,7 +96,7 @@ def test_it_answers_only_this_machines_user_and_changes_nothing(watched: Watched
     assert "for this machine only" in refused
 
 
-def test_the_verb_opens_that_of_the_node_or_serves_one(watched: Watched) -> None:
+def test_command_opens_the_nodes_dashboard_or_serves_its_own(watched: Watched) -> None:
     command = ("dashboard", "--no-browser", "--json")
     url = watched.node.ready["dashboard"]
     shown = watched.swarm.cli(*command, node=watched.node).json
@@ -114,7 +114,7 @@ def page() -> Iterator[browsers.Page]:
     if path is None:
         pytest.skip("no Chromium is on the PATH or named by $CHROMIUM")
     with browsers.sync_playwright() as playwright:
-        is_root = os.geteuid() == 0  # as whom it does not start with its sandbox
+        is_root = os.geteuid() == 0  # Chromium's sandbox does not start as root
         browser = playwright.chromium.launch(
             executable_path=path, chromium_sandbox=not is_root, args=QUIET
         )
@@ -151,8 +151,8 @@ def test_a_browser_shows_the_swarm_and_follows_a_kill(
     page.get_by_text("Who has computed it").click()
     browsers.expect(page.locator(".credits tbody tr").first).to_contain_text(f"{STEPS}")
 
-    # With the keyboard alone
-    focused = page.locator("button:focus")  # boxes that scroll are in the order of Tab, too
+    # Keyboard navigation
+    focused = page.locator("button:focus")  # scrollable boxes are in the tab order too
     until(lambda: page.keyboard.press("Tab") or focused.get_by_text("fc1").count(), START_S, "Tab")
     page.keyboard.press("ArrowRight")
     page.keyboard.press("Enter")
@@ -160,7 +160,7 @@ def test_a_browser_shows_the_swarm_and_follows_a_kill(
     page.keyboard.press("Escape")
     browsers.expect(focused).to_contain_text("act1")
 
-    # While it is trained
+    # During training
     batches = itertools.cycle(digits_batches(STEPS))
     traffic = page.locator(".traffic")
     until(
@@ -179,7 +179,9 @@ def test_a_browser_shows_the_swarm_and_follows_a_kill(
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         found = axe.Axe().run(page).response["violations"]
-        assert [it["id"] for it in found if it["impact"] in ("serious", "critical")] == []
+        assert [
+            violation["id"] for violation in found if violation["impact"] in ("serious", "critical")
+        ] == []
 
     victim = watched.swarm.nodes[-1]
     row = page.locator("#members").get_by_role("row", name=victim.peer_id[-8:])

@@ -1,4 +1,4 @@
-"""A host is killed in real processes: events, trace and explain each show it, in order."""
+"""After a host is killed, `events`, `trace` and `explain` each show it in order."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import pytest
 from digits import DIGITS, digits_batches
 from swarm import Node, Swarm, until
 
-STEPS = 7  # one cut, every 5, before the host dies; more after
+STEPS = 7  # one snapshot (every 5) before the host dies, and more after
 
 
 @dataclass
 class Story:
-    """Three nodes: one orchestrates and hosts nothing, one hosts, and one is killed, and back."""
+    """Three nodes: an orchestrator that hosts nothing, a host, and a host that is restarted."""
 
     swarm: Swarm
     orchestrator: Node
@@ -85,7 +85,7 @@ def test_explain_says_who_moved_a_vnode_and_why(story: Story) -> None:
     assert len(now["state_digest"]) == 64
 
 
-def test_explain_works_without_a_node_and_says_what_is_not_there(story: Story) -> None:
+def test_explain_works_without_a_node_and_reports_unknown_names(story: Story) -> None:
     swarm = story.swarm
     bootstrap = ("--bootstrap", str(swarm.bootstrap))
     whole = swarm.cli("explain", "told", "--json", *bootstrap)
@@ -99,7 +99,7 @@ def test_explain_works_without_a_node_and_says_what_is_not_there(story: Story) -
     assert "no VNode 'fc9'" in swarm.cli("explain", "told/fc9", node=story.other).sentence()
 
 
-def test_a_trace_has_everybodys_events_in_causal_order(story: Story) -> None:
+def test_trace_has_all_nodes_events_in_causal_order(story: Story) -> None:
     traced = story.traced_without
     assert traced["network_id"] == story.network_id
     assert traced["silent"] == [story.victim.peer_id]
@@ -126,7 +126,7 @@ def test_a_trace_has_everybodys_events_in_causal_order(story: Story) -> None:
     assert claims[0]["slot"] in [event["slot"] for event in named(events, "log_learned")]
 
 
-def test_who_comes_back_still_knows_and_the_picture_opens(story: Story) -> None:
+def test_trace_includes_a_restarted_node_and_exports(story: Story) -> None:
     output = story.swarm.directory / "trace.json"
     done = story.swarm.cli(
         "trace", "told", "--output", str(output), "--json", node=story.orchestrator
@@ -142,7 +142,7 @@ def test_who_comes_back_still_knows_and_the_picture_opens(story: Story) -> None:
     assert len(placing) >= 2
 
 
-def test_events_of_a_node_and_of_before_its_restart(story: Story) -> None:
+def test_events_include_those_before_a_restart(story: Story) -> None:
     swarm = story.swarm
     before = swarm.cli("events", "--json", "--network", "told", node=story.victim)
     assert before.rc == 0, before

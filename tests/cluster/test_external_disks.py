@@ -26,7 +26,7 @@ def run(*command: object) -> str:
 
 @pytest.fixture(params=FORMATS)
 def disk(request: pytest.FixtureRequest) -> Iterator[Path]:
-    """Mounted for all users, in a directory with the name of its file system."""
+    """A disk mounted for all users, in a directory named after its file system."""
     mkfs, driver = FORMATS[request.param]
     if os.geteuid() or not all(map(shutil.which, (mkfs[0], f"mount.{driver}", "losetup"))):
         pytest.skip("needs root, and Debian's exfatprogs, exfat-fuse and ntfs-3g")

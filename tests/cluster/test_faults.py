@@ -1,4 +1,4 @@
-"""Kills in the midst of training: the run goes on, and ends as if nothing had happened."""
+"""Training survives kills, and ends with the same weights as without them."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from p2pnet.v1 import control_pb2
 
 pytestmark = pytest.mark.more
 
-# On an idle machine a kill costs at most 5 s and a stop at most 15 s; here others compute too.
+# On an idle machine recovery takes at most 5 s after a kill and 15 s after a stop; allow for load.
 RECOVERED_S = 60.0
 LINEARS = ("fc1", "fc2", "out")
 HOST = ("--faults", *memory_for(hosts=2))
 BOOTSTRAP_DIES_AFTER = 4
-HOST_DIES_AFTER = 12  # between two cuts
+HOST_DIES_AFTER = 12  # between two snapshots
 FROZEN_AFTER = 8
 THAWED_AFTER = 16
 
 
 @dataclass
 class Story:
-    """A run in which first the bootstrap peer dies, then the host of a Linear."""
+    """A run in which the bootstrap peer dies, and then the host of a Linear."""
 
     swarm: Swarm
     network: p2pnet.Network
@@ -44,12 +44,12 @@ class Story:
 def storm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     with Swarm(tmp_path_factory.mktemp("storm")) as swarm:
         swarm.grow(1, *HOST)
-        swarm.grow(1, "--faults", "--memory", "0")  # will orchestrate, and host nothing
+        swarm.grow(1, "--faults", "--memory", "0")  # the orchestrator, which hosts nothing
         swarm.grow(1, *HOST)
-        yield _live_through(swarm)
+        yield _run_with_kills(swarm)
 
 
-def _live_through(swarm: Swarm) -> Story:
+def _run_with_kills(swarm: Swarm) -> Story:
     bootstrap, orchestrator = swarm.nodes[:2]
     network = orchestrator.client.submit({**DIGITS, "name": "storm"})
     swarm.grow(2, *HOST)
@@ -60,7 +60,7 @@ def _live_through(swarm: Swarm) -> Story:
         network.train_step(x, y)
     assert bootstrap.peer_id in [row["peer_id"] for row in network.locate()]
     killed_at = bootstrap.kill()
-    swarm.bootstrap.write_text(f"{orchestrator.addr}\n")  # for those that come later
+    swarm.bootstrap.write_text(f"{orchestrator.addr}\n")  # for nodes that join later
     for x, y in batches[BOOTSTRAP_DIES_AFTER:HOST_DIES_AFTER]:
         network.train_step(x, y)
     bootstrap_s = _seconds_to_recover(killed_at, events)
@@ -91,16 +91,16 @@ def _live_through(swarm: Swarm) -> Story:
 
 
 def _seconds_to_recover(since: float, events: Events) -> float:
-    """From a fault to the first step decided under the placement that came after it."""
+    """The time from a fault to the first step decided under the new placement."""
     while events.next("placed", RECOVERED_S)[0] <= since:
         pass
     return events.next("decided", RECOVERED_S)[0] - since
 
 
-def test_a_run_with_kills_ends_as_a_quiet_one(
+def test_run_with_kills_matches_undisturbed_run(
     storm: Story, quiet_digest: str, figure: Figure
 ) -> None:
-    assert HOST_DIES_AFTER < storm.stopped_at_step < STEPS  # there, in the middle of a backward
+    assert HOST_DIES_AFTER < storm.stopped_at_step < STEPS  # killed during a backward pass
     assert storm.network.digest() == quiet_digest
     assert storm.network.status().committed_step == STEPS
     for what, seconds in storm.recovered_after_s.items():
@@ -108,7 +108,7 @@ def test_a_run_with_kills_ends_as_a_quiet_one(
         assert seconds <= RECOVERED_S
 
 
-def test_what_the_dead_hosted_lives_elsewhere_as_the_dht_says(storm: Story) -> None:
+def test_dht_shows_relocated_vnodes(storm: Story) -> None:
     alive = storm.orchestrator.alive()
     rows = storm.network.locate()
     assert [row["vnode"] for row in rows] == list(storm.network.info.vnodes)
@@ -120,7 +120,7 @@ def test_what_the_dead_hosted_lives_elsewhere_as_the_dht_says(storm: Story) -> N
     assert moved[storm.vnode].to_host in alive
 
 
-def test_with_every_cache_emptied_neighbours_find_a_moved_vnode(storm: Story) -> None:
+def test_hosts_find_a_moved_vnode_with_empty_caches(storm: Story) -> None:
     term = storm.network.status().epoch
     for node in storm.swarm.nodes:
         if node.process.popen.poll() is None:
@@ -128,11 +128,11 @@ def test_with_every_cache_emptied_neighbours_find_a_moved_vnode(storm: Story) ->
     x, y = digits_batches(1)[0]
     storm.network.train_step(x, y)
     storm.network.finish()
-    # without the DHT a lost neighbour would be a failure, and that a new epoch
+    # without the DHT, the failed lookup would have started a new term
     assert storm.network.status().epoch == term
 
 
-def test_a_frozen_host_is_given_up_and_does_no_harm_when_it_thaws(
+def test_frozen_host_is_replaced_and_harmless_when_resumed(
     storm: Story, quiet_digest: str, figure: Figure
 ) -> None:
     swarm, orchestrator = storm.swarm, storm.orchestrator
@@ -156,10 +156,10 @@ def test_a_frozen_host_is_given_up_and_does_no_harm_when_it_thaws(
     network.finish()
     assert network.digest() == quiet_digest
     assert host.peer_id not in [row["peer_id"] for row in network.locate()]
-    swarm.wait_until_all_see_all()  # and it is back
+    swarm.wait_until_all_see_all()  # it has rejoined
 
 
-def test_faults_are_injected_only_where_they_are_let(storm: Story) -> None:
+def test_fault_injection_must_be_enabled(storm: Story) -> None:
     node = storm.swarm.join()
     request = control_pb2.BreakRequest(point="backward", vnode="fc1")
     call = node.client.session.ask_node(request)

@@ -64,12 +64,10 @@ def relayed_through(homes: Homes, server: str) -> int:
     )
 
 
-def test_a_server_relays_through_its_two_ports_also_after_everything_was_off(
-    homes: Homes, tmp_path: Path
-) -> None:
+def test_relay_needs_only_two_ports_also_after_full_shutdown(homes: Homes, tmp_path: Path) -> None:
     internet = homes.internet
     server = internet.public()
-    # Their routers allow no hole punching, so all that they exchange passes the relay.
+    # Their NATs allow no hole punching, so all their traffic goes through the relay.
     one, other = internet.home(symmetric=True), internet.home(symmetric=True)
     allow_only(homes, server, "4001, 4002")
     address = homes.join(server, *FIXED_PORTS, "--memory", "0")["addrs"][0]
@@ -96,7 +94,7 @@ def test_a_server_relays_through_its_two_ports_also_after_everything_was_off(
         homes.processes[host].signal(signal.SIGTERM)
         assert homes.processes[host].popen.wait(START_S) == 0
         homes.processes[host].end()
-    homes.join(one, "--forget", "bootstrap")  # it has only its former members
+    homes.join(one, "--forget", "bootstrap")  # it knows only former members
     assert homes.join(other)["remembered"]["bootstrap"] == [address]
     assert homes.join(server)["addrs"] == [address]
     until(lambda: relayed_through(homes, server) == 2, 2 * START_S, "the swarm is back")
@@ -107,11 +105,11 @@ def test_a_server_relays_through_its_two_ports_also_after_everything_was_off(
     assert not firewall["ok"]
 
 
-def test_a_link_that_drops_large_packets_is_named_with_a_fix_that_works(homes: Homes) -> None:
+def test_mtu_black_hole_is_diagnosed_with_a_working_fix(homes: Homes) -> None:
     internet = homes.internet
     server, home = internet.public(), internet.home()
     router = internet.router(home)[0]
-    for device in ("in2", "in", "out"):  # else segments pass the router merged
+    for device in ("in2", "in", "out"):  # otherwise segments cross the router merged
         inside(router, "ip", "link", "set", device, "gso_max_segs", "1")
     inside(internet.command(home), "ip", "link", "set", "eth", "gso_max_segs", "1")
     inside(internet.command(server), "ip", "link", "set", "out", "gso_max_segs", "1")

@@ -1,4 +1,4 @@
-"""Gemma 4 over several nodes: later layers need the tokens, and keys of layers on other hosts."""
+"""Gemma 4 on several nodes: later layers need the input tokens and other hosts' KV caches."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SETTINGS = {
 
 
 @pytest.mark.more
-def test_it_answers_as_transformers_does(tmp_path: Path) -> None:
+def test_output_matches_transformers(tmp_path: Path) -> None:
     from transformers import Gemma4ForCausalLM, Gemma4TextConfig
 
     torch.manual_seed(5)
@@ -31,7 +31,7 @@ def test_it_answers_as_transformers_does(tmp_path: Path) -> None:
     del settings["model_type"]
     model: Any = Gemma4ForCausalLM(Gemma4TextConfig(**settings)).eval()
     with torch.no_grad():
-        for param in model.parameters():  # so that the likeliest tokens are not all alike
+        for param in model.parameters():  # so that the top tokens differ
             param.add_(0.2 * torch.randn(param.shape))
     model.save_pretrained(path := tmp_path / "model")
     for name, text in tokenizer_files().items():

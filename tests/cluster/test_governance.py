@@ -1,4 +1,4 @@
-"""`docs/governance.md` as it stands there: people on their own machines run a model for a year."""
+"""Runs the story of `docs/governance.md` verbatim: governors on separate machines, for a year."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LINE = re.compile(r"^\$ (.+?)\s+# ([\w, ]+)$", re.MULTILINE)
 
 
 class Year:
-    """Four machines, and what stands for something else in the page."""
+    """Four machines, and the values of the page's placeholders."""
 
     def __init__(self, swarm: Swarm) -> None:
         self.swarm = swarm
@@ -36,15 +36,17 @@ class Year:
         self.names: dict[str, str] = {}
 
     def asks(self, who: str, *words: str) -> Any:
-        """What a verb prints as JSON."""
+        """Runs a command, and returns its JSON output."""
         done = self.swarm.cli(*words, "--json", node=self.at[who])
         assert done.rc == 0, (who, words, done)
         return done.json
 
     def type(self, who: str, line: str) -> str:
-        """Types a line of the page."""
+        """Runs a line of the page."""
         program, *words = [self.names.get(word, word) for word in shlex.split(line)]
-        words = [str(self.swarm.directory / it) if FILE.fullmatch(it) else it for it in words]
+        words = [
+            str(self.swarm.directory / word) if FILE.fullmatch(word) else word for word in words
+        ]
         if program != "p2pnet":
             if found := shutil.which(program):
                 subprocess.run([found, *words], check=True, capture_output=True)
@@ -62,7 +64,7 @@ class Year:
         return done.out
 
     def last_release(self) -> None:
-        """Every verb that asks a model takes the charter's id as what was released last."""
+        """Asserts that every inference command takes the charter's id to mean its last release."""
         charter, cleo = self.names["CHARTER"], self.at["Cleo"]
         output = str(self.swarm.directory / "y.csv")
         inferred = self.asks("Cleo", "infer", charter, "--input", "digits:test", "--output", output)
@@ -95,7 +97,7 @@ def year(tmp_path: Path) -> Iterator[Year]:
 
 
 def lines() -> list[tuple[str, str]]:
-    """Who types what."""
+    """The page's commands, each with its user."""
     found = [
         (who, line)
         for text in blocks(PAGE, "console")

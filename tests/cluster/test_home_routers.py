@@ -1,6 +1,6 @@
-"""A router's own program, miniupnpd, leads ports to a machine at home by each of three protocols.
+"""Port mapping by PCP, NAT-PMP and UPnP against a real router daemon, miniupnpd.
 
-`apt install miniupnpd`, or the path of its binary in P2PNET_TEST_MINIUPNPD.
+Needs `apt install miniupnpd`, or its binary's path in P2PNET_TEST_MINIUPNPD.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ lease_file={directory}/leases
 allow 1024-65535 192.168.0.0/16 1024-65535
 deny 0-65535 0.0.0.0/0 0-65535
 """
-# On the machine at home: has ports mapped, lets one caller in, and gives the ports back.
+# Runs behind the router: maps ports, accepts one connection, and releases the ports.
 HOME = """
 import socket, sys
 import trio
@@ -68,7 +68,7 @@ CALL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[
 
 
 @pytest.mark.parametrize("protocol", ["PCP", "NAT-PMP", "UPnP"])
-def test_a_home_router_lets_others_in(protocol: str, tmp_path: Path) -> None:
+def test_mapped_ports_are_reachable(protocol: str, tmp_path: Path) -> None:
     assert DAEMON is not None
     upnp = protocol == "UPnP"
     config = tmp_path / "miniupnpd.conf"

@@ -1,6 +1,6 @@
-"""Machines at home, behind routers that let nobody in, train a network with public ones.
+"""Machines behind NAT train a network together with public ones.
 
-They meet without a relay where their routers allow it.
+They connect directly where their NATs allow it, and through relays otherwise.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Homes:
         self.bootstrap = ""
 
     def join(self, host: str, *options: str) -> dict[str, Any]:
-        """Starts a node, which says that it is ready."""
+        """Starts a node, and returns its `ready` event."""
         options += ("--bootstrap", self.bootstrap) if self.bootstrap else ()
         data_dir = self.directory / host
         data_dir.mkdir(mode=0o700, exist_ok=True)
@@ -72,13 +72,15 @@ class Homes:
         return run(self.internet.command(host, *command), self.env, server=loaded())
 
     def reach(self, seen_from: str) -> dict[str, Any]:
-        """How each node is reached, by its host."""
+        """Each node's reachability, by host."""
         found = {row["peer_id"]: row["capabilities"] for row in self.cli(seen_from, "members").json}
-        return {host: found.get(it, {}).get("reach") for host, it in self.peer_ids.items()}
+        return {
+            host: found.get(peer_id, {}).get("reach") for host, peer_id in self.peer_ids.items()
+        }
 
     def ways(self) -> set[tuple[str, str, str]]:
-        """How calls without a relay go from one host to another, so far."""
-        hosts = {it: host for host, it in self.peer_ids.items()}
+        """The direct routes that calls between hosts have used so far."""
+        hosts = {peer_id: host for host, peer_id in self.peer_ids.items()}
         found = set()
         for host in hosts.values():
             for line in read_lines(self.directory / host / "events.jsonl"):
@@ -98,7 +100,7 @@ def expected_way(one: str, other: str) -> str:
 
 
 @pytest.mark.more
-def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None:
+def test_nodes_behind_nat_train_by_direct_routes_while_a_relay_dies(tmp_path: Path) -> None:
     spec = tmp_path / "digits.json"
     spec.write_text(json.dumps(DIGITS))
     with Internet() as internet:
@@ -111,7 +113,7 @@ def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None
                 homes.join(host)
             expected = dict.fromkeys(public, "direct") | dict.fromkeys(private, "relayed")
             until(lambda: homes.reach(public[0]) == expected, START_S, "all know their reach")
-            # Only now: who dials a neighbour that has no relay yet needs no better way to it.
+            # Only now: a node that dials a peer before it has a relay needs no better route.
             homes.join(neighbour := internet.beside(private[0]))
             expected[neighbour] = "relayed"
             until(lambda: homes.reach(neighbour) == expected, START_S, "the last knows its reach")
@@ -131,7 +133,7 @@ def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None
             homes.processes[public[2]].signal(signal.SIGKILL)
             lines = [json.loads(training.next_line() or "") for _ in range(EPOCHS)]
             assert lines[-1]["model_digest"] == model_digest(plainly_trained(STEPS))
-            # Who has called whom so far depends on the placement. This one involves every node.
+            # Earlier calls depend on the placement; this one involves every node.
             everywhere = ("--name", "everywhere", "--hosts-min", str(len(expected) - 1))
             assert homes.cli(neighbour, "submit", str(spec), *everywhere).rc == 0
             kinds = {"local", "called back", "punched"}
@@ -143,7 +145,7 @@ def test_homes_train_by_the_best_ways_while_a_relay_dies(tmp_path: Path) -> None
             homes.end()
 
 
-def test_machines_of_one_home_need_no_address(tmp_path: Path) -> None:
+def test_machines_on_one_lan_need_no_bootstrap_address(tmp_path: Path) -> None:
     with Internet() as internet:
         homes = Homes(internet, tmp_path)
         try:
@@ -161,7 +163,7 @@ def test_machines_of_one_home_need_no_address(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_a_router_that_maps_ports_does_without_relays(tmp_path: Path) -> None:
+def test_port_mapping_replaces_relays(tmp_path: Path) -> None:
     with Internet() as internet:
         homes = Homes(internet, tmp_path)
         try:
@@ -192,6 +194,6 @@ def test_a_router_that_maps_ports_does_without_relays(tmp_path: Path) -> None:
 
 
 def mapped(inside: list[str]) -> str:
-    """What a router maps."""
+    """The router's port mappings."""
     command = [*inside, "nft", "list", "map", "ip", "nat", "mapped"]
     return subprocess.run(command, check=True, capture_output=True, text=True).stdout

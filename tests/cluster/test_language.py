@@ -1,4 +1,4 @@
-"""Published language models over several nodes: imported, talked to, and exported again."""
+"""Published language models on several nodes: import, chat and export."""
 
 from __future__ import annotations
 
@@ -30,42 +30,47 @@ TOKENS = 60
 
 
 @dataclass(frozen=True)
-class Spoken:
-    """A model over three of five nodes."""
+class HostedModel:
+    """A model placed on three of five nodes."""
 
     swarm: Swarm
     checkpoint: Path
 
-    def answer(self, *said: str) -> str:
-        """What transformers answers to a talk, always with the likeliest token."""
+    def answer(self, *messages: str) -> str:
+        """transformers' greedy answer to a conversation."""
         model = as_published(self.checkpoint)
         tokenizer = Published(tokenizer_files())
-        roles = ("user", "assistant") * len(said)
-        talk = [{"role": role, "content": it} for role, it in zip(roles, said, strict=False)]
-        prompt = tokenizer.converse(talk)
+        roles = ("user", "assistant") * len(messages)
+        conversation = [
+            {"role": role, "content": content}
+            for role, content in zip(roles, messages, strict=False)
+        ]
+        prompt = tokenizer.converse(conversation)
         made: Any = model.generate(
             torch.tensor([prompt]), max_new_tokens=TOKENS, do_sample=False, pad_token_id=0
         )
         decoder = tokenizer.decoder()
-        text = "".join(decoder.feed(int(it)) for it in made[0, len(prompt) :])
+        text = "".join(decoder.feed(int(token)) for token in made[0, len(prompt) :])
         return text + decoder.finish()
 
     def hosts(self) -> list[Node]:
-        """Who has VNodes of it."""
+        """The nodes that host its VNodes."""
         rows = self.swarm.cli("whereis", "lm", "--json", node=self.swarm.nodes[0]).json
-        return [it for it in self.swarm.nodes if it.peer_id in {row["peer_id"] for row in rows}]
+        return [
+            node for node in self.swarm.nodes if node.peer_id in {row["peer_id"] for row in rows}
+        ]
 
     def chat(self, message: str, *more: str) -> str:
-        """What `p2pnet chat` answers."""
+        """The answer of `p2pnet chat`."""
         given = (*more, "--message", message, "--temperature", "0", "--tokens", str(TOKENS))
         done = self.swarm.cli("chat", "lm", *given, "--json", node=self.swarm.nodes[0])
         return str(done.json["answer"])
 
 
 @pytest.fixture(scope="module")
-def lm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spoken]:
+def lm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HostedModel]:
     path = tmp_path_factory.mktemp("lm")
-    # So that the likeliest token is so by far, and they are not all alike.
+    # So that the top tokens win clearly, and differ from each other.
     published(path / "model", scale=4.0)
     graph, _ = network_of(open_checkpoint(path / "model"), "lm")
     needed = sum(map(graph.memory_bytes, graph.vnodes()))
@@ -78,17 +83,17 @@ def lm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spoken]:
             **told[-1], "event": "stored", "bytes": told[-1]["total"], "share": 1.0,
             "seconds_left": 0.0,
         }  # fmt: skip
-        yield Spoken(swarm, path / "model")
+        yield HostedModel(swarm, path / "model")
 
 
-def test_it_answers_as_transformers_does(lm: Spoken) -> None:
+def test_output_matches_transformers(lm: HostedModel) -> None:
     assert len(lm.hosts()) >= 3
     assert (first := lm.chat("Hello")) == lm.answer("Hello")
     assert lm.chat("And now?", "--continue") == lm.answer("Hello", first, "And now?")
 
 
 @pytest.mark.more
-def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_talk(lm: Spoken) -> None:
+def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_chat(lm: HostedModel) -> None:
     given = ("chat", "lm", "--tokens", "5", "--temperature", "0")
     node = lm.swarm.nodes[0]
     window = Terminal(lm.swarm.directory, *given, "--data-dir", str(node.data_dir))
@@ -97,7 +102,7 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_talk(lm: Spoken) -> None:
         window.type("Good\x03")
         window.shows("(Ctrl-D ends the conversation.)")
         window.type("Hello\r")
-        until(lambda: sum(it.startswith(">") for it in window.lines) == 3, 30, "an answer")
+        until(lambda: sum(line.startswith(">") for line in window.lines) == 3, 30, "an answer")
         window.type("\x04")
         assert window.process.wait(30) == 0
     finally:
@@ -105,7 +110,7 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_talk(lm: Spoken) -> None:
 
 
 @pytest.mark.more
-def test_an_answer_survives_its_hosts(lm: Spoken) -> None:
+def test_generation_survives_host_failures(lm: HostedModel) -> None:
     door = lm.swarm.process(
         "api", "--listen", "127.0.0.1:0", "--json", "--data-dir", str(lm.swarm.nodes[0].data_dir)
     )
@@ -121,7 +126,9 @@ def test_an_answer_survives_its_hosts(lm: Spoken) -> None:
             text += chunk.choices[0].delta.content or ""
             if text and not killed:
                 killed = True
-                victim = next(it for it in reversed(lm.hosts()) if it is not lm.swarm.nodes[0])
+                victim = next(
+                    node for node in reversed(lm.hosts()) if node is not lm.swarm.nodes[0]
+                )
                 victim.kill()
     assert killed
     assert text == lm.answer("Tell me")
@@ -129,7 +136,7 @@ def test_an_answer_survives_its_hosts(lm: Spoken) -> None:
     assert door.wait() == 0
 
 
-def test_a_node_serves_them_itself(lm: Spoken) -> None:
+def test_node_serves_the_http_api(lm: HostedModel) -> None:
     origin = "app://notes.example"
     node = lm.swarm.join("--memory", "0", "--api", "127.0.0.1:0", "--allow-origin", origin)
     with openai.OpenAI(base_url=f"{node.ready['api']}/v1", api_key="none", max_retries=0) as client:
@@ -151,8 +158,8 @@ def test_a_node_serves_them_itself(lm: Spoken) -> None:
 
 
 @pytest.mark.more
-def test_a_host_that_leaves_hands_its_part_over(lm: Spoken, tmp_path: Path) -> None:
-    leaver = next(it for it in reversed(lm.hosts()) if it is not lm.swarm.nodes[0])
+def test_leaving_host_hands_over_its_vnodes(lm: HostedModel, tmp_path: Path) -> None:
+    leaver = next(node for node in reversed(lm.hosts()) if node is not lm.swarm.nodes[0])
     leaver.leave()
     until(lambda: leaver not in lm.hosts(), 30, "its VNodes are elsewhere")
     assert lm.chat("And now?") == lm.answer("And now?")
@@ -168,7 +175,7 @@ def test_a_host_that_leaves_hands_its_part_over(lm: Spoken, tmp_path: Path) -> N
 
 
 @pytest.mark.more
-def test_the_same_import_again_finds_the_network(lm: Spoken) -> None:
+def test_repeated_import_finds_the_existing_network(lm: HostedModel) -> None:
     command = ("import", str(lm.checkpoint), "--json", "--name")
     again = lm.swarm.cli(*command, "lm", node=lm.swarm.nodes[0])
     assert again.json["network_id"] in lm.swarm.cli("networks", node=lm.swarm.nodes[0]).out
@@ -177,8 +184,8 @@ def test_the_same_import_again_finds_the_network(lm: Spoken) -> None:
 
 
 @pytest.mark.more
-def test_an_adapter_is_trained_beside_it(lm: Spoken, tmp_path: Path) -> None:
-    node = lm.swarm.join("--memory", "1GiB")  # training needs more than talking
+def test_adapter_trains_on_the_imported_model(lm: HostedModel, tmp_path: Path) -> None:
+    node = lm.swarm.join("--memory", "1GiB")  # training needs more than inference
     text, output = tmp_path / "text", tmp_path / "adapter"
     text.write_text("Goodbye. " * 60)
     given = ("--adapter", "r=2,lr=0.1", "--data", f"text:{text}", "--epochs", "2", "--json")
@@ -197,8 +204,8 @@ def test_an_adapter_is_trained_beside_it(lm: Spoken, tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_a_small_model_guesses_in_the_users_node(
-    lm: Spoken, monkeypatch: pytest.MonkeyPatch
+def test_draft_model_runs_in_the_users_node(
+    lm: HostedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, guesses = lm.swarm.join("--memory", "1GiB"), list[int]()
     guess = SmallModel.guess
@@ -224,7 +231,7 @@ def test_a_small_model_guesses_in_the_users_node(
 
 
 @pytest.mark.more
-def test_a_real_model_talks_sense(tmp_path: Path) -> None:
+def test_real_model_answers_sensibly(tmp_path: Path) -> None:
     try:
         path = hub.download(REAL)
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""A host that lies, among real processes: found, condemned in the log, and pardoned."""
+"""A faulty host among real processes is detected, quarantined in the log, and pardoned."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LIES_FROM = 3
 STEPS = 7
 
 
-def test_a_liar_is_condemned_and_the_result_is_the_same(calm: Swarm) -> None:
+def test_faulty_host_is_quarantined_and_result_is_unchanged(calm: Swarm) -> None:
     owner = calm.nodes[1]
     network = owner.client.submit({**DIGITS, "name": "checked", "check": "all"})
     hosts = {row["peer_id"] for row in network.locate()} - {owner.peer_id}

@@ -1,4 +1,4 @@
-"""A node from its start to its end: how fast, how big, how it goes, and how it comes back."""
+"""A node's life cycle: start-up time, memory, shutdown and restart."""
 
 from __future__ import annotations
 
@@ -20,20 +20,21 @@ import p2pnet
 from p2pnet.graph.spec import load_spec
 
 MIB = 1 << 20
-# Measured on an idle machine: ready after 1.8 s, 100 MiB, `--help` in 0.2 s. A busy one is slower.
+# On an idle machine: ready after 1.8 s, 100 MiB, `--help` in 0.2 s. The limits allow for load.
 IDLE_RSS_BYTES_MAX = 110 * MIB
 HELP_S = 3.0
 
 
 @pytest.fixture
 def alone(tmp_path: Path) -> Iterator[Swarm]:
-    """A swarm of what a test starts itself."""
+    """An empty swarm."""
     with Swarm(tmp_path) as swarm:
         yield swarm
 
 
-def test_a_node_starts_lightly(tmp_path: Path, figure: Figure) -> None:
-    compileall.compile_dir(Path(p2pnet.__file__).parent, quiet=1)  # which takes memory, too
+def test_node_starts_quickly_with_little_memory(tmp_path: Path, figure: Figure) -> None:
+    # compiling would add to the memory
+    compileall.compile_dir(Path(p2pnet.__file__).parent, quiet=1)
     with Swarm(tmp_path, cold=True) as swarm:
         node = swarm.join()
         figure(f"ready after {node.ready_after_s:.2f} s, {node.rss_bytes() / MIB:.0f} MiB")
@@ -44,7 +45,7 @@ def test_a_node_starts_lightly(tmp_path: Path, figure: Figure) -> None:
 
 
 @pytest.mark.parametrize("how", ["SIGINT", "SIGTERM", "leave", "end of the parent"])
-def test_a_node_leaves_in_good_order(alone: Swarm, how: str) -> None:
+def test_node_shuts_down_gracefully(alone: Swarm, how: str) -> None:
     node = alone.join()
     assert node.ready["new_network"]
     if how == "leave":
@@ -63,7 +64,7 @@ def test_a_node_leaves_in_good_order(alone: Swarm, how: str) -> None:
     assert "no node is running" in alone.cli("members", node=node).sentence()
 
 
-def test_a_node_leaves_in_good_order_when_nobody_reads_any_more(tmp_path: Path) -> None:
+def test_node_shuts_down_gracefully_with_closed_stdout(tmp_path: Path) -> None:
     """`p2pnet join | tee log`: Ctrl-C ends `tee` first."""
     command = [*COMMAND, "join", "--data-dir", str(tmp_path / "n"), "--listen", LOOPBACK]
     log = tmp_path / "err"
@@ -86,7 +87,7 @@ def test_a_node_leaves_in_good_order_when_nobody_reads_any_more(tmp_path: Path) 
 
 def test_a_node_logs_its_events(alone: Swarm) -> None:
     (node, other) = alone.grow(2, "--log-format", "json")
-    assert node.process.is_silent()  # standard output is as ever
+    assert node.process.is_silent()  # stdout is unaffected
     other.leave()
     until(lambda: "member_left" in node.process.err, START_S, "the other is gone")
     node.leave()
@@ -96,7 +97,7 @@ def test_a_node_logs_its_events(alone: Swarm) -> None:
     assert ("member_left", {"peer": other.peer_id}) in events
 
 
-def test_a_killed_node_comes_back_as_itself(calm: Swarm) -> None:
+def test_killed_node_restarts_with_its_identity(calm: Swarm) -> None:
     before = calm.join()
     calm.wait_until_all_see_all()
     before.kill()
@@ -111,10 +112,10 @@ def test_a_killed_node_comes_back_as_itself(calm: Swarm) -> None:
     after.leave()
 
 
-def test_a_node_that_is_back_needs_no_bootstrap(calm: Swarm) -> None:
+def test_restarted_node_needs_no_bootstrap_peer(calm: Swarm) -> None:
     before = calm.join()
     calm.wait_until_all_see_all()
-    before.leave()  # which remembers who was there
+    before.leave()  # saves the known members
     nobody = calm.directory / "nobody.txt"
     nobody.write_text("")
     after = calm.join("--bootstrap", str(nobody), data_dir=before.data_dir)
@@ -136,12 +137,12 @@ def test_every_node_shows_the_same_members(calm: Swarm) -> None:
             assert row["capabilities"]["memory_bytes"] > 0
     people = calm.cli("members", node=calm.nodes[0])
     for peer_id in expected:
-        assert peer_id in people.out  # in full, to be copied
+        assert peer_id in people.out  # unabbreviated, so that it can be copied
 
 
 @pytest.mark.parametrize("memory", ["1MiB", "8GiB"])
-def test_who_lends_little_memory_hosts_little(alone: Swarm, memory: str, figure: Figure) -> None:
-    """The other node has room for 12 layers and a half more: 24 need whoever has enough."""
+def test_memory_limit_bounds_hosted_layers(alone: Swarm, memory: str, figure: Figure) -> None:
+    """The other node can hold 12.5 layers, so 24 layers need a node with enough memory."""
     alone.grow(1, "--memory", str(wide(18)[1]))
     (node,) = alone.grow(1, "--memory", memory)
     network = alone.nodes[0].client.submit(wide(24 if memory == "8GiB" else 12)[0])
@@ -149,12 +150,12 @@ def test_who_lends_little_memory_hosts_little(alone: Swarm, memory: str, figure:
     figure(f"with {memory}: {hosted}")
     assert bool(hosted) == (memory == "8GiB")
     alone.grow(1, "--memory", "8GiB")
-    node.leave()  # which moves what it hosts
+    node.leave()  # migrates its VNodes
     assert node.peer_id not in [row["peer_id"] for row in network.locate()]
 
 
 def wide(layers: int) -> tuple[dict[str, Any], int]:
-    """So many wide layers, and the memory that they need."""
+    """A spec with `layers` wide layers, and the memory that it needs."""
     config = {"in_features": 512, "out_features": 512}
     spec = {
         **DIGITS,
@@ -167,14 +168,14 @@ def wide(layers: int) -> tuple[dict[str, Any], int]:
 
 
 def cpu_s_of_children() -> float:
-    """Of those that have ended."""
+    """The CPU time of finished child processes."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 
 
 def test_help_is_instant_and_loads_nothing_heavy(tmp_path: Path, figure: Figure) -> None:
     env = environment(tmp_path)
-    before_s = cpu_s_of_children()  # other programs do not count
+    before_s = cpu_s_of_children()  # unaffected by other programs
     done = run([*COMMAND, "--help"], env)
     seconds = cpu_s_of_children() - before_s
     figure(f"p2pnet --help: {seconds:.2f} s of CPU")

@@ -1,4 +1,4 @@
-"""`p2pnet join` in a real terminal, as an emulator shows it: live rows, a new size, and the end."""
+"""`p2pnet join` in an emulated terminal: the live status rows, resizing, and shutdown."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from terminal import Terminal
 
 
 def joining(home: Path, *options: str, **variables: str) -> Terminal:
-    """A new node, in a window of its own."""
+    """Starts a node in its own terminal."""
     join = ("join", "--data-dir", str(home / "node"), "--listen", LOOPBACK, "--no-lan")
     return Terminal(home, *join, *options, **variables)
 
@@ -24,7 +24,7 @@ def first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
     terminal.close()
 
 
-def test_a_person_sees_what_the_machine_does(
+def test_live_rows_show_the_nodes_work(
     first: Terminal, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     first.shows("nobody else is here yet")
@@ -59,5 +59,5 @@ def test_a_person_sees_what_the_machine_does(
     first.shows("Left.")
     end = [line for line in first.lines if line]
     assert end[-2:] == ["Leaving… (press Ctrl-C again to exit immediately)", "Left."]
-    assert end[-3].endswith(" has left")  # the rows stay
+    assert end[-3].endswith(" has left")  # the status rows remain
     assert first.echoes

@@ -1,4 +1,4 @@
-"""`chain` over real processes equals torch; `local` is as good, and sends no gradients."""
+"""On real processes, `chain` equals torch; `local` is as accurate and sends no gradients."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
 
 
 @dataclass(frozen=True)
-class Learnt:
-    """What a network has come to that is gone again."""
+class Trained:
+    """The results of a network that has since been cancelled."""
 
     steps: int
     hosts: int
@@ -43,8 +43,8 @@ class Learnt:
     accuracy: float
 
 
-def learn(swarm: Swarm, scale: Scale, **changes: Any) -> Learnt:
-    """Trains the digits network with these changes, and ends it, for others need its room."""
+def learn(swarm: Swarm, scale: Scale, **changes: Any) -> Trained:
+    """Trains the digits network with these changes, then cancels it to free the memory."""
     steps = 5 * STEPS_TO_LEARN if scale.as_written else STEPS_TO_LEARN
     adam = {"type": "Adam", "lr": LR}
     spec = {**DIGITS, "name": "learning", "optimizer": adam, "cut_every": steps, **changes}
@@ -53,19 +53,19 @@ def learn(swarm: Swarm, scale: Scale, **changes: Any) -> Learnt:
     x, y = open_data("digits:test")
     right = float((network(x).argmax(axis=1) == y).mean())
     hosts = {row["peer_id"] for row in network.locate()}
-    found = Learnt(steps, len(hosts), network.weights(), right)
+    found = Trained(steps, len(hosts), network.weights(), right)
     network.cancel()
     swarm.nodes[1].wait_until_nothing_is_hosted()
     return found
 
 
 @pytest.fixture(scope="module")
-def chain(swarm: Swarm, scale: Scale) -> Learnt:
+def chain(swarm: Swarm, scale: Scale) -> Trained:
     return learn(swarm, scale, learning="chain")
 
 
 @pytest.mark.more
-def test_a_chain_over_five_processes_equals_torch(chain: Learnt, figure: Figure) -> None:
+def test_a_chain_over_five_processes_equals_torch(chain: Trained, figure: Figure) -> None:
     assert chain.hosts >= 3
     plain = plainly_trained(chain.steps, BATCH, LR)
     assert sorted(chain.weights) == sorted(plain)
@@ -77,7 +77,7 @@ def test_a_chain_over_five_processes_equals_torch(chain: Learnt, figure: Figure)
 
 @pytest.mark.more
 def test_local_is_within_two_points_of_chain(
-    swarm: Swarm, scale: Scale, chain: Learnt, figure: Figure
+    swarm: Swarm, scale: Scale, chain: Trained, figure: Figure
 ) -> None:
     local = learn(swarm, scale, name="learning-local", learning="local", batch_max=BATCH)
     assert local.hosts >= 2
@@ -91,7 +91,7 @@ def test_local_is_within_two_points_of_chain(
 
 @pytest.mark.parametrize("learning", ["chain", "local"])
 async def test_in_local_no_gradient_crosses_the_wire(tmp_path: Path, learning: str) -> None:
-    """In `chain` they do: so this would see one."""
+    """`chain` is the control: its gradients must be seen."""
 
     async with MemorySwarm(tmp_path, "abcd") as swarm:
         session = MemorySession(swarm)

@@ -1,4 +1,4 @@
-"""A laptop comes to a metered connection and leaves it: its node pauses meanwhile."""
+"""A node pauses while its machine is on a metered connection."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 
 @pytest.mark.more
 def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
-    """On machines of their own, as none pauses without others. NetworkManager is a file here."""
+    """Uses separate namespaces, as a lone node never pauses. A script fakes NetworkManager."""
     says, program = tmp_path / "metered", tmp_path / "bin" / "busctl"
     says.write_text("u 2\n")
     program.parent.mkdir()
@@ -38,7 +38,7 @@ def test_a_node_pauses_while_its_connection_is_metered(tmp_path: Path) -> None:
                 rows = {row["peer_id"]: row for row in homes.cli(home, "members").json}
                 return me in rows and bool(rows[me]["capabilities"]["paused"])
 
-            def says_that_it_is_metered() -> bool:  # and perhaps before that it is busy
+            def says_that_it_is_metered() -> bool:  # it may first report being busy
                 event = json.loads(told.next_line() or "{}")
                 return bool(event.get("reason") == METERED)
 

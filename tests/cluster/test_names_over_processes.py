@@ -1,4 +1,4 @@
-"""A table with words for labels, from the terminal: trained on one node, asked on another."""
+"""A table with class names as labels is trained through one node, and queried through another."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SPEC = {
 
 
 def table(path: Path, flowers: list[int], *, turned: bool = False) -> str:
-    """Lengths and widths around those of each flower, as a German spreadsheet saves them."""
+    """Writes samples near each flower's measurements, as a German spreadsheet saves them."""
     rng = np.random.default_rng(len(flowers))
     middle = np.array([[0.0, 4.0], [4.0, 0.0], [-4.0, -4.0]])
     names = ["Breite", "Länge", "label"] if turned else ["Länge", "Breite", "label"]
@@ -28,13 +28,13 @@ def table(path: Path, flowers: list[int], *, turned: bool = False) -> str:
     for flower in flowers:
         numbers = (middle[flower] + rng.normal(0, 0.3, 2))[:: -1 if turned else 1]
         lines.append(
-            ";".join([*(f"{it:.4f}".replace(".", ",") for it in numbers), FLOWERS[flower]])
+            ";".join([*(f"{number:.4f}".replace(".", ",") for number in numbers), FLOWERS[flower]])
         )
     path.write_text("\n".join(lines), "utf-8-sig")
     return str(path)
 
 
-def test_words_mean_the_same_on_every_node(calm: Swarm, tmp_path: Path) -> None:
+def test_class_names_are_the_same_on_every_node(calm: Swarm, tmp_path: Path) -> None:
     spec, answers = tmp_path / "flowers.yaml", tmp_path / "answers.csv"
     spec.write_text(yaml.safe_dump(SPEC))
     one, other = calm.nodes[:2]

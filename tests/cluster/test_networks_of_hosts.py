@@ -1,4 +1,4 @@
-"""Nodes on machines with IPv6 alone, with no network at first, or with a copied data directory."""
+"""Nodes with only IPv6, with no network at start-up, or with a copied data directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def homes(tmp_path: Path) -> Iterator[Homes]:
 
 
 @pytest.mark.more
-def test_machines_with_ipv6_alone_find_each_other(homes: Homes) -> None:
+def test_ipv6_only_machines_find_each_other(homes: Homes) -> None:
     first, second = homes.internet.offline(), homes.internet.offline()
     homes.internet.address(first, "fd00::1/64")
     homes.internet.address(second, "fd00::2/64")
@@ -40,10 +40,10 @@ def test_machines_with_ipv6_alone_find_each_other(homes: Homes) -> None:
 
     only_ip4 = f"/ip4/11.0.9.9/tcp/4001/p2p/{homes.peer_ids[first]}"
     found = homes.cli(second, "doctor", "--bootstrap", only_ip4).json
-    assert any("this machine has no IPv4" in it["advice"] for it in found)
+    assert any("this machine has no IPv4" in finding["advice"] for finding in found)
 
 
-def test_who_started_before_the_network_was_there_says_how_to_join(homes: Homes) -> None:
+def test_node_started_offline_prints_its_invitation_once_online(homes: Homes) -> None:
     early, late = homes.internet.offline(), homes.internet.offline()
     assert [addr.split("/")[2] for addr in homes.join(early)["addrs"]] == ["127.0.0.1"]
     homes.internet.address(early, "192.168.7.1/24")

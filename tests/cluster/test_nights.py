@@ -1,6 +1,6 @@
-"""Nights: all machines are switched off, and what was there is there after `join` alone.
+"""After all machines were switched off, a plain `join` restores everything.
 
-`tests/bar/test_r27_nights.py` has many of them in virtual time.
+Row R27 in tests/bar runs many such shutdowns in virtual time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ CUT = DIGITS["cut_every"]
 EPOCHS = 2
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)
 REVOKED = KeyPair.from_seed(bytes(32)).peer_id
-READY_S, DONE_S = 60.0, 120.0  # a busy machine needs some of it
+READY_S, DONE_S = 60.0, 120.0  # generous, for a busy machine
 ORDER = ("--batch-size", str(BATCH), "--seed", str(SEED))
 
 SIGTERM, SIGKILL, IN_A_COMMIT = "SIGTERM", "SIGKILL", "SIGKILL in a commit"
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.more
 
 
 class Home:
-    """Machines that belong together, with all kinds of things that people leave on them."""
+    """A group of machines with every kind of persistent state."""
 
     def __init__(self, swarm: Swarm, machines: int) -> None:
         self.swarm = swarm
@@ -45,13 +45,15 @@ class Home:
         swarm.grow(machines)
 
     def ask(self, *words: str) -> list[Any]:
-        """What a verb prints, asked of the first machine."""
+        """Runs a command on the first machine, and returns its output."""
         done = self.swarm.cli(*words, "--json", node=self.swarm.nodes[0])
         assert done.rc == 0, done
         return done.lines
 
     def fill(self) -> None:
-        """Data, a trained network, a model that talks, its adapter, a revocation, and a job."""
+        """Creates a dataset, a trained network, a language model, an adapter, a revocation and a
+        job.
+        """
         self.ask("data", "register", "mine", "digits:train")
         for name in ("trained", "job"):
             spec = self.directory / f"{name}.json"
@@ -68,7 +70,7 @@ class Home:
         self.ask("trust", "revoke", REVOKED, *key)
 
     def thing(self, what: str) -> Any:
-        """One of them, as users see it."""
+        """One of those items, as users see it."""
         client = self.swarm.nodes[0].client
         match what:
             case "data":
@@ -83,21 +85,23 @@ class Home:
                 return [row["peer_id"] for row in self.ask("trust", "list", *key)[-1]]
 
     def things(self) -> dict[str, Any]:
-        """All of them but the job."""
-        return {it: self.thing(it) for it in ("data", "trained", "lm", "lm-adapter", "revoked")}
+        """All items except the job."""
+        return {
+            name: self.thing(name) for name in ("data", "trained", "lm", "lm-adapter", "revoked")
+        }
 
     def job(self) -> dict[str, Any]:
-        """The job that trains by itself."""
-        return next(it for it in self.swarm.nodes[0].client.jobs() if it["network"] == "job")
+        """The detached job."""
+        return next(job for job in self.swarm.nodes[0].client.jobs() if job["network"] == "job")
 
     def switch_off(self, how: str) -> None:
-        """Begins a job, and switches all machines off while it goes on."""
-        first = self.swarm.nodes[0]  # which orchestrates what is submitted there
+        """Starts a job, and switches all machines off while it runs."""
+        first = self.swarm.nodes[0]  # it orchestrates what is submitted through it
         events = first.events()
         self.ask("train", "job", "--data", "mine", *ORDER, "--epochs", str(EPOCHS), "--detach")
         while (step := events.next("decided")[1]["step"]) < 2 * CUT or step % CUT:
             pass
-        if how == IN_A_COMMIT:  # hosts are storing their states, or the log is being written
+        if how == IN_A_COMMIT:  # while hosts store states, or the log is written
             first.kill()
         for node in self.swarm.nodes:
             node.kill(signal.SIGTERM if how == SIGTERM else signal.SIGKILL)
@@ -106,7 +110,7 @@ class Home:
             node.end()
 
     def switch_on(self) -> None:
-        """With no other command than `join`, and nobody to ask but each other."""
+        """Restarts all nodes with a plain `join` and no bootstrap peer."""
         before, self.swarm.nodes = self.swarm.nodes, []
         self.swarm.bootstrap.unlink()
         launched = [self.swarm.launch(node.data_dir, "--no-lan") for node in before]
@@ -116,7 +120,7 @@ class Home:
 
 
 @pytest.mark.parametrize(("machines", "how", "off_s"), CASES if SCALE.as_written else CASES[:1])
-def test_in_the_morning_everything_is_there(
+def test_everything_is_restored_after_full_shutdown(
     tmp_path: Path, figure: Figure, machines: int, how: str, off_s: float
 ) -> None:
     with Swarm(tmp_path) as swarm:

@@ -1,4 +1,4 @@
-"""A network whose log and states live in a bucket: nothing of it depends on any peer."""
+"""A network with its log and states in a bucket depends on no particular peer."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarm import Figure, Swarm
 
 BUCKET = "networks"
 URL = f"s3://{BUCKET}/shared"
-DIES_AFTER = 12  # between two cuts
+DIES_AFTER = 12  # between two snapshots
 
 
 def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
@@ -24,7 +24,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
         batches = digits_batches()
         for x, y in batches[:DIES_AFTER]:
             network.train_step(x, y)
-        swarm.nodes[1].kill()  # the orchestrator, which hosts some of it, too
+        swarm.nodes[1].kill()  # the orchestrator, which also hosts VNodes
         for x, y in batches[DIES_AFTER:]:
             network.train_step(x, y)
         network.finish()
@@ -36,7 +36,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
         assert [key[-14:] for key in sorted(log)] == [
             f"{slot:08d}.entry" for slot in range(1, len(log) + 1)
         ]
-        # Three VNodes have weights; states of equal content are one object.
+        # Three VNodes have weights; identical states share one object.
         assert len(states) >= 3 * (STEPS // DIGITS["cut_every"])
         figure(f"{len(log)} entries, {len(states)} states, {len(s3.requests)} requests")
 
@@ -46,7 +46,7 @@ def test_a_run_with_its_state_in_a_bucket_outlives_orchestrator_and_hosts(
 
 
 @pytest.mark.more
-def test_a_network_moves_from_a_bucket_to_peers_and_back_and_goes_on_to_the_bit(
+def test_network_moves_between_bucket_and_peers_bit_identically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quiet_digest: str
 ) -> None:
     with serving(monkeypatch, BUCKET), Swarm(tmp_path) as swarm:

@@ -1,4 +1,4 @@
-"""Owners who need their machines: VNodes move away, training goes on, and later they come back."""
+"""When owners pause their nodes, VNodes migrate and training continues."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ PAUSED_AT, RESUMED_AT = 8, 17  # steps
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """Four nodes, of which three have room for the digits network."""
+    """Four nodes, any three of which can hold the digits network."""
     with Swarm(tmp_path_factory.mktemp("pausing")) as swarm:
         swarm.grow(4, *memory_for(3))
         yield swarm
 
 
 def paused(swarm: Swarm) -> list[str]:
-    """Who has paused, as another node sees it."""
+    """The paused nodes, as another node sees them."""
     rows = swarm.nodes[0].client.members()
     return [row["peer_id"] for row in rows if row["capabilities"]["paused"]]
 
 
-def test_training_does_not_notice_that_hosts_pause(
+def test_pausing_hosts_does_not_change_training(
     swarm: Swarm, quiet_digest: str, figure: Figure
 ) -> None:
-    """The second can only pause because the first takes VNodes again."""
+    """The second node can pause only because the first has resumed."""
     network = swarm.nodes[0].client.submit(DIGITS)
 
     def hosting() -> list[Node]:
@@ -71,13 +71,13 @@ def test_training_does_not_notice_that_hosts_pause(
 
 
 @pytest.mark.more
-def test_a_node_lends_only_in_its_hours(swarm: Swarm, tmp_path: Path) -> None:
+def test_node_hosts_only_within_its_hours(swarm: Swarm, tmp_path: Path) -> None:
     now = datetime.now()
     hours = f"{now + timedelta(hours=2):%H:%M}-{now + timedelta(hours=3):%H:%M}"
     node = swarm.join("--hours", hours, data_dir=tmp_path / "n")
     event = node.process.next_event("paused")
     assert event["reason"] == f"it lends only at {hours}"
     assert "paused" in swarm.cli("members", node=node).out
-    assert swarm.cli("resume", node=node).rc == 0  # its owner decides otherwise
+    assert swarm.cli("resume", node=node).rc == 0  # the owner overrides the schedule
     node.process.next_event("resumed")
     node.leave()

@@ -1,4 +1,4 @@
-"""Real nodes that are started again without flags."""
+"""Real nodes that are restarted without flags."""
 
 from __future__ import annotations
 
@@ -40,6 +40,6 @@ def test_a_node_keeps_its_service_and_follows_a_list_at_a_url(tmp_path: Path) ->
         assert again.ready["service"]["version"] == 1
         assert again.ready["remembered"]["listen"] == [LOOPBACK]
         assert "the server says 404" in process.err
-        peers.write_text(swarm.join("--no-lan").addr)  # the first server is gone for good
+        peers.write_text(swarm.join("--no-lan").addr)  # the first server never returns
         swarm.wait_until_all_see_all()
         site.shutdown()

@@ -1,4 +1,4 @@
-"""`p2pnet plan`: the same through a node and without one; and a swarm that is too small."""
+"""`p2pnet plan` with and without a local node, and with too small a swarm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def spec(tmp_path: Path) -> Path:
     return file
 
 
-def test_a_node_and_a_client_plan_alike(calm: Swarm, spec: Path) -> None:
+def test_plan_is_the_same_with_and_without_a_node(calm: Swarm, spec: Path) -> None:
     alive = sorted(calm.nodes[2].alive())
     for asked in (
         calm.cli("plan", str(spec), "--json", node=calm.nodes[2]),
@@ -37,9 +37,7 @@ def test_a_node_and_a_client_plan_alike(calm: Swarm, spec: Path) -> None:
     assert "A step of 32 samples would take about" in shown.out
 
 
-def test_a_swarm_too_small_and_a_spec_that_is_wrong_are_one_sentence(
-    calm: Swarm, tmp_path: Path
-) -> None:
+def test_small_swarm_and_invalid_spec_are_one_sentence(calm: Swarm, tmp_path: Path) -> None:
     big = tmp_path / "big.yaml"
     wide = 1 << 28
     nodes = [

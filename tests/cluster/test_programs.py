@@ -1,4 +1,4 @@
-"""`make programs`: quickstarts of other programs, against two nodes with real models."""
+"""`make programs`: runs API clients' quickstarts against two nodes with real models."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import hub
 
 PYTHON = ROOT / "build" / "programs" / "bin" / "python"
-MODELS = {  # with their contexts
+MODELS = {  # and their context lengths
     "smol": ("HuggingFaceTB/SmolLM2-135M-Instruct", "1024"),
     "minilm": ("sentence-transformers/all-MiniLM-L6-v2", "512"),
 }
 
 
 def greedy(model: Path, path: Path) -> Path:
-    """The model, advised to take the likeliest tokens, and not to repeat itself.
+    """A copy of the model with greedy decoding and a repetition penalty as defaults.
 
-    Otherwise some of its answers never end, which clients of /v1/responses take for an error.
+    Otherwise some answers never end, which clients of /v1/responses treat as an error.
     """
     shutil.copytree(model, path, copy_function=lambda source, to: Path(to).symlink_to(source))
     advice = path / "generation_config.json"
@@ -46,7 +46,7 @@ def test_quickstarts(tmp_path: Path) -> None:
                 path = greedy(hub.download(model), tmp_path / name)
             except UsageError as error:
                 pytest.skip(f"the model hub cannot be reached: {error}")
-            # Small models sometimes write until there is no more room.
+            # Small models sometimes generate until the context is full.
             done = swarm.cli("import", str(path), "--name", name, "--context", context, node=first)
             assert done.rc == 0, done
         door = swarm.process(

@@ -1,4 +1,4 @@
-"""A power cut: every node is killed, the bootstrap peer never comes back, the others meet again."""
+"""A power cut kills every node. The bootstrap peer stays down, and the others find each other."""
 
 from __future__ import annotations
 
@@ -16,13 +16,11 @@ from p2pnet.gossip import snapshot as known
 from p2pnet.records.keyspace import key_of_cid, name_key
 from p2pnet.records.validators import open_record
 
-SAVED_S = 100.0  # files are written every half minute, or once all is quiet
+SAVED_S = 100.0  # files are written every 30 s, or when the node is idle
 
 
 @pytest.mark.more
-def test_after_a_power_cut_nodes_meet_without_a_bootstrap_peer_and_know_what_they_held(
-    tmp_path: Path, figure: Figure
-) -> None:
+def test_nodes_rejoin_with_their_records_after_a_power_cut(tmp_path: Path, figure: Figure) -> None:
     with Swarm(tmp_path) as swarm:
         bootstrap, *others = swarm.grow(3)
         network = others[0].client.submit({**DIGITS, "name": "cut"}, hosts_min=3)
@@ -59,7 +57,7 @@ def test_after_a_power_cut_nodes_meet_without_a_bootstrap_peer_and_know_what_the
 
 
 def is_saved(node: Node, others: list[Node], keys: list[bytes]) -> bool:
-    """Whether a node has the records under these keys on disk, and the other nodes."""
+    """Whether a node has saved these DHT records and the other members to disk."""
     records, peers = node.data_dir / "records", node.data_dir / "peers"
     if not records.exists() or not peers.exists():
         return False

@@ -1,4 +1,4 @@
-"""Real processes train apart, in rounds: from the command line, while one after another dies."""
+"""Real processes train in DiLoCo rounds from the command line while they are killed one by one."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROUND, EPOCHS = 15, 8
 STEPS = 360
 
 
-def test_homes_train_apart_while_they_die(tmp_path: Path, figure: Figure) -> None:
+def test_rounds_survive_kills(tmp_path: Path, figure: Figure) -> None:
     spec = tmp_path / "digits.json"
     plain = {key: value for key, value in DIGITS.items() if key != "cut_every"}
     spec.write_text(json.dumps({**plain, "rounds": {"steps": ROUND}, "check": "auto"}))

@@ -1,4 +1,4 @@
-"""A host that takes nothing for a while: whoever sends to it waits, and keeps little meanwhile."""
+"""Backpressure: a host that sends to a stalled one waits, with bounded memory."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from swarm import Figure, Swarm, until
 
 from p2pnet.graph.spec import load_spec
 
-PARTS = 64  # micro-batches of a step
+PARTS = 64  # micro-batches per step
 BATCH = 16 * PARTS
-WIDE = 16384  # features that go from host to host: 1 MiB a micro-batch
+WIDE = 16384  # features sent between hosts: 1 MiB per micro-batch
 PART_BYTES = WIDE * (BATCH // PARTS) * 4
-STOPPED_S = 3.0  # not long enough to be given up
-# Of the 64 parts of a step no more than this many are kept: what is not taken yet, what waits
-# for its gradient, and what is on its way.
+STOPPED_S = 3.0  # too short to count as a failure
+# The most of a step's 64 micro-batches that may be buffered: queued, in flight, or waiting for a
+# gradient.
 PARTS_KEPT_MAX = 20
 
 SPEC: dict[str, Any] = {
@@ -37,9 +37,7 @@ SPEC: dict[str, Any] = {
 
 
 @pytest.mark.more
-def test_what_a_producer_keeps_for_a_stopped_consumer_is_bounded(
-    tmp_path: Path, figure: Figure
-) -> None:
+def test_buffering_for_a_stopped_consumer_is_bounded(tmp_path: Path, figure: Figure) -> None:
     graph = load_spec(SPEC)
     needs = {vnode: graph.memory_bytes(vnode) for vnode in graph.vnodes()}
     lent = max(needs["up"], needs["down"] + needs["loss"]) * 5 // 4
@@ -56,7 +54,7 @@ def test_what_a_producer_keeps_for_a_stopped_consumer_is_bounded(
         by_id = {node.peer_id: node for node in swarm.nodes}
         producer, consumer = by_id[host_of["up"]], by_id[host_of["down"]]
         assert producer is not consumer
-        for _ in range(3):  # with parts of one sample, 64 KiB, so that all is loaded
+        for _ in range(3):  # warm up with one sample (64 KiB) per micro-batch
             network.train_step(x[:PARTS], y[:PARTS])
         before = producer.rss_bytes()
 

@@ -1,4 +1,4 @@
-"""Strangers at the ports of real nodes: refused, told why where that helps, and survived."""
+"""Real nodes refuse invalid connections, explain why where that helps, and survive."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ DESCRIBE = "/p2pnet.v1.PNode/Describe"
 
 
 def contact(node: Node) -> PeerContact:
-    """How to reach a node's gRPC, as its advert says."""
+    """A node's gRPC contact, from its member record."""
     found: PeerContact = node.client.run(node.client.session.contact(node.peer_id))
     return found
 
 
 async def describe(node: Node, versions: tuple[int, int] = (1, 1)) -> pnode_pb2.DescribeReply:
-    """An honest call of a stranger's."""
+    """A valid call from an unknown peer."""
     dialer = TcpDialer(STRANGER, versions=versions)
     try:
         return await dialer.call(
@@ -53,7 +53,7 @@ async def describe(node: Node, versions: tuple[int, int] = (1, 1)) -> pnode_pb2.
 
 
 def assert_well(node: Node) -> None:
-    """It runs, its peers count on it, and both its ports answer."""
+    """Asserts that it runs, that its peers see it alive, and that both its ports answer."""
     assert node.process.popen.poll() is None
     assert node.peer_id in node.alive()
     asyncio.run(describe(node))
@@ -94,17 +94,17 @@ def test_a_node_survives_garbage(calm: Swarm, port: str) -> None:
                     while stranger.recv(65536):
                         pass
                 except OSError:
-                    pass  # hung up on, which is right
+                    pass  # disconnected, as expected
         assert_well(node)
     finally:
         for quiet in with_patience:
             quiet.close()
-    said = node.process.err.splitlines()  # and other tests may have closed networks here
-    assert not [line for line in said if not line.startswith("p2pnet: network ")]
+    lines = node.process.err.splitlines()  # other tests may have cancelled networks here
+    assert not [line for line in lines if not line.startswith("p2pnet: network ")]
 
 
 @pytest.mark.parametrize("secured", [False, True], ids=["plaintext", "unauthenticated"])
-def test_a_grpc_client_that_proves_nothing_is_refused(calm: Swarm, secured: bool) -> None:
+def test_unauthenticated_grpc_client_is_refused(calm: Swarm, secured: bool) -> None:
     node = calm.nodes[0]
     certificate = ssl.DER_cert_to_PEM_cert(contact(node).certificate_der).encode()
 
@@ -129,13 +129,13 @@ def test_a_grpc_client_that_proves_nothing_is_refused(calm: Swarm, secured: bool
     assert_well(node)
 
 
-def test_a_grpc_caller_of_another_protocol_version_is_told(calm: Swarm) -> None:
+def test_grpc_version_mismatch_is_explained(calm: Swarm) -> None:
     with pytest.raises(VersionError, match=r"no protocol version in common.* 1.* 2 to 3"):
         asyncio.run(describe(calm.nodes[0], versions=(2, 3)))
     assert_well(calm.nodes[0])
 
 
-def test_a_peer_of_another_protocol_version_is_told(calm: Swarm) -> None:
+def test_gossip_version_mismatch_is_explained(calm: Swarm) -> None:
     node = calm.nodes[0]
 
     async def main() -> bytes:

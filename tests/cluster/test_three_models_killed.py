@@ -1,6 +1,6 @@
-"""An MLP, a ResNet and a transformer over real processes: equal to torch, and the same if one dies.
+"""An MLP, a ResNet and a transformer on real processes equal torch, also if a host dies.
 
-`submit` takes the torch models as they are. In short: few steps.
+`submit` takes the torch models unchanged. The short form trains a few steps.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ pytestmark = pytest.mark.more
 
 STEPS = 10
 SNAPSHOT_EVERY = 4
-DIES_AFTER = 6  # between two cuts
+DIES_AFTER = 6  # between two snapshots
 EXACT = 1e-6
 DECIDED_S = COPIED_S = 60.0
 OPTIMIZER = {"mlp": "Adam", "resnet": "SGD", "transformer": "AdamW"}
 MICRO_BATCHES, CLIP_NORM = 2, 1.0
-BATCH_MAX = {"mlp": 1024, "resnet": 16, "transformer": 16}  # so that they need alike
+BATCH_MAX = {"mlp": 1024, "resnet": 16, "transformer": 16}  # so that all need similar memory
 
 
 def settings(model: str) -> dict[str, Any]:
-    """How a model is trained here."""
+    """A model's training settings."""
     return {
         "micro_batches": MICRO_BATCHES,
         "clip_norm": CLIP_NORM,
@@ -47,23 +47,23 @@ def settings(model: str) -> dict[str, Any]:
 
 @functools.cache
 def host() -> tuple[str, ...]:
-    """The options of a node that has room for a part of each model."""
+    """The options of a node that can hold only part of each model."""
     graphs = [graph_of(model, OPTIMIZER[model], **settings(model)) for model in MODELS]
     return "--faults", *memory_for(2, *graphs)
 
 
 @pytest.fixture(scope="module")
 def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
-    """There is room for one network at a time, and on no host for all of it."""
+    """A swarm that can hold one network at a time, but not on a single host."""
     with Swarm(tmp_path_factory.mktemp("three")) as swarm:
-        swarm.grow(1, "--faults", "--memory", "0")  # will orchestrate, and host nothing
+        swarm.grow(1, "--faults", "--memory", "0")  # the orchestrator, which hosts nothing
         swarm.grow(6, *host())
         yield swarm
 
 
 @contextmanager
 def submitted(swarm: Swarm, model: str, name: str, **more: Any) -> Iterator[p2pnet.Network]:
-    """A network that is gone afterwards."""
+    """Submits a network, and cancels it afterwards."""
     chosen = options(model, OPTIMIZER[model], **settings(model), **more)
     network = swarm.nodes[0].client.submit(made(model), name=name, **chosen)
     yield network
@@ -72,7 +72,7 @@ def submitted(swarm: Swarm, model: str, name: str, **more: Any) -> Iterator[p2pn
 
 
 def quiet_digest(directory: Path, model: str, **more: Any) -> str:
-    """Of a run in peace."""
+    """The digest of an undisturbed run."""
     graph = graph_of(model, OPTIMIZER[model], **settings(model), **more)
     states = states_of(made(model), graph)
     return live_quietly(directory, graph, batches(model, STEPS), states).digest
@@ -81,9 +81,9 @@ def quiet_digest(directory: Path, model: str, **more: Any) -> str:
 def train_through_a_death(
     swarm: Swarm, network: p2pnet.Network, model: str, number: signal.Signals = signal.SIGKILL
 ) -> list[int]:
-    """Kills or stops a host in the midst of its backward; returns the steps as they were decided.
+    """Kills or stops a host during its backward pass; returns the steps in order of decision.
 
-    Another one takes its place before this returns, or it goes on itself.
+    Before this returns, the host is replaced or resumed.
     """
     events = swarm.nodes[0].events()
     fed = batches(model, STEPS)
@@ -109,8 +109,8 @@ def train_through_a_death(
 
 
 def _a_host(swarm: Swarm, network: p2pnet.Network) -> tuple[Node, str]:
-    """One that hosts something with weights."""
-    graph = network.graph  # to ask for the weights would be to commit them
+    """A node that hosts a VNode with weights."""
+    graph = network.graph  # fetching the weights would force a commit
     rows = [row for row in network.locate() if graph.node(row["vnode"]).param_shapes]
     return next(
         (node, row["vnode"])
@@ -133,7 +133,7 @@ def _decided(events: Events) -> list[int]:
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_processes_compute_what_torch_computes_and_a_death_changes_no_bit(
+def test_result_equals_torch_despite_a_kill(
     swarm: Swarm, tmp_path: Path, model: str, figure: Figure
 ) -> None:
     with submitted(swarm, model, f"{model}-storm") as network:
@@ -158,11 +158,11 @@ def test_processes_compute_what_torch_computes_and_a_death_changes_no_bit(
         ("mlp", MICRO_BATCHES, signal.SIGSTOP),
     ],
 )
-def test_with_a_copy_a_death_costs_no_step_and_no_bit(
+def test_with_replicas_a_kill_repeats_no_step(
     swarm: Swarm, tmp_path: Path, model: str, shards: int, number: signal.Signals
 ) -> None:
     with submitted(swarm, model, f"{model}-{number.name}", replicas=2, lanes=shards) as network:
-        # Where a host seems full, as it was until just now, copies come half a minute later.
+        # A host that still looks full would get its replicas only 30 s later.
         until(lambda: _is_copied(network), COPIED_S, "each VNode is on two hosts")
         steps = train_through_a_death(swarm, network, model, number)
         assert steps == list(range(1, STEPS + 1))  # each was decided once

@@ -1,4 +1,4 @@
-"""`p2pnet top` beside a running node: in a terminal, where it follows a kill, and for programs."""
+"""`p2pnet top` on a running node: its JSON, and a kill as seen in the terminal."""
 
 from __future__ import annotations
 
@@ -26,39 +26,39 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Swarm]:
         yield swarm
 
 
-def test_programs_get_all_at_once(calm: Swarm) -> None:
+def test_json_has_the_whole_view(calm: Swarm) -> None:
     trained = calm.nodes[1].client.submit({**DIGITS, "name": "seen"})
     for x, y in digits_batches(STEPS):
         trained.train_step(x, y)
     trained.finish()
 
     def whole() -> Any:
-        """None where not all have answered in time, as on a busy machine."""
+        """None if some member did not answer in time, as can happen under load."""
         done = calm.cli("top", "--json", node=calm.nodes[0])
         return None if done.err else done.json
 
     told = until(whole, START_S, "all networks answer")
     assert told["members"][0]["peer_id"] == calm.nodes[0].peer_id
-    (network,) = (it for it in told["networks"] if it["name"] == "seen")
+    (network,) = (row for row in told["networks"] if row["name"] == "seen")
     assert network["committed_step"] == STEPS
-    assert [it["step"] for it in network["steps"]] == list(range(1, STEPS + 1))
-    assert {it["peer_id"] for it in network["vnodes"]} <= {it.peer_id for it in calm.nodes}
-    assert any(it["event"] == "placed" for it in told["events"])
+    assert [row["step"] for row in network["steps"]] == list(range(1, STEPS + 1))
+    assert {row["peer_id"] for row in network["vnodes"]} <= {n.peer_id for n in calm.nodes}
+    assert any(event["event"] == "placed" for event in told["events"])
     done = [calm.cli("top", "--json", node=node).json["today"]["steps"] for node in calm.up_nodes]
     assert sum(done) >= STEPS
     trained.cancel()
 
 
-def test_it_says_what_is_missing(calm: Swarm) -> None:
+def test_top_reports_what_is_missing(calm: Swarm) -> None:
     nobody = str(calm.directory / "nobody")
     assert "no node is running" in calm.cli("top", "--data-dir", nobody).sentence()
     assert "use --json" in calm.cli("top", node=calm.nodes[0]).sentence()
 
 
 @pytest.mark.more
-def test_a_person_sees_a_kill(swarm: Swarm, figure: Figure) -> None:
+def test_terminal_shows_a_kill(swarm: Swarm, figure: Figure) -> None:
     data_dir = str(swarm.nodes[0].data_dir)
-    size = (120, 80)  # if VNodes have to move, many events follow that of the kill
+    size = (120, 80)  # relocations add many events after the kill's
     window = Terminal(swarm.directory, "top", "--data-dir", data_dir, size=size, NO_COLOR="1")
     try:
         window.shows(f"digits  ready, step {STEPS}  loss 2.")
@@ -70,6 +70,6 @@ def test_a_person_sees_a_kill(swarm: Swarm, figure: Figure) -> None:
         window.process.send_signal(signal.SIGTERM)
         assert window.process.wait(STOP_S) == 0
         assert window.echoes
-        assert b"\x1b[?1049l" in window.raw  # it has left its own screen
+        assert b"\x1b[?1049l" in window.raw  # it has left the alternate screen
     finally:
         window.close()

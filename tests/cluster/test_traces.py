@@ -1,4 +1,4 @@
-"""Traces of steps and answers: what several hosts and a client send is one tree at a collector."""
+"""The spans of a step or an inference, from several hosts and a client, form one trace."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from swarm import START_S, STOP_S, Swarm, until
 
 
 class Collector:
-    """Takes OTLP over HTTP, as OpenTelemetry's collector does."""
+    """Receives OTLP over HTTP, like OpenTelemetry's collector."""
 
     def __init__(self) -> None:
         self.traces: dict[bytes, list[tuple[str, Span]]] = defaultdict(list)
-        """Spans by trace, with the peers that they come from; "" is a client."""
+        """Spans by trace, each with its peer; "" is a client."""
         traces = self.traces
 
         class Handler(BaseHTTPRequestHandler):
@@ -30,7 +30,10 @@ class Collector:
                 assert self.path == "/v1/traces"
                 data = self.rfile.read(int(self.headers["Content-Length"]))
                 for spans in ExportTraceServiceRequest.FromString(data).resource_spans:
-                    about = {it.key: it.value.string_value for it in spans.resource.attributes}
+                    about = {
+                        attribute.key: attribute.value.string_value
+                        for attribute in spans.resource.attributes
+                    }
                     assert about["service.name"] == "p2pnet"
                     who = about.get("service.instance.id", "")
                     peer = who if who.startswith("12D3KooW") else ""
@@ -49,19 +52,18 @@ class Collector:
         self._thread.start()
 
     def close(self) -> None:
-        """Stops it."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
 
     def whole(self, first: str, peers: int) -> list[tuple[str, Span]]:
-        """A trace whose first span has that name, with spans of so many peers, when it is there."""
+        """Waits for a trace whose root span is `first`, with spans from `peers` peers."""
 
         def found() -> list[tuple[str, Span]]:
             for spans in list(self.traces.values()):
                 roots = [span for peer, span in spans if not span.parent_span_id]
                 if [root.name for root in roots] == [first] and len(
-                    {it for it, _ in spans}
+                    {peer for peer, _ in spans}
                 ) > peers:
                     return spans
             return []
@@ -77,7 +79,7 @@ def collector() -> Iterator[Collector]:
 
 
 def check_tree(spans: list[tuple[str, Span]]) -> set[str]:
-    """Every span is below the first one, or a hop below what its host has computed."""
+    """Asserts that each span's parent is the root, or for a hop its host's compute span."""
     by_id = {span.span_id: (peer, span) for peer, span in spans}
     assert len(by_id) == len(spans)
     [root] = [span for _, span in spans if not span.parent_span_id]
@@ -123,7 +125,7 @@ def test_one_trace_shows_a_step_on_all_its_hosts(tmp_path: Path, collector: Coll
 
 
 @pytest.mark.more
-def test_a_collector_that_never_answers_stops_nobody(tmp_path: Path) -> None:
+def test_unresponsive_collector_blocks_nothing(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent, Swarm(tmp_path) as swarm:
         traced = ("--traces", f"http://127.0.0.1:{silent.getsockname()[1]}")
         node = swarm.join(*traced)

@@ -1,4 +1,4 @@
-"""Training over five processes: its traffic, its memory, and who may train when."""
+"""Training on five processes: its traffic, its memory, and its exclusive access."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import p2pnet
 from p2pnet.vnode.state import model_digest
 
 STEPS_TO_MEASURE = 5
-MANY_STEPS = 20  # until a heap has grown as far as it will
+MANY_STEPS = 20  # enough for the heap to stop growing
 
 
-def test_what_is_exported_is_what_was_trained(
+def test_export_matches_trained_weights(
     calm: Swarm, quiet: p2pnet.Network, quiet_digest: str
 ) -> None:
     output = calm.directory / "quiet.safetensors"
@@ -26,7 +26,7 @@ def test_what_is_exported_is_what_was_trained(
     assert model_digest(quiet.weights()) == quiet_digest
 
 
-def test_whoever_has_the_data_can_check_a_commit(calm: Swarm, quiet: p2pnet.Network) -> None:
+def test_commit_can_be_audited_with_the_data(calm: Swarm, quiet: p2pnet.Network) -> None:
     options = ("--data", "digits:train", "--batch-size", str(BATCH), "--epochs", "9", "--json")
     honest = calm.cli("audit", "quiet", *options, "--seed", str(SEED), node=calm.nodes[3])
     assert (honest.rc, honest.json["verdict"], honest.json["differences"]) == (0, "same", {})
@@ -41,7 +41,7 @@ def test_whoever_has_the_data_can_check_a_commit(calm: Swarm, quiet: p2pnet.Netw
 def test_activations_do_not_pass_through_the_orchestrator(
     calm: Swarm, quiet: p2pnet.Network, figure: Figure
 ) -> None:
-    # One network, so that as many hosts report in both cases.
+    # Use one network, so that the same hosts report in both cases.
     network = calm.nodes[1].client.submit({**DIGITS, "name": "traffic"}, hosts_min=5)
     bytes_a_step: dict[int, float] = {}
     before = 0
@@ -55,12 +55,12 @@ def test_activations_do_not_pass_through_the_orchestrator(
         bytes_a_step[batch_size] = (status["orchestrator_bytes"] - before) / STEPS_TO_MEASURE
         before = status["orchestrator_bytes"]
     figure(f"bytes through the orchestrator a step, by batch size: {bytes_a_step}")
-    # 248 more samples are 63 KB of input alone; a count of samples takes a byte more
+    # 248 more samples are 63 KB of input, but add only a byte to the sample count
     assert 0 < bytes_a_step[256] <= bytes_a_step[8] + 16
 
 
 @pytest.mark.more
-def test_a_step_uses_the_memory_of_the_step_before(calm: Swarm, figure: Figure) -> None:
+def test_steps_reuse_memory(calm: Swarm, figure: Figure) -> None:
     """The gradients of 8 million weights are 8,192 pages."""
     nodes = [
         {"id": "up", "type": "Linear", "config": {"in_features": 1024, "out_features": 4096}},
@@ -79,7 +79,9 @@ def test_a_step_uses_the_memory_of_the_step_before(calm: Swarm, figure: Figure) 
     for _ in range(MANY_STEPS):
         network.train_step(x, x)
     home = network.locate("up")[0]["peer_id"]
-    (host,) = (it for it in calm.nodes if it.peer_id == home and it.process.popen.poll() is None)
+    (host,) = (
+        node for node in calm.nodes if node.peer_id == home and node.process.popen.poll() is None
+    )
     before = host.page_faults()
     for _ in range(MANY_STEPS):
         network.train_step(x, x)
@@ -89,9 +91,7 @@ def test_a_step_uses_the_memory_of_the_step_before(calm: Swarm, figure: Figure) 
     assert new < 4096
 
 
-def test_one_trains_at_a_time_and_ctrl_c_leaves_a_network_that_works(
-    calm: Swarm, quiet: p2pnet.Network
-) -> None:
+def test_training_is_exclusive_and_survives_ctrl_c(calm: Swarm, quiet: p2pnet.Network) -> None:
     first, second = calm.nodes[1], calm.nodes[2]
     network = first.client.submit({**DIGITS, "name": "busy"})
     events = first.events()
@@ -106,7 +106,7 @@ def test_one_trains_at_a_time_and_ctrl_c_leaves_a_network_that_works(
     training.signal(signal.SIGINT)
     assert training.wait() == 130
     assert training.err.strip() == "p2pnet: interrupted"
-    # What was decided is kept: the orchestrator commits it when the trainer is gone.
+    # Decided steps are kept: the orchestrator commits them when the feeder disconnects.
     until(lambda: _all_is_committed(network), START_S, "what was decided is committed")
     before = network.status().committed_step
     assert before > 0
@@ -130,4 +130,4 @@ def test_a_trained_network_answers_from_any_node(calm: Swarm, quiet: p2pnet.Netw
     )  # fmt: skip
     assert (done.rc, done.err) == (0, "")
     assert done.json["shape"] == [256, 10]
-    assert (np.load(output).argmax(axis=1) == y).mean() > 0.5  # 0.1 is a guess
+    assert (np.load(output).argmax(axis=1) == y).mean() > 0.5  # chance is 0.1

@@ -1,4 +1,4 @@
-"""Full disks, spoiled files, numbers that are none: said aloud, and training goes on."""
+"""Full disks, corrupt files and NaNs are reported, and training continues."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ SPEC = {**DIGITS, "cut_every": SNAPSHOT_EVERY}
 pytestmark = pytest.mark.more
 
 DISK_BYTES = 4 << 20
-LEFT_BYTES = 20 << 10  # less than the state of a VNode of the digits takes
+LEFT_BYTES = 20 << 10  # less than one VNode state of the digits network
 
-# `unshare -rm`, without a new program: it is root of a user namespace of its own, and mounts
-# a disk of so many bytes, leaves so many, and is `p2pnet`.
+# Like `unshare -rm`, but without exec: becomes root in a new user namespace, mounts a disk of the
+# given size with the given free space, and runs `p2pnet`.
 ON_A_SMALL_DISK = """
 import ctypes, os, subprocess, sys
 from pathlib import Path
@@ -67,7 +67,7 @@ def may_mount() -> bool:
 
 
 def join_on_a_small_disk(swarm: Swarm) -> Node:
-    """A node whose states have next to no room."""
+    """Starts a node with almost no disk space for states."""
     data_dir = swarm.directory / f"n{len(swarm.nodes)}"
     (data_dir / "blobs").mkdir(parents=True, mode=0o700)
     data_dir.chmod(0o700)
@@ -89,7 +89,7 @@ def make_room(node: Node) -> None:
 
 
 @pytest.mark.skipif(not may_mount(), reason="this user may not mount a small disk")
-def test_on_full_disks_steps_go_on_and_count_when_there_is_room(alone: Swarm) -> None:
+def test_steps_continue_on_full_disks_and_commit_later(alone: Swarm) -> None:
     nodes = [join_on_a_small_disk(alone) for _ in range(3)]
     alone.wait_until_all_see_all()
     network = nodes[0].client.submit({**SPEC, "name": "crowded"})
@@ -114,9 +114,7 @@ def test_on_full_disks_steps_go_on_and_count_when_there_is_room(alone: Swarm) ->
 
 
 @pytest.mark.parametrize("where", ["a directory", "peers"])
-def test_a_committed_state_that_is_cut_off_everywhere_takes_the_network_one_commit_back(
-    alone: Swarm, where: str
-) -> None:
+def test_state_truncated_everywhere_rolls_back_one_commit(alone: Swarm, where: str) -> None:
     shared = alone.directory / "shared"
     options = ("--state", f"file://{shared}") if where == "a directory" else ()
     nodes = alone.grow(4, *options)
@@ -130,7 +128,7 @@ def test_a_committed_state_that_is_cut_off_everywhere_takes_the_network_one_comm
     until(lambda: network.status().committed_step == last, 60, "the last cut is committed")
 
     files = _files_of(alone, shared, network, "fc1")
-    assert (len(files) == 1) if where == "a directory" else (len(files) >= 3)  # and two copies
+    assert (len(files) == 1) if where == "a directory" else (len(files) >= 3)  # with two replicas
     for file in files:
         file.write_bytes(file.read_bytes()[:-1])
     victim.kill()
@@ -156,7 +154,7 @@ def _host_of(swarm: Swarm, network: p2pnet.Network, vnode: str) -> Node:
 
 
 def _files_of(swarm: Swarm, shared: Path, network: p2pnet.Network, vnode: str) -> list[Path]:
-    """Where the state of a VNode in the last commit lies."""
+    """The files that hold a VNode's state of the last commit."""
     node = swarm.nodes[0]
     told = swarm.cli("explain", f"{network.name}/{vnode}", "--json", node=node).json
     digest = told["now"]["state_digest"]
@@ -164,7 +162,7 @@ def _files_of(swarm: Swarm, shared: Path, network: p2pnet.Network, vnode: str) -
     return [place / digest for place in places if (place / digest).exists()]
 
 
-def test_numbers_that_are_none_are_refused_by_name_in_a_real_swarm(calm: Swarm) -> None:
+def test_nan_input_is_refused_with_the_vnodes_name(calm: Swarm) -> None:
     network = calm.nodes[0].client.submit({**DIGITS, "name": "numbers"})
     batches = digits_batches(5)
     _train(network, batches[:2])

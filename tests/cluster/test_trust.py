@@ -1,4 +1,4 @@
-"""Registered hosts: an authority vouches for a node, and takes that back."""
+"""An authority registers a host, and revokes its credential."""
 
 from __future__ import annotations
 

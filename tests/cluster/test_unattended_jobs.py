@@ -1,4 +1,4 @@
-"""Training that nobody has to wait for: its user goes, and real processes that feed it die."""
+"""A detached job continues after its user leaves and the node that feeds it dies."""
 
 from __future__ import annotations
 
@@ -18,16 +18,14 @@ EPOCHS = 6
 STEPS = EPOCHS * steps_of(len(open_data("digits:train")[0]), BATCH, 1)
 
 
-def test_a_job_goes_on_when_its_user_and_its_feeder_are_gone(
-    tmp_path: Path, figure: Figure
-) -> None:
+def test_job_survives_its_user_and_its_feeder(tmp_path: Path, figure: Figure) -> None:
     spec = tmp_path / "digits.json"
     spec.write_text(json.dumps(DIGITS))
     with Swarm(tmp_path / "swarm") as swarm:
         first, second, third = swarm.grow(3)
 
         def job() -> dict[str, object]:
-            with suppress(P2PNetError):  # nobody leads it for a moment
+            with suppress(P2PNetError):  # briefly without an orchestrator
                 for row in third.client.jobs():
                     return dict(row)
             return {"state": "", "step": 0}

@@ -1,4 +1,4 @@
-"""Real nodes that round differently, as one has two threads, and check each other."""
+"""Real nodes that round differently (one and two threads) verify each other."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STEPS = 10
 
 
 @pytest.mark.more
-def test_nodes_with_one_and_two_threads_check_each_other(tmp_path: Path) -> None:
+def test_nodes_with_one_and_two_threads_verify_each_other(tmp_path: Path) -> None:
     with Swarm(tmp_path) as swarm:
         (one,), (two,) = swarm.grow(1, "--threads", "1"), swarm.grow(1, "--threads", "2")
         network = one.client.submit({**DIGITS, "name": "unlike", "check": "all"})
@@ -22,9 +22,9 @@ def test_nodes_with_one_and_two_threads_check_each_other(tmp_path: Path) -> None
         network.finish()
         assert {row["peer_id"] for row in network.locate()} == {one.peer_id, two.peer_id}
         told = swarm.cli("events", "--json", "--network", "unlike", node=one).lines
-        repeated = {it["step"] for it in told if it.get("within_rounding")}
+        repeated = {event["step"] for event in told if event.get("within_rounding")}
         assert repeated == set(range(1, STEPS + 1))
-        assert not [it for it in told if it["event"] == "disputed"]
+        assert not [event for event in told if event["event"] == "disputed"]
         weights = network.weights()
         for name, right in plainly_trained(STEPS).items():
             np.testing.assert_allclose(weights[name], right, atol=1e-4, err_msg=name)

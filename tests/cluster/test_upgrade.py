@@ -17,7 +17,7 @@ pytestmark = pytest.mark.more
 
 @dataclass
 class Installation:
-    """A node that runs a copy of the package, in the directory `site`."""
+    """A node that runs from a copy of the package in the directory `site`."""
 
     site: Path
     swarm: Swarm

@@ -1,4 +1,4 @@
-"""Small chat templates with the habits of published ones, and a model that recites a reply."""
+"""Small chat templates that behave like published ones, and a model with a scripted reply."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from p2pnet.hops.tensors import Array
 CONTEXT = 4096
 VOCABULARY = 272
 
-# As Qwen 3.5: one system message, calls in XML, and a prompt that opens the reasoning.
+# Like Qwen 3.5: one system message, tool calls in XML, and a prompt that opens the reasoning.
 XML = """\
 {% if tools %}{{ tools | tojson }}{% endif %}
 {% for m in messages %}
@@ -41,7 +41,7 @@ XML = """\
 {% if enable_thinking is not false %}<think>
 {% endif %}{% endif %}"""
 
-# As gpt-oss: silently drops later system messages and calls, and needs tools' descriptions.
+# Like gpt-oss: silently drops later system messages and calls, and needs tool descriptions.
 HARMONY = """\
 <|start|>system<|message|>Reasoning: {{ reasoning_effort | default('medium') }}
 {% if messages[0].role == 'system' %}{{ messages[0].content }}{% endif %}
@@ -55,7 +55,7 @@ HARMONY = """\
 {%- endfor %}
 {% if add_generation_prompt %}<|start|>assistant{% endif %}"""
 
-# As Gemma 4: special tokens around calls, and reasoning that is opened after a tool's result.
+# Like Gemma 4: special tokens around calls, and reasoning that opens after a tool's result.
 GEMMA = """\
 {% if tools %}{{ tools | tojson }}{% endif %}
 {% for m in messages %}<|im_start|>{{ m.role }}
@@ -66,7 +66,7 @@ GEMMA = """\
 {% if messages[-1].role == 'tool' %}<|channel>thought
 {% endif %}{% endif %}"""
 
-# As Gemma 2 and the first Mistral: no system, no tools, and roles that must alternate.
+# Like Gemma 2 and the first Mistral: no system role, no tools, and roles must alternate.
 ALTERNATING = """\
 {% for m in messages %}
 {% if m.role != ['user', 'assistant'][loop.index0 % 2] %}{{ raise_exception('order') }}{% endif %}
@@ -75,7 +75,7 @@ ALTERNATING = """\
 {% if add_generation_prompt %}<|im_start|>assistant
 {% endif %}"""
 
-# As Llama 3.1 and later Mistrals: one call a turn, and no user directly after a tool.
+# Like Llama 3.1 and later Mistrals: one call per turn, and no user message right after a tool's.
 SINGLE_CALLS = """\
 {% if tools %}{{ tools | tojson }}{% endif %}
 {% for m in messages %}
@@ -87,7 +87,7 @@ SINGLE_CALLS = """\
 
 
 def tokenizer_with(template: str) -> Published:
-    """The tokenizer of bytes, with this template and the special tokens that it needs."""
+    """A byte-level tokenizer with this template and the special tokens that it needs."""
     files = tokenizer_files()
     model = Model.from_str(files["tokenizer.json"])
     model.add_special_tokens(list({HARMONY: MARKS, GEMMA: GEMMA_MARKS}.get(template, ())))
@@ -98,7 +98,7 @@ def tokenizer_with(template: str) -> Published:
 
 
 def text_of(tokenizer: Published, tokens: Sequence[int]) -> str:
-    """With the special tokens."""
+    """Decodes tokens, including special ones."""
     return b"".join(map(tokenizer.spell, tokens)).decode()
 
 
@@ -109,12 +109,12 @@ def _graph() -> CompiledGraph:
 
 
 class Reciter(Writer):
-    """A real writer, whose network prefers the tokens of `reply` after any prompt.
+    """A real generator whose network predicts the tokens of `reply` after any prompt.
 
     Attributes:
-        prompt: the last one, as text.
-        computes: cleared, the network does not answer.
-        fails: the network is lost.
+        prompt: the last prompt, as text.
+        computes: the network does not answer while this is cleared.
+        fails: the network is unreachable.
     """
 
     def __init__(self, template: str, reply: str = "Hello") -> None:
@@ -128,13 +128,12 @@ class Reciter(Writer):
     def write(  # type: ignore[override]
         self, prompt: Sequence[int], sampling: Sampling, **how: Any
     ) -> AsyncGenerator[Piece, None]:
-        """See `Writer`."""
         self.prompt = text_of(self.published, prompt)
         self._preferred = dict(enumerate(self.tokenizer.encode(self.reply), len(prompt)))
         return super().write(prompt, sampling, **how)
 
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
-        """As `Passes`."""
+        """Stands in for a forward pass on the hosts."""
         await self.computes.wait()
         if self.fails:
             raise UnreachableError("no host answers")

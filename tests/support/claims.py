@@ -1,4 +1,4 @@
-"""Logs made by hand: a manifest, the claims and commits of its network, and their proofs."""
+"""Hand-built logs: a manifest, its network's claims and commits, and their proofs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ def manifest_for(
     log_replicas: Sequence[str] = (),
     **fields: Any,
 ) -> common_pb2.Signed:
-    """A manifest by `OWNER`; people and peers by name. Without `granted`, anybody may."""
+    """A manifest signed by `OWNER`. Peers are given by name; without `granted`, any may
+    orchestrate.
+    """
     owner = keypair_of(OWNER)
     body = records_pb2.Manifest(
         owner=owner.public_key,
@@ -40,7 +42,7 @@ def manifest_for(
 
 
 class Log:
-    """A network's log in one hand: whatever is added here is decided."""
+    """A network's log without replication: every entry added is decided."""
 
     def __init__(
         self, graph: CompiledGraph, granted: Sequence[str] | None = None, **fields: Any
@@ -53,7 +55,7 @@ class Log:
 
     @classmethod
     def of(cls, graph: CompiledGraph, history: History, log_replicas: Sequence[str]) -> Log:
-        """Of a network that others have begun, to go on with."""
+        """Continues an existing history."""
         self = cls.__new__(cls)
         assert history.manifest is not None
         self.graph, self.manifest, self.history = graph, history.manifest, history
@@ -67,7 +69,7 @@ class Log:
 
     @property
     def proofs(self) -> list[log_pb2.Proof]:
-        """One an entry; its keepers never change here."""
+        """One proof per entry. The replica set never changes here."""
         ballot = log_pb2.Ballot(round=1, proposer=keypair_of(OWNER).peer_id)
         log_replicas = [keypair_of(name) for name in self._log_replicas]
         return [
@@ -84,7 +86,7 @@ class Log:
     def proposal(
         self, by: str, placement: Mapping[str, str], *, reason: str = "a test"
     ) -> common_pb2.Signed:
-        """A claim of the next epoch by somebody, not decided; VNode -> the host's name."""
+        """An undecided claim for the next term. `placement` maps VNodes to host names."""
         genesis = None if self.history.claims else log_pb2.Genesis(graph=self.graph.to_json())
         return new_claim(
             self.history,
@@ -100,11 +102,11 @@ class Log:
         return entry
 
     def claim(self, by: str, placement: Mapping[str, str]) -> common_pb2.Signed:
-        """The next epoch is somebody's."""
+        """Adds a claim for the next term."""
         return self.add(self.proposal(by, placement))
 
     def claim_until(self, term: int, by: str, placement: Mapping[str, str]) -> common_pb2.Signed:
-        """As many claims as it takes; returns the one of that epoch."""
+        """Adds claims up to `term`; returns that term's claim."""
         while self.history.term < term:
             entry = self.claim(by, placement)
         return entry
@@ -114,6 +116,6 @@ class Log:
         return self.add(new_commit(self.history, keypair_of(by), step, states))
 
     def close(self, by: str) -> common_pb2.Signed:
-        """By the owner's word, which somebody writes down."""
+        """Adds the owner's cancellation, written by `by`."""
         said = new_cancellation(keypair_of(OWNER), self.network_id, "enough", 1)
         return self.add(new_closing(self.history, keypair_of(by), said))

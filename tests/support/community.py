@@ -1,4 +1,4 @@
-"""People who govern a model together, each with what one machine knows. Time is what they say."""
+"""Governors of a model, each with one machine's view of the charter. Time is passed in."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ DAY_MS = 86_400_000
 
 
 def key_of(*names: str) -> tuple[bytes, ...]:
-    """Their public keys."""
+    """The public keys of the named people."""
     return tuple(keypair_of(name).public_key for name in names)
 
 
 def begun(
     names: Sequence[str], threshold: int, now_ms: int = START_MS, **more: Any
 ) -> SignedService:
-    """The first list of a charter, signed by as many as must."""
+    """A charter's first version, with the required signatures."""
     keys = [keypair_of(name) for name in names]
     signed = charter_actions.begin("club", key_of(*names), threshold, keys[0], now_ms, **more)
     for key in keys[1:threshold]:
@@ -37,7 +37,7 @@ def begun(
 
 
 class Person:
-    """One of them, or who follows what they decide."""
+    """A governor, or an observer of the charter."""
 
     def __init__(self, name: str, charter: SignedService) -> None:
         self.key: KeyPair = keypair_of(name)
@@ -47,12 +47,12 @@ class Person:
 
     @property
     def sees(self) -> Governed:
-        """The charter, as this machine knows it."""
+        """The charter as this machine knows it."""
         return Governed(self.lists, self.charter_id)
 
     @property
     def holds(self) -> Service:
-        """The list that holds here."""
+        """The version in force on this machine."""
         assert self.sees.newest.service is not None
         return self.sees.newest.service
 
@@ -63,30 +63,34 @@ class Person:
         return version_id(signed.payload)
 
     def signs(self, proposal: str, now_ms: int) -> None:
-        """As `p2pnet sign`."""
+        """Like `p2pnet sign`."""
         self.lists.add(self.sees.sign(self.sees.find(proposal).signed, self.key, now_ms))
 
     def objects(self, proposal: str, why: str) -> None:
-        """As `p2pnet object`."""
+        """Like `p2pnet object`."""
         self.lists.add(charter_actions.oppose(self.sees.find(proposal).signed, self.key, why))
 
     def stage(self, proposal: str, now_ms: int) -> Stage:
-        """What has become of a proposal on the board."""
+        """The state of a proposal."""
         return self.sees.stage_of(self.sees.find(proposal), now_ms)
 
     def says(self) -> list[SignedService]:
-        """All that this machine would put into the DHT."""
-        known = (it.signed for place in self.lists.services() for it in self.lists.of(place))
-        return list({it.SerializeToString(deterministic=True): it for it in known}.values())
+        """Everything that this machine would publish in the DHT."""
+        known = (
+            version.signed for place in self.lists.services() for version in self.lists.of(place)
+        )
+        return list(
+            {signed.SerializeToString(deterministic=True): signed for signed in known}.values()
+        )
 
     def hears(self, said: Sequence[SignedService]) -> None:
-        """Finds these in the DHT."""
+        """Receives these versions from the DHT."""
         for signed in said:
             self.lists.add(signed)
 
 
 def meet(*people: Person) -> None:
-    """All of them come to know what any of them knows."""
-    said = {it.SerializeToString(): it for person in people for it in person.says()}
+    """Gives each person everything that any of them knows."""
+    said = {signed.SerializeToString(): signed for person in people for signed in person.says()}
     for person in people:
         person.hears(list(said.values()))

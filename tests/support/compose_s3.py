@@ -29,11 +29,11 @@ from s3_server import KEY, REGION
 COMPOSE = Path(__file__).parents[2] / "compose.yaml"
 START_S = 120.0
 PORTS = {"master": 9333, "volume": 8080, "filer": 8888, "s3": 8333}  # weed's defaults
-GRPC_OFFSET = 10_000  # each part also listens so much higher
+GRPC_OFFSET = 10_000  # each component also listens on its port plus this
 
 
 def free_ports() -> dict[str, int]:
-    """For each part of the server, below the ports that the system gives to connections."""
+    """A port for each component of the server, below the ephemeral range."""
     found: list[int] = []
     for port in range(20_000, 22_000):
         with ExitStack() as stack:
@@ -50,14 +50,14 @@ def free_ports() -> dict[str, int]:
 
 @contextmanager
 def running(service: dict[str, Any]) -> Iterator[str]:
-    """The URL of the server, once its health check passes."""
+    """Runs the server; yields its URL once the health check passes."""
     ports = free_ports()
     check = service["healthcheck"]["test"]
     for part, default in PORTS.items():
         check = check.replace(f":{default}", f":{ports[part]}")
     keys = dict.fromkeys(service["environment"], KEY)
     with tempfile.TemporaryDirectory() as directory, tempfile.TemporaryFile("w+") as log:
-        command = [*service["entrypoint"], *service["command"]]  # of two flags, the later counts
+        command = [*service["entrypoint"], *service["command"]]  # the later of two flags wins
         command += [f"-dir={directory}", "-s3.ip.bind=127.0.0.1"]
         command += [f"-{part}.port={port}" for part, port in ports.items()]
         server = subprocess.Popen(command, env=os.environ | keys, stdout=log, stderr=log)

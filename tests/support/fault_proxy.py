@@ -1,11 +1,11 @@
-"""Bad links in userspace: a TCP proxy that delays, stalls, throttles, cuts off. Runs on trio.
+"""A TCP proxy that emulates bad links: delay, loss, limited bandwidth and partitions. Runs on trio.
 
-TCP hides loss from what runs over it: a lost segment is a stall, for a retransmission
-time-out and twice as long each time it is lost again (RFC 6298), and all that follows
-waits behind it. So that is what loss is here, drawn per segment from a seed.
+TCP turns a lost segment into a stall: one retransmission timeout, doubled with each further loss
+(RFC 6298), during which all later data waits. The proxy emulates loss by such stalls, drawn per
+segment from a seed.
 
-`python tests/support/fault_proxy.py COUNT` opens so many in a process of its own, which is driven
-over its pipes (`serve`).
+`python tests/support/fault_proxy.py COUNT` runs COUNT proxies in a separate process, controlled
+over stdin (see `serve`).
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from typing import Self
 import trio
 
 SEGMENT_BYTES = 1400
-RTO_S_MIN = 0.2  # Linux's least retransmission time-out, on top of the round trip
+RTO_S_MIN = 0.2  # Linux's minimum retransmission timeout, added to the round trip
 RTO_S_MAX = 8.0
 _READ_BYTES = 64 * 1024
-_WINDOW = 256  # chunks on their way, one way of a connection; then the sender has to wait
+_WINDOW = 256  # chunks in flight per direction before the sender blocks
 
 
 @dataclass(frozen=True)
 class Quality:
-    """A link. Times in seconds, one way; `loss` per segment; bytes a second.
+    """A link: one-way times in seconds, `loss` per segment, and bytes per second.
 
-    A burst is a time of `burst_s` on average, one each `burst_every_s` on average, in
-    which every segment is lost.
+    During a burst every segment is lost. Bursts last `burst_s` and occur every `burst_every_s`, on
+    average.
     """
 
     delay_s: float = 0.0
@@ -47,10 +47,10 @@ PERFECT = Quality()
 
 
 class Proxy:
-    """Listens on loopback and passes what comes on to a target, over a link of a quality.
+    """Listens on loopback and forwards to a target over an emulated link.
 
-    `quality` may be changed at any time, `cut` too: while it is set, nothing passes in
-    either direction and every connection stays open (a half-open link).
+    `quality` and `cut` may change at any time. While `cut` is set, nothing passes in either
+    direction but connections stay open (a half-open link).
     """
 
     def __init__(self, nursery: trio.Nursery, rng: Random, quality: Quality = PERFECT) -> None:
@@ -66,7 +66,7 @@ class Proxy:
         self._listeners: list[trio.SocketListener] = []
 
     async def open(self) -> Self:
-        """Begins to listen; `addr` is then its multiaddr."""
+        """Starts listening; `addr` is then its multiaddr."""
         self._listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         port = self._listeners[0].socket.getsockname()[1]
         self.addr = f"/ip4/127.0.0.1/tcp/{port}"
@@ -74,7 +74,7 @@ class Proxy:
         return self
 
     def to(self, port: int) -> None:
-        """Where connections lead from now on."""
+        """Sets the target port of new connections."""
         self._target = port
 
     async def _serve(self, near: trio.SocketStream) -> None:
@@ -82,7 +82,7 @@ class Proxy:
             far = await trio.open_tcp_stream("127.0.0.1", self._target)
         except OSError:
             return
-        # The three-way handshake over the link, which the kernel has done without it.
+        # Emulate the three-way handshake's delay, which the kernel's handshake did not have.
         open_at = trio.current_time() + 2 * self._passage_s(64)
         async with far, trio.open_nursery() as nursery:
             hang_up = nursery.cancel_scope.cancel
@@ -96,7 +96,7 @@ class Proxy:
         open_at: float,
         hang_up: Callable[[], None],
     ) -> None:
-        """One way of a connection. Where it is reset at one end, so it is at the other."""
+        """Forwards one direction of a connection, including resets."""
         send, receive = trio.open_memory_channel[tuple[float, bytes]](_WINDOW)
         try:
             async with trio.open_nursery() as nursery:
@@ -106,7 +106,7 @@ class Proxy:
                 while data:
                     data = await source.receive_some(_READ_BYTES)
                     sent = max(sent, trio.current_time()) + len(data) / self.quality.bytes_per_s
-                    # in order: what was sent later waits for what is late
+                    # in order: later data waits for delayed data
                     arrives = max(arrives, sent + self._passage_s(len(data)))
                     await send.send((arrives, data))
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -120,7 +120,7 @@ class Proxy:
         async for at, data in receive:
             await trio.sleep_until(at)
             if self.cut:
-                await trio.sleep_forever()  # for good: what was swallowed would be missing
+                await trio.sleep_forever()  # permanently: the stream would have a gap
             self.bytes += len(data)
             if not data:
                 await sink.send_eof()
@@ -128,7 +128,7 @@ class Proxy:
             await sink.send_all(data)
 
     def _passage_s(self, size: int) -> float:
-        """How long so many bytes, sent now, are under way: as long as the unluckiest segment."""
+        """The transit time of `size` bytes sent now: that of the slowest segment."""
         quality, now = self.quality, trio.current_time()
         stall_s = 0.0
         for _ in range(max(1, math.ceil(size / SEGMENT_BYTES))):
@@ -142,7 +142,7 @@ class Proxy:
 
 
 class _Bursts:
-    """When a link loses everything: as long as drawn, as often as drawn (Gilbert 1960)."""
+    """Random periods of total loss (Gilbert, 1960)."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -152,7 +152,7 @@ class _Bursts:
     def lose(self, quality: Quality, at: float) -> bool:
         if not math.isfinite(quality.burst_every_s):
             return False
-        # After a long silence the drawing goes on from not too long ago.
+        # After a long silence, resume drawing from the recent past.
         self._until = max(self._until, at - 10 * (quality.burst_every_s + quality.burst_s))
         while self._until <= at:
             begin = self._until + self._rng.expovariate(1 / quality.burst_every_s)
@@ -163,10 +163,10 @@ class _Bursts:
 
 
 async def serve(count: int, lines: Callable[[], str], say: Callable[[str], None]) -> None:
-    """Opens `count` proxies, says their ports, and does what it is told until the lines end.
+    """Opens `count` proxies, prints their ports, and executes commands until the input ends.
 
-    A line is JSON with one or both of: `to`, the port that each leads to, by number;
-    `delay_s`, of all of them, one way. Each is answered by an empty object.
+    Each line is JSON with one or both of `to` (target ports by proxy number) and `delay_s` (the
+    one-way delay of all). Each is answered with an empty object.
     """
     async with trio.open_nursery() as nursery:
         proxies = [await Proxy(nursery, Random(number)).open() for number in range(count)]

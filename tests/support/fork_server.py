@@ -1,12 +1,12 @@
-"""Processes that begin with their imports done: forked from one that has done them once.
+"""A fork server, which starts processes with their imports already done.
 
-torch, hivemind and libp2p take seconds of CPU to import, and a test starts many processes:
+torch, hivemind and libp2p take seconds of CPU to import, and tests start many processes:
 
     server = ForkServer("p2pnet.cli", "p2pnet.node.pnode")
     forked = server.start([sys.executable, "-m", "p2pnet", "members"], env, stderr)
 
-What runs is what that command runs, with these modules loaded already. Tests of how a process
-starts, and of what it loads, start it themselves.
+The command runs as usual, but with these modules loaded. Tests of start-up and of what a process
+imports must not use the server.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from typing import Any
 
 _REQUEST_BYTES_MAX = 1 << 17
 _REPORT = struct.Struct("i")  # first the process id, then the exit code
-_IMPORTED_S = 120.0  # deadlines that only a bug meets
+_IMPORTED_S = 120.0  # deadlines that are only reached if something hangs
 _KILLED_S = 30.0
-_IN_NETWORK = "--net="  # of nsenter
-_CLONE_NEWNET = 0x40000000  # of setns(2), which Python has from 3.12 on
+_IN_NETWORK = "--net="  # nsenter's option
+_CLONE_NEWNET = 0x40000000  # for setns(2), which Python has only from 3.12
 
 
 class Forked:
-    """A process of a server's: as much of `subprocess.Popen` as tests need."""
+    """A forked process, with the part of `subprocess.Popen`'s interface that tests need."""
 
     def __init__(self, stdin: int, stdout: int, reports: int) -> None:
         self.stdin = os.fdopen(stdin, "wb")
@@ -64,9 +64,9 @@ class Forked:
         return self.returncode
 
     def communicate(self, timeout: float) -> bytes:
-        """What it writes on stdout until it ends; its stdin is empty.
+        """Closes its stdin, and returns its stdout once it has ended.
 
-        Raises subprocess.TimeoutExpired, and has killed it then.
+        On a timeout, kills it and raises subprocess.TimeoutExpired.
         """
         self.stdin.close()
         deadline, said = time.monotonic() + timeout, b""
@@ -89,7 +89,6 @@ class Forked:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kills it."""
         self.send_signal(signal.SIGKILL)
 
     def _report(self, timeout: float | None) -> int:
@@ -101,14 +100,14 @@ class Forked:
 
 
 class ForkServer:
-    """Imports modules, and from then on forks. It ends with this process.
+    """Imports modules once, then forks on request. It ends with this process.
 
     Args:
-        modules: what its processes have imported when they begin.
+        modules: the modules that its processes start with.
     """
 
     def __init__(self, *modules: str) -> None:
-        # It may write bytecode, which its modules are then loaded from elsewhere, too.
+        # Let it write bytecode, which other processes then reuse.
         env = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
         self._talk, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
@@ -124,7 +123,7 @@ class ForkServer:
     def start(self, command: Sequence[str], env: dict[str, str], stderr: int) -> Forked:
         """Starts `PYTHON -m MODULE ...`, `PYTHON -c CODE ...` or `PYTHON SCRIPT ...`.
 
-        After `nsenter --net=PATH`, too, which gives it that network.
+        A prefix `nsenter --net=PATH` puts the process into that network namespace.
         """
         network = ""
         if command[1].startswith(_IN_NETWORK):
@@ -140,7 +139,7 @@ class ForkServer:
         return Forked(our_stdin, our_stdout, our_reports)
 
     def close(self) -> None:
-        """Ends it, and none of its processes."""
+        """Stops the server, but not its processes."""
         self._talk.close()
         self._process.wait()
 
@@ -148,22 +147,22 @@ class ForkServer:
 # The server's side
 
 
-def _serve(talk: socket.socket) -> dict[str, Any] | None:
-    """Returns in each process that it forks, with what that is to be; None at the end."""
+def _serve(control: socket.socket) -> dict[str, Any] | None:
+    """Returns the request in each forked child, and None in the server when it ends."""
     awake, wake = os.pipe()
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     running: dict[int, int] = {}
     while True:
-        ready, _, _ = select.select([talk, awake], [], [])
+        ready, _, _ = select.select([control, awake], [], [])
         if awake in ready:
             os.read(awake, 4096)
             for pid in [pid for pid in running if _has_ended(pid, running[pid])]:
                 os.close(running.pop(pid))
-        if talk in ready:
+        if control in ready:
             request, given, _, _ = socket.recv_fds(
-                talk, _REQUEST_BYTES_MAX, 4, socket.MSG_CMSG_CLOEXEC
+                control, _REQUEST_BYTES_MAX, 4, socket.MSG_CMSG_CLOEXEC
             )
             if not request:
                 return None
@@ -172,14 +171,14 @@ def _serve(talk: socket.socket) -> dict[str, Any] | None:
             if pid == 0:
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                talk.close()
+                control.close()
                 for number, each in enumerate(standard):
                     os.dup2(each, number)
                 for each in (*given, awake, wake, *running.values()):
                     os.close(each)
                 start: dict[str, Any] = json.loads(request)
                 return start
-            _tell(reports, pid)
+            _send_report(reports, pid)
             running[pid] = reports
             for each in standard:
                 os.close(each)
@@ -188,30 +187,30 @@ def _serve(talk: socket.socket) -> dict[str, Any] | None:
 def _has_ended(pid: int, reports: int) -> bool:
     ended, status = os.waitpid(pid, os.WNOHANG)
     if ended:
-        _tell(reports, os.waitstatus_to_exitcode(status))
+        _send_report(reports, os.waitstatus_to_exitcode(status))
     return bool(ended)
 
 
-def _tell(reports: int, number: int) -> None:
-    with suppress(BrokenPipeError):  # nobody wants to know any more
+def _send_report(reports: int, number: int) -> None:
+    with suppress(BrokenPipeError):  # the client has gone
         os.write(reports, _REPORT.pack(number))
 
 
-def _live_in(env: dict[str, str]) -> None:
-    """Makes this the environment, also as /proc shows it to those who look for a mark in it."""
+def _set_environment(env: dict[str, str]) -> None:
+    """Replaces the environment, also in /proc, where tests look for markers."""
     os.environ.clear()
-    os.environ.update(env)  # copies: what the process was given at its start is free now
+    os.environ.update(env)  # copies the strings, so the original memory can be overwritten
     stat = Path("/proc/self/stat")
     if stat.exists():
         start, end = map(int, stat.read_text().rpartition(")")[2].split()[47:49])
-        # There may not be room for all: what a test has added comes first.
+        # The space may not suffice: variables added by the test come first.
         shown = b"\0".join(os.fsencode(f"{name}={env[name]}") for name in reversed(env))
         room = end - start
         ctypes.memmove(start, shown[: room - 1].ljust(room, b"\0"), room)
 
 
 def _enter(network: str) -> None:
-    """As `nsenter` does it."""
+    """Enters a network namespace, like `nsenter`."""
     with open(network, "rb") as space:
         libc = ctypes.CDLL(None, use_errno=True)
         if libc.setns(space.fileno(), _CLONE_NEWNET):
@@ -219,7 +218,7 @@ def _enter(network: str) -> None:
 
 
 def _run(arguments: list[str]) -> int:
-    """Its exit code."""
+    """Runs a Python command line; returns its exit code."""
     try:
         if arguments[0] == "-m":
             sys.argv = arguments[1:]
@@ -245,15 +244,15 @@ def _main() -> None:
     talk = socket.socket(fileno=int(sys.argv[1]))
     for module in sys.argv[2:]:
         importlib.import_module(module)
-    gc.freeze()  # collecting would copy every page that is shared
+    gc.freeze()  # garbage collection would copy every shared page
     start = _serve(talk)
     if start is None:
         return
-    _live_in(start["env"])
+    _set_environment(start["env"])
     if start["network"]:
         _enter(start["network"])
     code = _run(start["arguments"])
-    # As multiprocessing ends what it forks: to take all modules apart takes a second.
+    # Exit like multiprocessing's children: tearing down all modules takes a second.
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):

@@ -1,6 +1,6 @@
-"""What tests of a host say to it by hand, in an orchestrator's, a feeder's or a VNode's place.
+"""Hand-built requests to a host, in place of an orchestrator, a feeder or another VNode.
 
-The network's log is kept by node "a" alone, and has what the test makes up for it.
+Node "a" is the only replica of the network's log, whose entries the test supplies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from p2pnet.log.entries import placement_of
 from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2, vnode_pb2
 
-BOSS = "boss"  # orchestrates, and is granted to
-RIVAL = "rival"  # is granted to as well
+BOSS = "boss"  # an allowed orchestrator
+RIVAL = "rival"  # another allowed orchestrator
 GRANTED = (BOSS, RIVAL, "b")
 LOG_REPLICA = "a"
 ORDER = ("fc1", "act", "fc2", "skip", "out", "loss")  # of the small network
@@ -39,7 +39,7 @@ def network_of(graph: CompiledGraph) -> str:
 
 
 def log_of(swarm: MemorySwarm, graph: CompiledGraph) -> Log:
-    """What is decided for a network in this swarm."""
+    """The network's log in this swarm."""
     logs = _LOGS.setdefault(swarm, {})
     return logs.setdefault(network_of(graph), Log(graph, GRANTED, log_replicas=[LOG_REPLICA]))
 
@@ -47,7 +47,7 @@ def log_of(swarm: MemorySwarm, graph: CompiledGraph) -> Log:
 async def teach(
     swarm: MemorySwarm, log: Log, *, names: Sequence[str] = LOG_REPLICA, by: str = BOSS
 ) -> None:
-    """The keepers hear all that is decided."""
+    """Sends all decided entries to the log's replicas."""
     request = log_pb2.LearnRequest(
         network_id=log.network_id, entries=log.entries, proofs=log.proofs
     )
@@ -58,13 +58,13 @@ async def teach(
 async def claim_for(
     swarm: MemorySwarm, graph: CompiledGraph, term: int, by: str, hosts: Mapping[str, str]
 ) -> common_pb2.Signed:
-    """A claim of that epoch by somebody, which places VNodes (-> the host's name) so.
+    """A claim for `term` with this placement (VNode -> host name).
 
-    It is in the log if that has none of the epoch yet; else it was, or is made up.
+    It is added to the log unless the log already has a claim for that term.
     """
     log = log_of(swarm, graph)
     if not log.history.claims:
-        for node in swarm.nodes.values():  # nobody else shall look after what the test does
+        for node in swarm.nodes.values():  # keep the nodes from taking over the test's network
             await node.run(node.orchestrator.close())
     if term > log.history.term and by in GRANTED:
         log.claim_until(term, by, hosts)
@@ -94,7 +94,7 @@ def allocation(
     term: int = 1,
     **changes: Any,
 ) -> pnode_pb2.AllocateRequest:
-    """Asks for VNodes under a claim; `changes` are of the request's fields."""
+    """An allocation request under a claim; `changes` override its fields."""
     fields: dict[str, Any] = {
         "network_id": network_of(graph),
         "epoch": term,
@@ -119,7 +119,7 @@ async def allocate(
     hosts: Mapping[str, str] | None = None,
     **changes: Any,
 ) -> pnode_pb2.AllocateReply:
-    """Claims the network if need be, with `hosts` or all of it on one, and asks that one."""
+    """Sends an allocation request to one host, after claiming the network if necessary."""
     hosts = dict.fromkeys(vnodes, name) if hosts is None else hosts
     claim = await claim_for(swarm, graph, term, by, hosts)
     request = allocation(graph, vnodes, claim, term=term, **changes)
@@ -129,7 +129,7 @@ async def allocate(
 async def place(
     swarm: MemorySwarm, graph: CompiledGraph, hosts: Mapping[str, str], **changes: Any
 ) -> None:
-    """Allocates the whole network: the node of each VNode, by name."""
+    """Allocates the whole network to the named nodes."""
     locations = [
         pnode_pb2.Location(vnode=vnode, host=swarm[name].peer_id, epoch=1)
         for vnode, name in hosts.items()
@@ -152,7 +152,7 @@ def training_input(
     term: int = 1,
     **changes: Any,
 ) -> tuple[vnode_pb2.TrainRequest, Buffer]:
-    """An activation or a network input for the slot of `vnode` that takes `source`; its bytes."""
+    """The request and payload that deliver a tensor from `source` to `vnode`."""
     tensor, payload = encode(array)
     fields: dict[str, Any] = {
         "id": vnode_pb2.StepId(network_id=network_of(graph), epoch=term, step=step),
@@ -175,7 +175,7 @@ async def feed(
     batch: tuple[Array, Array],
     **changes: Any,
 ) -> None:
-    """Feeds the inputs and the target of one step, each of which has to be taken."""
+    """Feeds one step's inputs and target, and asserts that each is accepted."""
     for name, array in (("x", batch[0]), (TARGET, batch[1])):
         for vnode, slot in graph.consumers(name):
             request, payload = training_input(graph, vnode, name, array, slot=slot, **changes)

@@ -1,4 +1,4 @@
-"""Modules that few tests need, and that take long to import: each worker reads all test files."""
+"""Lazy imports of slow modules that few tests need, since each worker collects all test files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def later(name: str) -> Any:
-    """The module, which is loaded when something of it is used first."""
+    """Returns a module that is imported at its first attribute access."""
     if name in sys.modules:
         return sys.modules[name]
     spec = importlib.util.find_spec(name)

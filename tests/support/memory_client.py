@@ -1,4 +1,4 @@
-"""A client of a swarm in memory: the real session, whose node is made up."""
+"""A client of an in-memory swarm: the real session, with a fake local node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from p2pnet.v1 import control_pb2, records_pb2
 
 
 class MemorySession(ClientSession):
-    """The client's session, over memory instead of a socket and TCP."""
+    """The client's session over in-memory calls instead of sockets."""
 
     def __init__(self, world: MemorySwarm, name: str = "client") -> None:
         self._me = keypair_of(name).peer_id

@@ -1,8 +1,7 @@
-"""A network inside one process, for tests: `Network` without sockets, and with faults.
+"""An in-process `Network` for tests, with fault injection and no sockets.
 
-What `libp2p.Libp2pNetwork` promises holds here too, but that a handler runs in
-its caller's task and ends with it. Nothing is random, and under trio's MockClock
-timeouts take no time.
+It has the guarantees of `libp2p.Libp2pNetwork`, except that a handler runs in its caller's task and
+ends with it. Nothing is random, and timeouts take no time under trio's MockClock.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class MemoryFabric:
-    """The switchboard that a test's networks share.
+    """Connects the networks of one test.
 
     `sent` counts the requests that reached their peer, by (from, to, protocol).
     """
@@ -42,9 +41,9 @@ class MemoryFabric:
         self._frozen: dict[str, None] = {}
 
     def network(self, who: KeyPair | str, *listen: str) -> MemoryNetwork:
-        """A peer, by key pair or peer id, at the multiaddrs `listen`; none for a client.
+        """Adds a peer, by key pair or peer id, that listens at `listen` (nowhere for a client).
 
-        One that was killed, or is still there, is replaced: a restart.
+        An existing peer with that id is replaced, as in a restart.
         """
         peer_id = who if isinstance(who, str) else who.peer_id
         self.kill(peer_id)
@@ -53,7 +52,7 @@ class MemoryFabric:
         return network
 
     def cut(self, a: str, b: str) -> None:
-        """Nothing passes between two peers from now on, and neither is told."""
+        """Silently partitions two peers."""
         self._cuts[frozenset((a, b))] = None
 
     def heal(self, a: str, b: str) -> None:
@@ -61,7 +60,7 @@ class MemoryFabric:
         self._cuts.pop(frozenset((a, b)), None)
 
     def freeze(self, peer_id: str) -> None:
-        """A peer neither answers nor asks any more; its connections stay up (SIGSTOP)."""
+        """Suspends a peer, like SIGSTOP: its connections stay open."""
         self._frozen[peer_id] = None
 
     def thaw(self, peer_id: str) -> None:
@@ -69,7 +68,7 @@ class MemoryFabric:
         self._frozen.pop(peer_id, None)
 
     def kill(self, peer_id: str) -> None:
-        """A peer is gone: its connections close and its address refuses (SIGKILL)."""
+        """Kills a peer, like SIGKILL: its connections close and new ones are refused."""
         self._peers.pop(peer_id, None)
         self._frozen.pop(peer_id, None)
         for other in self._linked(peer_id):
@@ -127,19 +126,15 @@ class MemoryNetwork:
 
     @property
     def peer_id(self) -> str:
-        """Ours."""
         return self._peer_id
 
     def addrs(self) -> tuple[str, ...]:
-        """Where others may reach us; none for a client."""
         return self._addrs
 
     def serve(self, protocol: str, handler: Handler) -> None:
-        """Answers `protocol` with `handler` from now on."""
         self._handlers[protocol] = handler
 
     def watch(self, callback: Callable[[ConnectionChange], None]) -> None:
-        """Calls back at each peer's connection and disconnection."""
         self._watchers.append(callback)
 
     def connected(self) -> tuple[str, ...]:
@@ -147,7 +142,7 @@ class MemoryNetwork:
         return self._fabric._linked(self._peer_id)
 
     def seen_at(self, peer_id: str) -> str:
-        """Where a connected peer is: the first address that it listens on, "" if it has none."""
+        """A connected peer's first listen address; empty if it has none."""
         if not self._fabric._is_linked(self._peer_id, peer_id):
             return ""
         return (self._fabric._peers[peer_id].addrs() or ("",))[0]
@@ -185,7 +180,7 @@ class MemoryNetwork:
         raise UnreachableError(f"peer {short(peer_id)} did not answer in time")
 
     async def connect(self, peer_id: str, addrs: Sequence[str], *, timeout_s: float) -> None:
-        """Makes sure of a connection, one address at a time; raises UnreachableError."""
+        """Connects, trying one address at a time; raises UnreachableError."""
         await trio.lowlevel.checkpoint()
         if self._fabric._is_linked(self._peer_id, peer_id):
             return
@@ -196,7 +191,7 @@ class MemoryNetwork:
                 try:
                     there = self._fabric._at(multiaddr.parse(addr).where)
                 except MalformedError:
-                    continue  # one of another transport
+                    continue  # another transport
                 if there is None or there.peer_id != peer_id:
                     continue
                 await self._pass(peer_id)
@@ -219,7 +214,7 @@ class MemoryNetwork:
         return end.peer_id
 
     async def protocols(self, peer_id: str, *, timeout_s: float) -> tuple[str, ...]:
-        """What a connected peer serves, sorted; empty if unknown."""
+        """A connected peer's protocols, sorted; empty if unknown."""
         await trio.lowlevel.checkpoint()
         if not self._fabric._is_linked(self._peer_id, peer_id):
             return ()
@@ -252,7 +247,7 @@ class MemoryNetwork:
         return reply
 
     async def _pass(self, peer_id: str) -> None:
-        """Takes a message to or from a peer; for ever, where nothing passes."""
+        """Delivers a message to or from a peer; never returns if the link is cut."""
         await trio.lowlevel.checkpoint()
         if self._fabric._is_silent(self._peer_id, peer_id):
             await trio.sleep_forever()

@@ -1,8 +1,7 @@
-"""A swarm in virtual time, as tests see it: nodes by name, calls that they can meddle with.
+"""A swarm in virtual time for tests, with named nodes and calls that a test can intercept.
 
-Nodes are those of the simulator (`p2pnet.features.sim.nodes.pnode`), which compute with torch here
-and have real files. A test is one more process of their world: see `virtual_time`. The DHT is a
-dict, and everybody sees the same members.
+The nodes are the simulator's, but compute with torch and use real files. The test is one more
+process in their world; see `virtual_time`. The DHT is a dict, and all nodes see the same members.
 """
 
 from __future__ import annotations
@@ -40,19 +39,17 @@ from p2pnet.v1 import Asks, common_pb2, gossip_pb2, log_pb2, orchestrator_pb2
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
-NOTICE_S = 2.0  # until the membership no longer counts a dead peer among the living
+NOTICE_S = 2.0  # the failure detector's delay
 SEED = 1
 
 
 class Node(ShellNode):
-    """One node."""
-
     def __init__(
         self, swarm: MemorySwarm, name: str, *, lent_bytes: int, says_bytes: int, hosting: bool
     ) -> None:
         self.name = name
         self.says_bytes = says_bytes
-        self.says_used_bytes: int | None = None  # in an advert that is late
+        self.says_used_bytes: int | None = None  # to fake a stale member record
         self.authorities: tuple[str, ...] = ()
         self.directory = swarm.directory / name
         self._swarm = swarm
@@ -89,7 +86,7 @@ class Node(ShellNode):
         self.server.hop = hop
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Does something in this node's process, for a test that waits for it."""
+        """Runs a coroutine in this node's process, and waits for it."""
         done = running().create_future()
 
         async def report() -> None:
@@ -125,7 +122,7 @@ class Node(ShellNode):
         return self._swarm.members()
 
     def view(self, *, alive: bool) -> MemberView:
-        """As everybody sees it."""
+        """This node as other members see it."""
         used = (
             self.host.usage.memory_bytes if self.says_used_bytes is None else self.says_used_bytes
         )
@@ -175,12 +172,12 @@ class MemorySwarm(Wire):
         self.records: dict[bytes, dict[str, common_pb2.Signed]] = {}
         self.providers: dict[bytes, list[str]] = {}
         self.dht_answers = True
-        self.storing_s = LATENCY_S  # what it takes to put a record
+        self.storing_s = LATENCY_S  # the latency of a DHT write
         self.events: list[tuple[str, str, dict[str, Any]]] = []
         self._seen_alive: dict[str, bool] = {}
         self._patches: list[Any] = [
-            mock.patch.object(os, "fsync"),  # no disk is waited for
-            # A network's id, and so its keepers, are the same in every run.
+            mock.patch.object(os, "fsync"),  # don't wait for the disk
+            # Make a network's id, and so its log replicas, the same in every run.
             mock.patch.object(os, "urandom", random.Random(SEED).randbytes),
         ]
         for name in nodes:
@@ -189,7 +186,7 @@ class MemorySwarm(Wire):
     async def __aenter__(self) -> Self:
         for patch in self._patches:
             patch.start()
-        await asyncio.sleep(LATENCY_S)  # in which everybody starts
+        await asyncio.sleep(LATENCY_S)  # let all nodes start
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -205,7 +202,7 @@ class MemorySwarm(Wire):
         says_bytes: int | None = None,
         hosting: bool = True,
     ) -> Node:
-        """A node joins; `says_bytes` is what its advert says that it lends, if not the truth."""
+        """Adds a node. `says_bytes` overrides the memory that it advertises."""
         says = lent_bytes if says_bytes is None else says_bytes
         node = Node(self, name, lent_bytes=lent_bytes, says_bytes=says, hosting=hosting)
         self._see(node.peer_id, True)
@@ -217,13 +214,13 @@ class MemorySwarm(Wire):
     # Faults
 
     def kill(self, peer_id: str) -> None:
-        """As SIGKILL: nothing goes out or in any more, at once; the others notice later."""
+        """Like SIGKILL: all its traffic stops at once, and the others notice later."""
         if not self.nodes[peer_id].dead:
             self.nodes[peer_id].machine.kill()
             self.world.after(NOTICE_S, self._see, peer_id, False)
 
     def freeze(self, peer_id: str, *, noticed: bool = False) -> None:
-        """As SIGSTOP: connections stay, and nobody answers."""
+        """Like SIGSTOP: connections stay open, but it does not answer."""
         self.nodes[peer_id].machine.pause()
         if noticed:
             self.world.after(NOTICE_S, self._see, peer_id, False)
@@ -242,7 +239,7 @@ class MemorySwarm(Wire):
             self.something_happened()
 
     def is_seen(self, peer_id: str) -> bool:
-        """Whether the membership counts a node among the living."""
+        """Whether the membership considers a node alive."""
         return self._seen_alive.get(peer_id, False)
 
     # Members and the DHT
@@ -279,12 +276,12 @@ class MemorySwarm(Wire):
         return [fields for _, what, fields in self.events if what == event]
 
     async def ask(self, name: str, request: Asks[M], *, by: str = "stranger") -> M:
-        """A call to a node by somebody."""
+        """Calls a node as the peer `by`."""
         contact, (method, reply_type) = contact_of(self[name].peer_id), method_of(request)
         return await self.dialer(by).call(contact, method, request, reply_type, timeout_s=30.0)
 
     async def leave(self, peer_id: str) -> None:
-        """A node tells the orchestrator "a" that it leaves, which moves away what it has."""
+        """Announces a node's departure to the orchestrator "a", which migrates its VNodes."""
         await self.ask("a", orchestrator_pb2.LeavingRequest(), by=self.nodes[peer_id].name)
 
     async def ask_hop(
@@ -296,12 +293,12 @@ class MemorySwarm(Wire):
         by: str = "stranger",
         timeout_s: float = 30.0,
     ) -> Answer:
-        """A hop to a node by somebody."""
+        """Sends a hop to a node as another peer."""
         contact = contact_of(self[name].peer_id)
         return await self.dialer(by).hop(contact, request, payload, timeout_s=timeout_s)
 
     async def log_of(self, network_id: str) -> History:
-        """A network's log as its keepers have it: every entry checked, all of one mind."""
+        """Reads a network's log from its replicas, and asserts that they agree."""
         histories = []
         for name in [node.name for node in self.nodes.values() if not node.dead]:
             request = log_pb2.ReadLogRequest(network_id=network_id)
@@ -312,19 +309,19 @@ class MemorySwarm(Wire):
             histories.append(history)
         longest = max(histories, key=lambda history: history.next_slot)
         for history in histories:
-            for slot in range(1, history.next_slot):  # some may have forgotten more than others
+            for slot in range(1, history.next_slot):  # replicas may have compacted it differently
                 one, other = history.entry(slot), longest.entry(slot)
                 assert one is None or other is None or one == other
         return longest
 
 
 def commits_of(history: History) -> list[int]:
-    """The steps that a log's commits name, in its order."""
+    """The steps of a log's commits, in order."""
     entries = [parse_entry(signed) for signed in history.entries]
     return [entry.commit.step for entry in entries if entry.HasField("commit")]
 
 
 def claims_of(history: History) -> list[int]:
-    """The epochs of a log's claims."""
+    """The terms of a log's claims."""
     entries = [parse_entry(signed) for signed in history.entries]
     return [entry.claim.epoch for entry in entries if entry.HasField("claim")]

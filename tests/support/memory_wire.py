@@ -1,8 +1,4 @@
-"""Calls between machines of a simulated world, with which a test can meddle.
-
-What carries them is `p2pnet.features.sim.nodes.rpc`. Faults go between: hooks that every call
-passes, delays, copies.
-"""
+"""Calls between simulated machines, with hooks by which tests delay, drop or duplicate them."""
 
 from __future__ import annotations
 
@@ -33,15 +29,15 @@ __all__ = ["contact_of"]
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
 
-LATENCY_S = 0.001  # of a message, at least
+LATENCY_S = 0.001  # a message's minimum latency
 
 
 @dataclass(frozen=True)
 class Letter:
-    """A call on its way. `source` and `to` are peer ids; a stream's `request` is None.
+    """A call in flight. `source` and `to` are peer ids; a stream's `request` is None.
 
-    A hop's method is "VNode/" and Train, Forward, Collect, Follow or Decided, though gRPC
-    carries all of them over one stream; it alone has a payload.
+    A hop's method is "VNode/" plus Train, Forward, Collect, Follow or Decided, although gRPC
+    carries them all on one stream. Only hops have a payload.
     """
 
     source: str
@@ -55,21 +51,20 @@ Hook = Callable[[Letter], Awaitable[None] | None]
 
 
 def keypair_of(name: str) -> KeyPair:
-    """Everybody's key, by name."""
+    """A deterministic key pair for a name."""
     return KeyPair.from_seed(sha256(name.encode()))
 
 
 class Wire:
-    """What the calls of a test's world go past. Made by a test that runs in virtual time.
+    """Intercepts all calls in a test's world. Needs virtual time.
 
     Attributes:
         letters: every call so far.
-        before, after: hooks that every call goes past, before it is sent and before its answer
-            is taken. They may kill, freeze, wait, or raise UnreachableError, which loses the
-            message.
-        latency_s: how long a message takes besides, by letter.
-        also, tickets: further keys that callers prove, and tickets that they show, by peer id.
-        copies: how often a call is delivered; the first answer counts.
+        before, after: hooks that run before a call is sent, and before its reply is delivered.
+            They may kill, freeze, wait, or raise UnreachableError to lose the message.
+        latency_s: a call's additional latency.
+        also, tickets: the further keys and the tickets that callers present, by peer id.
+        copies: how often a call is delivered; the first reply counts.
     """
 
     nodes: Mapping[str, Any]  # by peer id
@@ -84,7 +79,7 @@ class Wire:
         self.copies: Callable[[Letter], int] = lambda letter: 1
         self.also: dict[str, tuple[str, ...]] = {}
         self.tickets: dict[str, tuple[bytes, ...]] = {}
-        self.streams: dict[str, dict[MessageStream[Any], None]] = {}  # that are open, by peer
+        self.streams: dict[str, dict[MessageStream[Any], None]] = {}  # open ones, by peer
         self._machines: dict[str, Machine] = {}
         self._dialers: dict[str, Dialer] = {}
         self._pulse = asyncio.Event()
@@ -96,31 +91,31 @@ class Wire:
     async def __aexit__(self, *error: object) -> None:
         for machine in self._machines.values():
             machine.vanish()
-        errors = [it for node in self.nodes.values() for it in node.errors]
+        errors = [failure for node in self.nodes.values() for failure in node.errors]
         assert any(error) or not errors, errors
 
     def is_seen(self, peer_id: str) -> bool:
-        """Whether the membership counts a node among the living."""
+        """Whether the membership considers a node alive."""
         raise NotImplementedError
 
     def machine(self, name: str) -> Machine:
-        """Somebody's, who need not be a node."""
+        """The machine of a peer, which need not be a node."""
         if name not in self._machines:
             self._machines[name] = self.world.machine(key=keypair_of(name))
         return self._machines[name]
 
     def dialer(self, name: str) -> Dialer:
-        """What somebody calls others by."""
+        """A dialer for that peer's calls."""
         if name not in self._dialers:
             self._dialers[name] = _Dialer(self, self.machine(name))
         return self._dialers[name]
 
     def caller(self, who: str, timeout_s: float) -> Caller:
-        """What a node learns of who calls it."""
+        """The caller's identity, as a handler sees it."""
         return Caller(who, timeout_s, None, self.also.get(who, ()), self.tickets.get(who, ()))
 
     async def until(self, condition: Callable[[], object], limit_s: float = 300.0) -> None:
-        """Looks whenever something happens."""
+        """Waits for a condition, testing it after every event."""
         async with asyncio.timeout(limit_s):
             while not condition():
                 self._pulse.clear()
@@ -130,12 +125,12 @@ class Wire:
         self._pulse.set()
 
     def hang_up(self, peer_id: str) -> None:
-        """Every stream to a node breaks; it goes on, and can be called anew."""
+        """Breaks all streams to a node, which keeps running."""
         for stream in self.streams.pop(peer_id, {}):
             stream.reset()
 
     async def carry(self, letter: Letter, send: Callable[[], Awaitable[T]], timeout_s: float) -> T:
-        """A call, or several copies of it, past the hooks."""
+        """Delivers a call, or several copies of it, through the hooks."""
 
         async def once() -> T:
             try:
@@ -152,7 +147,7 @@ class Wire:
             try:
                 await once()
             except P2PNetError:
-                pass  # nobody waits for the answer to a copy
+                pass  # nobody waits for a duplicate's reply
 
         for _ in range(self.copies(letter) - 1):
             task = asyncio.create_task(stray())
@@ -173,13 +168,13 @@ class Wire:
         self.something_happened()
         source, to = self.nodes.get(letter.source), self.nodes.get(letter.to)
         if source is not None and not source.machine.alive:
-            await asyncio.get_running_loop().create_future()  # it gets no further
+            await asyncio.get_running_loop().create_future()  # never delivered
         if to is None or not to.machine.alive or not self.is_seen(letter.to):
             raise UnreachableError(f"cannot reach peer {keys.short(letter.to)}")
 
 
 class _Dialer(Dialer):
-    """A dialer whose calls all go past the hooks of the test."""
+    """A dialer whose calls go through the test's hooks."""
 
     def __init__(self, wire: Wire, machine: Machine) -> None:
         super().__init__(machine)

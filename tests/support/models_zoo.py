@@ -1,6 +1,6 @@
-"""Three models as people write them, small: an MLP with a skip, a ResNet, a transformer.
+"""Three small models in ordinary torch: an MLP with a skip connection, a ResNet and a transformer.
 
-Each with its loss, an optimizer and seeded batches, for tests of many kinds.
+Each comes with a loss, an optimizer and seeded batches.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class BasicBlock(nn.Module):
 
 
 class ResNet(nn.Module):
-    """As torchvision's, with two blocks."""
+    """Like torchvision's, with two blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -80,8 +80,8 @@ class Block(nn.Module):
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
         self.norm1 = nn.LayerNorm(width)
-        # The true gradient of a key's bias is 0: what Adam makes of its rounding is noise, and
-        # a norm to clip by that is another in the last bit would give other noise.
+        # The true gradient of the key bias is 0, so Adam would amplify its rounding errors, and a
+        # last-bit change in the clipping norm would change the result.
         self.attention = nn.MultiheadAttention(width, heads, bias=False, batch_first=True)
         self.norm2 = nn.LayerNorm(width)
         self.mlp = nn.Sequential(
@@ -96,7 +96,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """A GPT: learned places, blocks with the norms first, and the head tied to the embedding."""
+    """A GPT with learned positions, pre-norm blocks, and the head tied to the embedding."""
 
     def __init__(self, width: int = 16, heads: int = 4, blocks: int = 2) -> None:
         super().__init__()
@@ -118,9 +118,9 @@ class Transformer(nn.Module):
 
 @dataclass(frozen=True)
 class Example:
-    """A model and how it is trained.
+    """A model and its training settings.
 
-    `make` always gives the same weights; `loss` is torch's, of a prediction and a target.
+    `make` always returns the same weights; `loss` is a torch loss.
     """
 
     name: str
@@ -132,7 +132,7 @@ class Example:
     settings: dict[str, Any] = field(default_factory=dict)
 
     def batches(self, count: int, size: int = 12) -> list[tuple[Array, Array]]:
-        """Seeded batches: inputs, and classes that have to do with them."""
+        """Seeded batches whose labels depend on the inputs."""
         rng = np.random.default_rng(SEED)
         return [self._batch(rng, size) for _ in range(count)]
 
@@ -145,13 +145,13 @@ class Example:
         return x, flat[:, :CLASSES].argmax(axis=1).astype(np.int64)
 
     def measure(self, prediction: Tensor, target: Tensor) -> Tensor:
-        """The loss as people write it in plain torch."""
+        """The loss, computed in plain torch."""
         if self.tokens:
             prediction, target = prediction.flatten(0, -2), target.flatten()
         return nn.functional.cross_entropy(prediction, target)
 
     def plain_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
-        """torch's own, for the model."""
+        """torch's own optimizer for the model."""
         config = {key: value for key, value in self.optimizer.items() if key != "type"}
         made: torch.optim.Optimizer = getattr(torch.optim, self.optimizer["type"])(
             model.parameters(), **config

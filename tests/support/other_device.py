@@ -1,8 +1,8 @@
-"""A stand-in for a GPU: tensors that are on the device "meta", but have numbers.
+"""A stand-in for a GPU: tensors on the "meta" device that nevertheless hold values.
 
-Like those on a GPU they refuse `.numpy()`, and operations together with tensors of the CPU (but for
-scalars, indices and copies). They also raise `CudaWouldFail` for what torch's documentation says
-that CUDA refuses, or does badly. Nothing here shows how a real GPU rounds, or how fast it is.
+Like GPU tensors, they refuse `.numpy()` and operations with CPU tensors (except scalars, indices
+and copies). They raise `CudaWouldFail` where torch's documentation says that CUDA fails or is
+non-deterministic. They say nothing about a real GPU's rounding or speed.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _NONDETERMINISTIC = (
 
 
 class CudaWouldFail(AssertionError):
-    """Not a RuntimeError, which components take for a misfit of their inputs."""
+    """Not a RuntimeError, which components would report as bad input."""
 
 
 class OnDevice(Tensor):
-    """A tensor on the stand-in; `held` has its numbers."""
+    """A tensor on the stand-in device; `held` has its values."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl  # type: ignore[assignment]
     held: Tensor
@@ -85,7 +85,9 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
             with no_dispatch():
                 func(*args)
         return args[0]
-    return tree_map(lambda it: OnDevice(it) if stays and isinstance(it, Tensor) else it, found)
+    return tree_map(
+        lambda value: OnDevice(value) if stays and isinstance(value, Tensor) else value, found
+    )
 
 
 class _Operations(TorchDispatchMode):
@@ -94,7 +96,7 @@ class _Operations(TorchDispatchMode):
 
 
 class _Functions(TorchFunctionMode):
-    """What is decided before a function becomes operations."""
+    """Intercepts torch functions before they are dispatched to operators."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
@@ -118,6 +120,6 @@ def _really_unfilled() -> Iterator[None]:
 
 @contextmanager
 def other_device() -> Iterator[None]:
-    """Within it, `DEVICE` is the stand-in."""
+    """Makes `DEVICE` the stand-in device."""
     with mock.patch.object(components, "unfilled", _really_unfilled), _Operations(), _Functions():  # type: ignore[no-untyped-call]
         yield

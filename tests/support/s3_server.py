@@ -1,10 +1,10 @@
-"""An object store that speaks as much S3 as p2pnet does, over real HTTP on loopback.
+"""An object store with the part of S3's API that p2pnet uses, over real HTTP on loopback.
 
-Conditional writes are atomic, as Amazon's are. Faults are put in by tests: answers
-of a given status, cut short, or lost after the work is done.
+Conditional writes are atomic, as on Amazon S3. Tests inject faults: error statuses, truncated
+replies, and replies lost after the write.
 
-With P2PNET_TEST_S3=http://HOST:PORT it stands before another object store, which does the work:
-one for tests, with the keys `testtest`, as compose_s3.py starts it.
+With P2PNET_TEST_S3=http://HOST:PORT it is a proxy for another object store, which must accept the
+keys `testtest`; compose_s3.py starts one.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from obstore.store import S3Store
 from p2pnet.net.object_store import open_bucket
 
 KEY, REGION = "testtest", "us-east-1"
-PAGE = 100  # keys of one answer to a listing
+PAGE = 100  # keys per page of a listing
 
-# (method, key) -> "" or what goes wrong: "503", "403", "short", "lost", "hang", or "late":
-# a listing that does not know the newest object yet
+# (method, key) -> "" or a fault: "503", "403", "short", "lost", "hang", or "late" (a listing that
+# lacks the newest object)
 Fault = Callable[[str, str], str]
 
 
@@ -43,9 +43,9 @@ class S3Server:
 
     Attributes:
         objects: by key.
-        requests: (method, key) so far.
-        fault: asked at every request.
-        exclusive: whether `If-None-Match: *` means anything to it.
+        requests: (method, key) of all requests so far.
+        fault: consulted for every request.
+        exclusive: whether it honours `If-None-Match: *`.
     """
 
     def __init__(self, bucket: str) -> None:
@@ -53,7 +53,7 @@ class S3Server:
         self.behind = os.environ.get("P2PNET_TEST_S3", "")
         self.objects: MutableMapping[str, bytes] = _Remote(self) if self.behind else {}
         self.written: dict[str, datetime] = {}
-        self.parts: dict[str, dict[int, bytes]] = {}  # of uploads under way, by their ids
+        self.parts: dict[str, dict[int, bytes]] = {}  # of unfinished multipart uploads, by id
         self.exclusive = True
         self.requests: list[tuple[str, str]] = []
         self.fault: Fault = lambda method, key: ""
@@ -81,7 +81,7 @@ class S3Server:
             thread.join()
 
     def store(self) -> S3Store:
-        """The store behind."""
+        """The backing store."""
         return S3Store(
             self.bucket,
             endpoint=self.behind,
@@ -104,14 +104,14 @@ class S3Server:
             return True
 
     def last_modified(self, key: str) -> datetime:
-        """When an object was put; those that a test has put there are old."""
+        """An object's modification time; objects that a test inserted directly are old."""
         return self.written.get(key, datetime(2026, 11, 22, 20, tzinfo=UTC))
 
 
 @contextmanager
 def serving(monkeypatch: pytest.MonkeyPatch, name: str) -> Iterator[S3Server]:
-    """A server with that bucket, which p2pnet uses here and in new processes."""
-    open_bucket.cache_clear()  # it keeps the variables that it was made with
+    """Runs a server with this bucket, and configures p2pnet and child processes for it."""
+    open_bucket.cache_clear()  # it caches the environment's settings
     with S3Server(name).running() as s3:
         monkeypatch.setenv("AWS_ENDPOINT_URL", s3.url)
         monkeypatch.setenv("AWS_REGION", REGION)
@@ -122,7 +122,7 @@ def serving(monkeypatch: pytest.MonkeyPatch, name: str) -> Iterator[S3Server]:
 
 
 class _Remote(MutableMapping[str, bytes]):
-    """The objects of the store behind."""
+    """The objects of the backing store."""
 
     def __init__(self, s3: S3Server) -> None:
         self._s3 = s3
@@ -140,7 +140,7 @@ class _Remote(MutableMapping[str, bytes]):
         obstore.delete(self._s3.store(), key)
 
     def __iter__(self) -> Iterator[str]:
-        return iter([it["path"] for page in obstore.list(self._s3.store()) for it in page])
+        return iter([entry["path"] for page in obstore.list(self._s3.store()) for entry in page])
 
     def __len__(self) -> int:
         return len(list(iter(self)))
@@ -154,7 +154,7 @@ class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def parse_request(self) -> bool:
-        """Passes a good request on, where there is a store behind."""
+        """Forwards a request without a fault to the backing store, if there is one."""
         if not super().parse_request():
             return False
         if not self.s3.behind:
@@ -188,17 +188,17 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(200, b"", ETag=_etag(data))
 
     def do_POST(self) -> None:
-        """An upload in parts begins, or is complete; or objects are to be deleted."""
+        """Starts or completes a multipart upload, or deletes objects."""
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         key = self._begin()
         if key is None:
             return
         if not key:
-            gone = [unescape(it) for it in re.findall(r"<Key>(.*?)</Key>", body.decode())]
+            gone = [unescape(name) for name in re.findall(r"<Key>(.*?)</Key>", body.decode())]
             with self.s3.lock:
                 for name in gone:
                     self.s3.objects.pop(name, None)
-            rows = "".join(f"<Deleted><Key>{escape(it)}</Key></Deleted>" for it in gone)
+            rows = "".join(f"<Deleted><Key>{escape(name)}</Key></Deleted>" for name in gone)
             self._answer(200, f"<DeleteResult>{rows}</DeleteResult>".encode())
             return
         upload = parse_qs(urlsplit(self.path).query).get("uploadId", [""])[0]
@@ -225,7 +225,7 @@ class _Handler(BaseHTTPRequestHandler):
         if data is None:
             self._answer(404, _error("NoSuchKey"))
         elif wanted := self.headers.get("Range"):
-            first, last = (int(it) for it in wanted.removeprefix("bytes=").split("-"))
+            first, last = (int(bound) for bound in wanted.removeprefix("bytes=").split("-"))
             last = min(last, len(data) - 1)
             where = f"bytes {first}-{last}/{len(data)}"
             part = data[first : last + 1]
@@ -236,7 +236,7 @@ class _Handler(BaseHTTPRequestHandler):
     do_HEAD = do_GET
 
     def _begin(self) -> str | None:
-        """The key; None where the answer has been given already."""
+        """The request's key; None if a fault has already been answered."""
         bucket, _, key = unquote(urlsplit(self.path).path).lstrip("/").partition("/")
         self.s3.requests.append((self.command, key))
         if bucket != self.s3.bucket:
@@ -247,7 +247,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._fault = self.s3.fault(self.command, key)
             if self._fault == "hang":
                 self.close_connection = True
-                self.rfile.read(1)  # until the client has had enough
+                self.rfile.read(1)  # until the client gives up
                 return None
             if not self._fault.isdigit():
                 return key
@@ -274,7 +274,8 @@ class _Handler(BaseHTTPRequestHandler):
             for key in keys[:PAGE]
         )
         rows += "".join(
-            f"<CommonPrefixes><Prefix>{escape(it)}/</Prefix></CommonPrefixes>" for it in folders
+            f"<CommonPrefixes><Prefix>{escape(folder)}/</Prefix></CommonPrefixes>"
+            for folder in folders
         )
         more = len(keys) > PAGE
         token = f"<NextContinuationToken>{keys[PAGE - 1]}</NextContinuationToken>" if more else ""
@@ -294,7 +295,7 @@ class _Handler(BaseHTTPRequestHandler):
             if self._fault == "short":
                 body = body[: len(body) // 2]
                 self.close_connection = True
-            with suppress(ConnectionError):  # who has seen the size of a large object hangs up
+            with suppress(ConnectionError):  # a client may hang up once it has seen the size
                 self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:

@@ -1,4 +1,4 @@
-"""How much a test does: its short form, or all that it was written for (`--as-written`)."""
+"""The size of tests: their short form, or their full size with `--as-written`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Scale:
-    """Of this session; `tests/conftest.py` sets it before tests are imported."""
+    """This session's scale; `tests/conftest.py` sets it before tests are imported."""
 
     as_written: bool = False
 
@@ -22,15 +22,15 @@ SCALE = Scale()
 
 
 def examples(short: int, *, as_written: int) -> settings:
-    """How many examples a property is tried with: always the same ones, however long they take."""
-    from hypothesis import settings  # a second's work, for tests that need none
+    """Hypothesis settings with a fixed set of examples and no deadline."""
+    from hypothesis import settings  # takes a second to import
 
     count = as_written if SCALE.as_written else short
     return settings(max_examples=count, deadline=None, derandomize=True, database=None)
 
 
 def parts(short: int, *, as_written: int) -> list[Any]:
-    """So many seeds, to parametrize with: a few for `make test`, the others for `make more`."""
+    """Seeds to parametrize with: a few for `make test`, the rest for `make more`."""
     import pytest
 
     count = as_written if SCALE.as_written else short
@@ -39,16 +39,16 @@ def parts(short: int, *, as_written: int) -> list[Any]:
 
 
 def first(cases: Iterable[Any], count: int = 1) -> list[Any]:
-    """What to parametrize with where a few of a kind will do: the others are for `make more`."""
+    """Parametrizes `make test` with the first `count` cases, and `make more` with the rest."""
     import pytest
 
-    given = [it if isinstance(it, tuple) else (it,) for it in cases]
-    others = [pytest.param(*it, marks=pytest.mark.more) for it in given[count:]]
-    return [*(pytest.param(*it) for it in given[:count]), *others]
+    given = [case if isinstance(case, tuple) else (case,) for case in cases]
+    others = [pytest.param(*case, marks=pytest.mark.more) for case in given[count:]]
+    return [*(pytest.param(*case) for case in given[:count]), *others]
 
 
 def cases(*axes: Iterable[Any]) -> list[tuple[Any, ...]]:
-    """What to parametrize with: each value of each axis once; as written, every combination."""
+    """Parameters that cover each value of each axis once; at full size, every combination."""
     values = [list(axis) for axis in axes]
     if SCALE.as_written:
         return list(itertools.product(*values))

@@ -1,4 +1,4 @@
-"""A network so small that a step takes no time, its batches, and the same in plain torch."""
+"""A tiny network for fast tests, its batches, and its plain torch reference."""
 
 from __future__ import annotations
 
@@ -47,12 +47,12 @@ SMALL: dict[str, Any] = {
 
 
 def small_graph(**changes: Any) -> CompiledGraph:
-    """The compiled graph, with top-level keys of the spec changed."""
+    """The compiled graph, with top-level keys of the spec overridden."""
     return load_spec({**SMALL, **changes})
 
 
 def batch(step: int, samples: int = 4) -> tuple[Array, Array]:
-    """The batch of a step, from 1; every seventh is a ragged one."""
+    """The batch of a step, from 1; every seventh is smaller."""
     rng = np.random.default_rng([SEED, step])
     samples -= step % 7 == 0
     x = rng.standard_normal((samples, 6)).astype(np.float32)
@@ -61,9 +61,9 @@ def batch(step: int, samples: int = 4) -> tuple[Array, Array]:
 
 @lru_cache(maxsize=64)
 def plain(steps: int, age: int = 0) -> tuple[str, tuple[float, ...]]:
-    """The weights' digest and the losses of the same training in one torch process.
+    """The weights' digest and the losses of the same training in plain torch.
 
-    Each gradient is that of the weights of `age` steps ago.
+    Gradients are computed with weights that are `age` steps stale.
     """
     weights, losses = _plainly_trained(steps, age)
     return model_digest(weights), losses
@@ -75,7 +75,7 @@ def plain_weights(steps: int) -> dict[str, Array]:
 
 
 def plain_output(steps: int, x: Array) -> Array:
-    """What plain torch's network says after so many steps."""
+    """The reference network's output after `steps` steps."""
     import torch
 
     model = _modules(_plainly_trained(steps)[0])
@@ -86,7 +86,7 @@ def plain_output(steps: int, x: Array) -> Array:
 
 @dataclass
 class Trained:
-    """What a run over the small network has come to."""
+    """The result of a training run."""
 
     results: list[StepResult]
     done: orchestrator_pb2.TrainDone
@@ -114,7 +114,7 @@ async def train(
     samples: int = 4,
     pause_s: float = 0.0,
 ) -> Trained:
-    """A whole training run: steps `first` to `steps`, each with its own batch, after a pause."""
+    """Trains steps `first` to `steps`, pausing before each batch."""
     run = TrainingRun(session, network)
     try:
         results = []
@@ -130,7 +130,7 @@ async def train(
 
 
 def trained_by_torch(batches: Sequence[tuple[Array, Array]], rates: Sequence[float]) -> str:
-    """The digest after one plain torch process has trained on these, with factors for its rate."""
+    """The digest after plain torch trains on these batches, with these learning rate factors."""
     return model_digest(_trained(batches, rates)[0])
 
 

@@ -1,4 +1,4 @@
-"""A language model whose answers are known, and the files of a tokenizer."""
+"""A scripted language model, and the files of a byte-level tokenizer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CONTEXT = 512
 
 
 def tokenizer_files() -> dict[str, str]:
-    """A tokenizer of bytes and a few special words, with a chat template."""
+    """A byte-level tokenizer with a few special tokens and a chat template."""
     letters = sorted(pre_tokenizers.ByteLevel.alphabet())
     words = {letter: number for number, letter in enumerate(letters)}
     model = Model(models.BPE(words, []))
@@ -54,9 +54,9 @@ def config(**more: Any) -> dict[str, Any]:
 
 
 def published(path: Path, *, scale: float = 1.0) -> None:
-    """Writes this model with random weights, as transformers and its tokenizer have it."""
+    """Writes this model with random weights, in transformers' format."""
     import torch
-    from transformers import CONFIG_MAPPING, AutoModelForCausalLM  # a second, for all workers
+    from transformers import CONFIG_MAPPING, AutoModelForCausalLM  # takes a second to import
 
     torch.manual_seed(5)
     model = AutoModelForCausalLM.from_config(CONFIG_MAPPING["llama"](**config()))
@@ -69,19 +69,19 @@ def published(path: Path, *, scale: float = 1.0) -> None:
 
 
 def as_published(path: Path) -> Any:
-    """A model from disk, in transformers' hands."""
+    """Loads a model with transformers."""
     from transformers import AutoModelForCausalLM
 
     return AutoModelForCausalLM.from_pretrained(path)
 
 
 class Script:
-    """What `Writer` needs of `Passes`: says the answer to the last message, or to the whole text.
+    """Stands in for the hosts: predicts a scripted answer to the last message or the whole text.
 
     Attributes:
         stuck: texts with this word are not continued.
-        doubt: the score of a question mark, beside 5 for the right token.
-        free: it also goes on texts that nobody asked for, as well as it can.
+        doubt: the logit of a question mark; that of the correct token is 5.
+        free: also continue unscripted texts, as well as possible.
     """
 
     def __init__(self, answers: Mapping[str, str]) -> None:
@@ -91,7 +91,7 @@ class Script:
         self.doubt = 3.0
         self.free = False
         self.tokenizer = Published(tokenizer_files())
-        self._asked: list[tuple[list[int], list[int]]] = []  # what follows which text
+        self._asked: list[tuple[list[int], list[int]]] = []  # (prompt, continuation)
         for asked, answer in answers.items():
             conversation = self.tokenizer.converse([{"role": "user", "content": asked}])
             whole = [*self.tokenizer.encode(answer), *self.tokenizer.ends]
@@ -99,7 +99,7 @@ class Script:
         self._texts: dict[bytes, list[int]] = {}
 
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
-        """The scores of the next token, or after each; of what is to be embedded, which it is."""
+        """The next token's logits, or those after each token; for an embedding, a fixed vector."""
         (tokens,) = inputs.values()
         if part.hidden:
             return np.eye(32, dtype=np.float32)[tokens % 32]

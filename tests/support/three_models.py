@@ -1,6 +1,6 @@
-"""The zoo's MLP, ResNet and transformer with all that makes equality hard, and plain torch's runs.
+"""The zoo's models with everything that makes bit-equality hard, and their plain torch runs.
 
-Dropout, running statistics, tied weights, batches in unequal parts, a global norm.
+That is dropout, running statistics, tied weights, unequal micro-batches and gradient clipping.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Batch = tuple[Array, Array]
 
 
 def made(name: str) -> nn.Module:
-    """A model of the zoo, always with the same weights; with Dropout, and one RMSNorm."""
+    """A zoo model with fixed weights, with Dropout and one RMSNorm added."""
     model = EXAMPLES[name].make()
     if isinstance(model, SkipMLP):
         model.fc2 = nn.Sequential(nn.Dropout(0.1), model.fc2)  # type: ignore[assignment]
@@ -45,7 +45,7 @@ def made(name: str) -> nn.Module:
 
 
 def options(name: str, optimizer: str, **settings: Any) -> dict[str, Any]:
-    """What a client says of a model when it submits it."""
+    """The options with which a client submits the model."""
     return {
         "loss": EXAMPLES[name].loss,
         "optimizer": OPTIMIZERS[optimizer],
@@ -56,12 +56,12 @@ def options(name: str, optimizer: str, **settings: Any) -> dict[str, Any]:
 
 
 def graph_of(name: str, optimizer: str, **settings: Any) -> CompiledGraph:
-    """A model as the network that it becomes."""
+    """The model's compiled graph."""
     return load_spec(spec_of(made(name), name=name, **options(name, optimizer, **settings)))
 
 
 def batches(name: str, steps: int, ragged: int = RAGGED_STEP) -> list[Batch]:
-    """A seeded run's; that of the step `ragged` is smaller."""
+    """Seeded batches; that of step `ragged` is smaller."""
     found = EXAMPLES[name].batches(steps, 14)
     if steps >= ragged:
         x, y = found[ragged - 1]
@@ -70,7 +70,7 @@ def batches(name: str, steps: int, ragged: int = RAGGED_STEP) -> list[Batch]:
 
 
 def parts(batch: Batch, micro_batches: int) -> list[Batch]:
-    """A batch in micro-batches, as a feeder splits it."""
+    """Splits a batch into micro-batches, as a feeder does."""
     x, y = (np.array_split(array, micro_batches) for array in batch)
     return list(zip(x, y, strict=True))
 
@@ -84,9 +84,9 @@ def plainly_trained(
     ragged: int = RAGGED_STEP,
     shards: int = 1,
 ) -> tuple[dict[str, Array], list[float]]:
-    """The state_dict and the losses: one process, one thread, one autograd graph a micro-batch.
+    """The state_dict and losses of single-threaded torch, with one backward pass per micro-batch.
 
-    Up to 4 lanes.
+    Supports up to 4 shards.
     """
     config = dict(OPTIMIZERS[optimizer])
     with one_thread():
@@ -119,13 +119,13 @@ def plainly_trained(
 
 
 def _draw_as_vnodes_do(model: nn.Module) -> list[int]:
-    """Every Dropout draws by (seed, node, step, micro-batch); the last two are the list's."""
+    """Seeds each Dropout by (seed, node, step, micro-batch); returns the list of the last two."""
     place = [0, 0]
 
     def seeded(node: str) -> Any:
         def hook(module: nn.Module, given: tuple[Tensor]) -> tuple[Tensor]:
             torch.manual_seed(draw_seed(SEED, node, *place))
-            return (given[0].contiguous(),)  # torch draws in the order of the memory
+            return (given[0].contiguous(),)  # torch draws in memory order
 
         return hook
 
@@ -136,7 +136,7 @@ def _draw_as_vnodes_do(model: nn.Module) -> list[int]:
 
 
 def worst_error(ours: Mapping[str, Array], plain: Mapping[str, Array]) -> tuple[float, str]:
-    """The largest ||a - b|| / ||b|| of all tensors, and which one it is."""
+    """The largest ||a - b|| / ||b|| over all tensors, and that tensor's name."""
     assert sorted(ours) == sorted(plain)
     errors = []
     for name, expected in plain.items():
@@ -146,7 +146,7 @@ def worst_error(ours: Mapping[str, Array], plain: Mapping[str, Array]) -> tuple[
 
 
 def placements(vnodes: Sequence[str], hosts: int, seed: int) -> dict[str, list[str]]:
-    """VNodes at random on so many hosts, each of which has one."""
+    """A random placement in which each host has at least one VNode."""
     rng = random.Random(seed)
     placed: dict[str, list[str]] = {f"host{i}": [] for i in range(hosts)}
     for number, vnode in enumerate(rng.sample(list(vnodes), len(vnodes))):
@@ -156,7 +156,7 @@ def placements(vnodes: Sequence[str], hosts: int, seed: int) -> dict[str, list[s
 
 @contextmanager
 def one_thread() -> Iterator[None]:
-    """As hosts compute: sums over several threads come out differently."""
+    """Uses one thread, like hosts: multi-threaded sums round differently."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -1,4 +1,4 @@
-"""A language model over bytes, so small that a pass takes no time, and the same in plain torch."""
+"""A tiny byte-level language model, and its plain torch reference."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ SPEC: dict[str, Any] = {
 
 
 def language_graph(**changes: Any) -> CompiledGraph:
-    """The compiled graph, with top-level keys of the spec changed."""
+    """The compiled graph, with top-level keys of the spec overridden."""
     return load_spec({**SPEC, **changes})
 
 
 def plain_logits(window: Array) -> Array:
-    """What plain torch says after each of the tokens [n]: [n, 256], all computed anew."""
+    """Plain torch's logits [n, 256] for tokens [n], without a KV cache."""
     import torch
     from torch import nn
     from torch.nn import functional
@@ -94,7 +94,7 @@ def plain_logits(window: Array) -> Array:
 
 
 def plain_greedy(prompt: Array, tokens: int) -> list[int]:
-    """The likeliest tokens, one after the other; a full context goes on with its last half."""
+    """Greedy decoding. A full context is truncated to its last half."""
     window, found = prompt, []
     for _ in range(tokens):
         if len(window) > CONTEXT:

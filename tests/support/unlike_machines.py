@@ -1,4 +1,4 @@
-"""Machines that round differently, in one process."""
+"""Emulates machines that round differently, in one process."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from torch import Tensor
 
 
 class _Coarse(torch.autograd.Function):
-    """A product of matrices as processors with bfloat16 units compute it for float32."""
+    """A float32 matmul as CPUs with bfloat16 units may compute it."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
@@ -65,7 +65,7 @@ def _without_onednn() -> Iterator[None]:
 
 MACHINES: Mapping[str, Callable[[], AbstractContextManager[None]]] = {
     "usual": nullcontext,
-    "exact": lambda: _linear(_exact),  # rounds once, and so otherwise also in small networks
+    "exact": lambda: _linear(_exact),  # rounds only once, so even small networks differ
     "twice": lambda: _linear(_twice),
     "no oneDNN": _without_onednn,
     "bfloat16": lambda: _linear(_coarse),

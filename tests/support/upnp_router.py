@@ -1,9 +1,8 @@
-"""A router that maps ports by UPnP, as far as a node asks for that (an "Internet Gateway Device").
+"""A minimal UPnP Internet Gateway Device, which maps ports with nftables.
 
     python tests/support/upnp_router.py ADDRESS OUTSIDE
 
-It runs in the network namespace of a router of `homes.py`, answers at the router's ADDRESS at home,
-and lets nftables do the mapping.
+It runs in a virtual router's network namespace, and answers at the router's LAN ADDRESS.
 """
 
 from __future__ import annotations
@@ -28,12 +27,14 @@ ANSWER = """<?xml version="1.0"?>
 <u:{0}Response xmlns:u="{1}">{2}</u:{0}Response></s:Body></s:Envelope>"""
 
 
-def nft(verb: str, element: str) -> None:
-    subprocess.run(["nft", verb, "element", "ip", "nat", "mapped", f"{{ {element} }}"], check=True)
+def nft(action: str, element: str) -> None:
+    subprocess.run(
+        ["nft", action, "element", "ip", "nat", "mapped", f"{{ {element} }}"], check=True
+    )
 
 
 class Control(BaseHTTPRequestHandler):
-    """Describes the device, and does what it is told."""
+    """Serves the device description, and executes port mapping requests."""
 
     outside = ""
 

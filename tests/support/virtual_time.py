@@ -1,8 +1,7 @@
-"""Tests in virtual time: a test is a process of a simulated world, whose clock jumps over waits.
+"""Runs a test as a process of a simulated world, whose clock skips over waits.
 
-There is nothing beside that process's loop: computations and files run where they are asked
-for, and time goes on only when nothing else can. So a test that waits for a lease takes no
-time, and a run repeats exactly.
+There are no threads: computation and file I/O run inline, and time advances only when nothing else
+can run. Waiting for a lease therefore takes no time, and runs are reproducible.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ LATENCY_S = 0.001  # of every message
 
 
 class _NoThread(Executor):
-    """In place of a `ThreadPoolExecutor`: hours of virtual time would pass while a thread works."""
+    """An inline executor: with a real thread, hours of virtual time would pass while it works."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
         pass
@@ -43,7 +42,7 @@ class _NoThread(Executor):
 
 
 def play(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
-    """As `asyncio.run`, in virtual time; what a task dies of without being asked fails the test."""
+    """Like `asyncio.run`, in virtual time. An unhandled exception in any task fails the test."""
 
     async def bounded() -> T:
         async with asyncio.timeout(limit_s):
@@ -66,9 +65,9 @@ def play(main: Coroutine[Any, Any, T], *, limit_s: float) -> T:
 
 
 class InlineCompute(ComputeThread):
-    """Computes where it is asked to, a turn of the loop later.
+    """Computes inline, one loop iteration later.
 
-    `within`: makes this machine unlike others, see `unlike_machines`.
+    `within` changes this machine's rounding; see `unlike_machines`.
     """
 
     within: Callable[[], AbstractContextManager[None]] = nullcontext
