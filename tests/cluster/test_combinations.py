@@ -227,7 +227,7 @@ def resumes(case: Case) -> str:
         steps = case.committed_step()
         if case.mode != "detached":
             assert (first["epoch"] > 2) == is_resumed
-            assert ("of a run that was interrupted" in process.err) == is_resumed
+            assert ("resumes an interrupted run" in process.err) == is_resumed
     if case.mode == "detached":
         case.lines("stop", case.name)
     return case.name

@@ -99,7 +99,7 @@ class Script:
         self._texts: dict[bytes, list[int]] = {}
 
     async def try_once(self, inputs: Mapping[str, Array], part: Any) -> Array:
-        """The next token's logits, or those after each token; for an embedding, a fixed vector."""
+        """The next token's logits, or those after each token; for an embedding, one-hot tokens."""
         (tokens,) = inputs.values()
         if part.hidden:
             return np.eye(32, dtype=np.float32)[tokens % 32]
