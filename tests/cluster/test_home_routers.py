@@ -47,7 +47,7 @@ deny 0-65535 0.0.0.0/0 0-65535
 HOME = """
 import socket, sys
 import trio
-from p2pnet.net import port_requests
+from p2pnet.net.nat import port_requests
 from p2pnet.net.nat.port_mapping import Router
 
 if sys.argv[2] == "NAT-PMP":  # as a router answers that has never heard of PCP
