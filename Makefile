@@ -60,7 +60,7 @@ s3: $(READY)
 	  --channel conda-forge seaweedfs=4.18 docker-compose
 	$(S3)/bin/docker-compose config --quiet
 	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
-	  tests/data/test_objects.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
+	  tests/net/test_object_store.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
 	  tests/cluster/test_object_store.py
 
 pythons:

@@ -1,6 +1,6 @@
 """Runs a command against the S3 server of compose.yaml, without Docker.
 
-    python tests/support/compose_s3.py pytest tests/data/test_objects.py
+    python tests/support/compose_s3.py pytest tests/net/test_object_store.py
 
 `weed` must be on the PATH, in the version of the image. It gets the arguments and the health check
 of compose.yaml, but a temporary directory, free ports on loopback, and the keys of `s3_server`.
