@@ -258,13 +258,13 @@ def terms_that_cannot_be(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     peers = sorted(keypair(n).peer_id for n in range(10, 20))
     grant = rng.choice(
         [
-            _manifest(keepers=(peers[1], peers[0])),
-            _manifest(keepers=(peers[0], peers[0])),
-            _manifest(keepers=tuple(peers)),
-            _manifest(keepers=("nobody",)),
+            _manifest(log_replicas=(peers[1], peers[0])),
+            _manifest(log_replicas=(peers[0], peers[0])),
+            _manifest(log_replicas=tuple(peers)),
+            _manifest(log_replicas=("nobody",)),
             _manifest(state_url="http://192.0.2.1/"),
             _manifest(state_url="file:///" + "a" * 600),
-            _manifest(keepers=(peers[0],), state_url="file:///srv"),
+            _manifest(log_replicas=(peers[0],), state_url="file:///srv"),
         ]
     )
     return _under(rng, grant, 1)

@@ -241,7 +241,7 @@ async def test_a_decision_goes_to_every_host_once_and_the_newest_is_enough() -> 
 
 
 @pytest.mark.parametrize(
-    ("decided_step", "epoch", "told"),
+    ("decided_step", "term", "told"),
     [(7, 1, []), (8, 1, []), (6, 1, [7]), (6, 2, [])],
     ids=["the same", "a later one", "an earlier one", "another epoch"],
 )

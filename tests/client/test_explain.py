@@ -46,11 +46,11 @@ def a_takeover(**fields: Any) -> Log:
     return log
 
 
-@pytest.mark.parametrize("fields", [{"keepers": "xyz"}, {"state_url": "file:///x"}])
+@pytest.mark.parametrize("fields", [{"log_replicas": "xyz"}, {"state_url": "file:///x"}])
 def test_a_vnodes_history_says_who_put_it_where_and_why(fields: dict[str, Any]) -> None:
     log = a_takeover(**fields)
     rows = vnode_history(check_log(log.network_id, log.entries), VNODE)
-    log_replicas = sorted(map(peer, fields.get("keepers", "")))
+    log_replicas = sorted(map(peer, fields.get("log_replicas", "")))
     shared = {
         "kind": "claim",
         "signature_ok": True,

@@ -30,7 +30,7 @@ def manifest(
 
 
 @pytest.mark.parametrize(
-    ("members", "keepers"), [(0, 0), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (10, 9)]
+    ("members", "log_replicas"), [(0, 0), (1, 1), (2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (10, 9)]
 )
 def test_an_odd_number_of_members_keeps_the_log_first(members: int, log_replicas: int) -> None:
     chosen = first_log_replicas("small", PEERS[:members])

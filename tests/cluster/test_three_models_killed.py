@@ -151,7 +151,7 @@ def test_result_equals_torch_despite_a_kill(
 
 
 @pytest.mark.parametrize(
-    ("model", "lanes", "number"),
+    ("model", "shards", "number"),
     [
         ("mlp", 1, signal.SIGKILL),
         ("resnet", MICRO_BATCHES, signal.SIGKILL),

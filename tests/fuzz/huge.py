@@ -11,10 +11,10 @@ from random import Random
 import trio
 from fuzz.judge import MEASURED
 from fuzz.parsers import (
-    ADVERT_PAYLOADS,
     ECHO,
     HELLO,
     IDENTIFY,
+    MEMBER_RECORD_PAYLOADS,
     MEMBERS,
     VNODE_KEY,
     WALL_MS,
@@ -76,7 +76,7 @@ def signed(domain: bytes, payload: Message | bytes) -> bytes:
 def member_record(**fields: object) -> bytes:
     """One with these instead, signed by its peer."""
     payload = gossip_pb2.Advert()
-    payload.CopyFrom(ADVERT_PAYLOADS[0])
+    payload.CopyFrom(MEMBER_RECORD_PAYLOADS[0])
     payload.MergeFrom(gossip_pb2.Advert(**fields))  # type: ignore[arg-type]
     return signed(keys.MEMBER_RECORD, payload)
 

@@ -255,7 +255,7 @@ def test_what_a_node_says_of_itself_spreads() -> None:
 
     def everywhere() -> bool:
         held = [n.core.member(node.peer_id) for n in world.running()]
-        return all(m is not None and known(m.advert) for m in held)
+        return all(m is not None and known(m.member_record) for m in held)
 
     took = world.run(5, everywhere)
     assert took is not None

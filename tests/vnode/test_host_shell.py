@@ -222,7 +222,7 @@ async def test_what_is_the_claimants_is_nobody_elses(tmp_path: Path, method: str
         assert not reply.HasField("refusal")
 
 
-@pytest.mark.parametrize(("epoch", "expected"), [(1, "STALE_EPOCH"), (3, "UNKNOWN_EPOCH")])
+@pytest.mark.parametrize(("term", "expected"), [(1, "STALE_EPOCH"), (3, "UNKNOWN_EPOCH")])
 async def test_messages_of_another_epoch_are_refused_with_ours(
     tmp_path: Path, term: int, expected: str
 ) -> None:

@@ -430,8 +430,10 @@ def gradient(step: int = 1, **changes: object) -> GradientArrived:
 
 
 def new_core(
-    pace: PipelineConfig = PipelineConfig(), stage: Stage = STAGE, base_step: int = 0
-) -> StepCore:  # noqa: B008
+    pace: PipelineConfig = PipelineConfig(),  # noqa: B008
+    stage: Stage = STAGE,
+    base_step: int = 0,
+) -> StepCore:
     return StepCore("net", [stage], pace, term=EPOCH, base_step=base_step)
 
 
@@ -593,8 +595,8 @@ def test_so_many_micro_batches_wait_and_the_next_due_always_find_room() -> None:
 @pytest.mark.parametrize(
     ("event", "code"),
     [
-        (activation(epoch=EPOCH - 1), pb.REFUSAL_CODE_STALE_EPOCH),
-        (activation(epoch=EPOCH + 1), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
+        (activation(term=EPOCH - 1), pb.REFUSAL_CODE_STALE_EPOCH),
+        (activation(term=EPOCH + 1), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
         (Decided(EPOCH - 1, 0), pb.REFUSAL_CODE_STALE_EPOCH),
         (SaveRequested(EPOCH + 1, 0), pb.REFUSAL_CODE_UNKNOWN_EPOCH),
         (activation(micro_batch=1), pb.REFUSAL_CODE_BAD_REQUEST),

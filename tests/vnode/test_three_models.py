@@ -168,7 +168,7 @@ def test_where_the_vnodes_are_changes_no_bit(name: str, scale: Scale) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "optimizer", "micro_batches", "lanes", "clip_norm"),
+    ("name", "optimizer", "micro_batches", "shards", "clip_norm"),
     [
         ("mlp", "Adam", 4, 4, 0.0),
         ("resnet", "SGD", 4, 2, 0.5),

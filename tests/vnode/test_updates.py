@@ -150,7 +150,7 @@ def test_a_peer_warms_adam_up_in_each_round(
     here, (x, y) = Replay(alone(graph, "", 0), {}, 0).states(), batch(1)
     made: list[Mapping[str, bytes]] = []
     monkeypatch.setattr(
-        inner_loop.updates, "encode_pseudo_gradient", lambda *given: made.append(given[2])
+        inner_loop.outer_step, "encode_pseudo_gradient", lambda *given: made.append(given[2])
     )
     compute = ComputeThread()
     try:

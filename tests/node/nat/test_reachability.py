@@ -67,7 +67,9 @@ class Members:
     def members(self) -> list[Any]:
         return [
             SimpleNamespace(
-                peer_id=seen, state=SimpleNamespace(live=True), advert=self.member_record(seen)
+                peer_id=seen,
+                state=SimpleNamespace(live=True),
+                member_record=self.member_record(seen),
             )
             for seen in SEEN
         ]
