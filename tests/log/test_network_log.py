@@ -14,7 +14,7 @@ from unittest import mock
 
 import log_helpers as given
 import pytest
-from keeper_swarm import LogReplicaSwarm
+from replica_swarm import LogReplicaSwarm
 from memory_wire import keypair_of
 from s3_server import S3Server, serving
 from scale import SCALE
