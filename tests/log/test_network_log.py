@@ -14,8 +14,8 @@ from unittest import mock
 
 import log_helpers as given
 import pytest
-from replica_swarm import LogReplicaSwarm
 from memory_wire import keypair_of
+from replica_swarm import LogReplicaSwarm
 from s3_server import S3Server, serving
 from scale import SCALE
 

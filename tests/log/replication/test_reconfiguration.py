@@ -107,9 +107,9 @@ class Successor(writing.Proposer):
 
     def __init__(self, me: str, history: History, entry: common_pb2.Signed, **more: Any) -> None:
         super().__init__(me, history, entry, **more)
-        self._log_replicas = tuple(parse_entry(entry).keepers)
-        self._majority = majority(self._log_replicas)
-        self._seen = dict.fromkeys(self._log_replicas, 0)
+        self._replicas = tuple(parse_entry(entry).keepers)
+        self._majority = majority(self._replicas)
+        self._seen = dict.fromkeys(self._replicas, 0)
 
 
 @dataclass
