@@ -104,7 +104,7 @@ def copy(name: str, to: str, new_name: str | None, common: CommonOptions) -> Non
 
 def _check(url: str) -> None:
     from p2pnet.errors import UsageError
-    from p2pnet.storage.blob_store import is_state_there
+    from p2pnet.storage.blob_store import store_exists
 
-    if not is_state_there(url):
+    if not store_exists(url):
         raise UsageError(f"there is no directory {url}")

@@ -43,7 +43,7 @@ from p2pnet.hops.refusals import CLOSED, NO_ACCESS
 from p2pnet.net.rpc.channel import Stream, method_of, unix_channel
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.storage.transfers import Transfers, transfer_s
 from p2pnet.v1 import (
     Asks,
@@ -320,7 +320,7 @@ class Session(Transfers):
             UsageError: the store cannot be read from here.
         """
         if state_url:
-            if not is_state_there(state_url):  # from a peer's record: create nothing for it
+            if not store_exists(state_url):  # from a peer's record: create nothing for it
                 raise UsageError(f"the states are in {state_url}, which cannot be read from here")
             return await asyncio.to_thread(
                 open_state(state_url, BLOBS_BYTES_MAX).get, ref.digest.hex()

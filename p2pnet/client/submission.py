@@ -31,7 +31,7 @@ from p2pnet.log.replication.quorum import first_log_replicas
 from p2pnet.records.access import ANYONE
 from p2pnet.records.manifest import Terms, network_id_of, new_manifest
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.storage.transfers import CHUNK_BYTES, transfer_s
 from p2pnet.v1 import (
     common_pb2,
@@ -289,7 +289,7 @@ async def _store_states(
     if not states:
         return {}
     # In a store that cannot be reached from here, hosts miss the states, and ask these peers.
-    store = state_url and is_state_there(state_url) and open_state(state_url, BLOBS_BYTES_MAX)
+    store = state_url and store_exists(state_url) and open_state(state_url, BLOBS_BYTES_MAX)
     willing = [it.peer_id for it in hosting if it.capabilities.guards or not guarded]
     if not willing:
         raise UsageError(

@@ -22,7 +22,7 @@ from p2pnet.graph.catalogue.components import (
     LOCAL_HEAD,
     TIED_HOME,
     Component,
-    DoesNotFit,
+    ShapeError,
     find_component,
     find_loss,
     find_optimizer,
@@ -268,7 +268,7 @@ def _compile_node(
         own = fill(home.id, find_component(home.id, home.type).keys, home.config)
     try:
         output = TensorSpec(component.shape(own, shapes))
-    except DoesNotFit as error:
+    except ShapeError as error:
         raise _misfit(draft, str(error), known) from None
     check_tensor(draft.id, output)
     params = component.params(own)
@@ -358,7 +358,7 @@ def _compile_loss(
     prediction = known[draft.inputs[0]]
     try:
         target = TensorSpec(*kind.target(config, prediction.shape))
-    except DoesNotFit as error:
+    except ShapeError as error:
         raise _misfit(draft, str(error), known) from None
     count = math.prod(prediction.shape)
     node = Node(

@@ -146,9 +146,9 @@ class ReplicaAssignment:
 
     def host(self, vnode: str, shard: int) -> str:
         """The host that computes a lane of a VNode; "" if there is none."""
-        return self.in_charge(vnode, self.rows[shard], shard)
+        return self.responsible_host(vnode, self.rows[shard], shard)
 
-    def in_charge(self, vnode: str, row: int, number: int) -> str:
+    def responsible_host(self, vnode: str, row: int, number: int) -> str:
         """The host of a VNode's copy in that row; if it is gone, the others take turns by `number`.
 
         "" if there is none.

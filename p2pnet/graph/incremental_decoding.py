@@ -13,7 +13,7 @@ _ALONG = ("Function", "Softmax", "LogSoftmax", "Concat", "Narrow", "Mean")
 _BOTH_WAYS = ("Conv1d", "MaxPool1d", "AvgPool1d", "AdaptiveAvgPool1d")
 
 
-def looks_around(graph: CompiledGraph) -> str:
+def first_noncausal_node(graph: CompiledGraph) -> str:
     """The first node for which a text must be there as a whole; "" if there is none."""
     found = (node.id for node in graph.nodes if _looks_around(graph, node))
     return next(found, "")

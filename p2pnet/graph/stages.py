@@ -47,7 +47,7 @@ class OutputEdge:
 class Stage:
     """Nodes that one host computes in one go, in topological order.
 
-    `learns`: whether it has a backward pass. `weighs`: whether it contains a loss, which
+    `learns`: whether it has a backward pass. `has_loss`: whether it contains a loss, which
     weights a micro-batch by its share of the samples. `elsewhere`: the other system that
     computes it; "": the host itself.
     """
@@ -56,11 +56,11 @@ class Stage:
     inputs: tuple[InputEdge, ...]
     outputs: tuple[OutputEdge, ...]
     learns: bool
-    weighs: bool
+    has_loss: bool
     elsewhere: str = ""
 
     @property
-    def gives_back(self) -> tuple[InputEdge, ...]:
+    def gradients_out(self) -> tuple[InputEdge, ...]:
         """The inputs whose gradients a backward pass returns, in this order."""
         return tuple(edge for edge in self.inputs if edge.wants_gradient)
 
@@ -110,21 +110,21 @@ def _stage(graph: CompiledGraph, nodes: tuple[str, ...]) -> Stage:
         for consumer, slot in graph.consumers(node)
         if consumer not in own
     )
-    weighs = any(TARGET in graph.node(node).inputs for node in nodes)
-    learns = weighs or any(edge.brings_gradient for edge in outputs)
-    return Stage(nodes, inputs, outputs, learns, weighs, neighbour_of(graph.node(nodes[0]).type))
+    has_loss = any(TARGET in graph.node(node).inputs for node in nodes)
+    learns = has_loss or any(edge.brings_gradient for edge in outputs)
+    return Stage(nodes, inputs, outputs, learns, has_loss, neighbour_of(graph.node(nodes[0]).type))
 
 
 def sums_of(graph: CompiledGraph, stage: Stage) -> list[tuple[int, ...]]:
-    """Which gradients a stage adds up before it returns them; indexes in its `gives_back`.
+    """Which gradients a stage adds up before it returns them; indexes in its `gradients_out`.
 
     torch adds the gradients of an output from its last consumer to the first, and those of one
     consumer by slot. So the first of them can be added where they are made, without changing a
     bit of the total.
     """
-    places = {(edge.node, edge.slot): index for index, edge in enumerate(stage.gives_back)}
+    places = {(edge.node, edge.slot): index for index, edge in enumerate(stage.gradients_out)}
     sums = []
-    for source in dict.fromkeys(edge.source for edge in stage.gives_back):
+    for source in dict.fromkeys(edge.source for edge in stage.gradients_out):
         ends = [end for end in graph.consumers(source) if graph.gradient_flows(*end)]
         order = {consumer: -number for number, (consumer, _) in enumerate(ends)}
         in_order = sorted(ends, key=lambda end: order[end[0]])

@@ -21,7 +21,7 @@ HEAD_BYTES_MAX = 256 << 10  # per frame, without its data
 CHUNK_BYTES = 512 << 10  # measured: docs/performance.md
 EXCHANGES_MAX = 256  # concurrent requests per peer
 PAYLOAD_BYTES_MAX = 256 << 20
-ROOM_BYTES_MAX = 320 << 20  # received from one peer and not yet released: over one payload
+QUOTA_BYTES = 320 << 20  # received from one peer and not yet released: over one payload
 WAITING_MAX = 2 * EXCHANGES_MAX  # messages queued for a peer
 # A payload may have PARTS_FREE parts, plus one per PART_BYTES_MIN received bytes. A part
 # this small costs half as much again as its data.
@@ -246,15 +246,15 @@ class Assembly:
         return data if len(parts) == 1 else memoryview(b"".join(parts))
 
 
-class Room:
+class Quota:
     """A limit on concurrent exchanges and the memory they hold; it counts towards all `within`."""
 
-    def __init__(self, exchanges_max: int, bytes_max: int, *within: Room) -> None:
+    def __init__(self, exchanges_max: int, bytes_max: int, *within: Quota) -> None:
         self.exchanges = 0
         self.held_bytes = 0
         self._exchanges_max = exchanges_max
         self._bytes_max = bytes_max
-        self._all: tuple[Room, ...] = (self, *(room for outer in within for room in outer._all))
+        self._all: tuple[Quota, ...] = (self, *(room for outer in within for room in outer._all))
 
     def take(self, exchanges: int, size_bytes: int) -> bool:
         """Reserves capacity. Returns False, and reserves nothing, if a limit would be exceeded."""

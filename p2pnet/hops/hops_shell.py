@@ -19,12 +19,12 @@ from p2pnet.errors import CancelledByUs, P2PNetError, RefusedError, ResourceErro
 from p2pnet.hops.frames import (
     EXCHANGES_MAX,
     PAYLOAD_BYTES_MAX,
-    ROOM_BYTES_MAX,
+    QUOTA_BYTES,
     Buffer,
+    Quota,
     Request,
-    Room,
 )
-from p2pnet.hops.protocol import UNKNOWN_BYTES_MAX, Answerer, Asked, Asker, GivenUp
+from p2pnet.hops.protocol import UNKNOWN_BYTES_MAX, Cancelled, Requested, Requester, Responder
 from p2pnet.net.rpc.channel import Stream
 from p2pnet.net.rpc.dialer import Dialer, PeerContact
 from p2pnet.net.rpc.server import Caller, Method, RawRequests, refusal_for
@@ -32,9 +32,9 @@ from p2pnet.v1 import vnode_pb2
 
 logger = logging.getLogger(__name__)
 
-LINES_MAX = 256
+CLIENT_STREAMS_MAX = 256
 OPEN_S = 15.0
-LINE_S = 3600.0  # a stream's maximum age; no new requests in the last quarter
+STREAM_S = 3600.0  # a stream's maximum age; no new requests in the last quarter
 IDLE_S = 120.0
 UNSENT_BYTES_MAX = 64 << 20  # per stream; beyond it callers wait
 
@@ -42,8 +42,8 @@ SERVED_IDLE_S = 300.0  # longer than callers keep an idle stream
 STREAMS_MAX = 8  # per caller
 ALL_EXCHANGES_MAX = 4096  # of all callers together
 ALL_BYTES_MAX = 1 << 30  # received and not yet released, of all callers together
-STRANGE_BYTES_MAX = UNKNOWN_BYTES_MAX + (1 << 20)  # for unknown networks, per caller
-ALL_STRANGE_BYTES_MAX = 192 << 20  # for unknown networks, of all callers together
+UNKNOWN_QUOTA_BYTES = UNKNOWN_BYTES_MAX + (1 << 20)  # for unknown networks, per caller
+ALL_UNKNOWN_QUOTA_BYTES = 192 << 20  # for unknown networks, of all callers together
 
 Answer = tuple[vnode_pb2.HopReply, memoryview | None]
 _WITH_TENSOR = (  # requests whose replies carry a tensor
@@ -60,7 +60,7 @@ class Hops:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
-        self._lines: dict[tuple[str, bytes], _Line] = {}
+        self._lines: dict[tuple[str, bytes], _ClientStream] = {}
         self._closed = False
 
     async def hop(
@@ -109,7 +109,7 @@ class Hops:
             line.end(CancelledByUs("this node is shutting down"))
         await asyncio.gather(*(line.over for line in lines), return_exceptions=True)
 
-    def _line(self, contact: PeerContact) -> _Line:
+    def _line(self, contact: PeerContact) -> _ClientStream:
         if self._closed:
             raise CancelledByUs("the request was not sent: this node is shutting down")
         key = (contact.peer_id, contact.certificate_der)
@@ -117,21 +117,23 @@ class Hops:
         if line is None or not line.takes_more() or line.contact.has_moved(contact):
             if line is not None:
                 self._drop(line)
-            while len(self._lines) >= LINES_MAX:
+            while len(self._lines) >= CLIENT_STREAMS_MAX:
                 self._drop(next(iter(self._lines.values())))
-            line = self._lines[key] = _Line(self._dialer, contact, self._drop)
+            line = self._lines[key] = _ClientStream(self._dialer, contact, self._drop)
         return line
 
-    def _drop(self, line: _Line) -> None:
+    def _drop(self, line: _ClientStream) -> None:
         if self._lines.get(line.key) is line:
             del self._lines[line.key]
         line.retire()
 
 
-class _Line:
+class _ClientStream:
     """One stream to a peer, with its pending requests. It closes itself when idle or retired."""
 
-    def __init__(self, dialer: Dialer, contact: PeerContact, drop: Callable[[_Line], None]) -> None:
+    def __init__(
+        self, dialer: Dialer, contact: PeerContact, drop: Callable[[_ClientStream], None]
+    ) -> None:
         self.key = (contact.peer_id, contact.certificate_der)
         self.contact = contact
         loop = asyncio.get_running_loop()
@@ -140,10 +142,10 @@ class _Line:
         self._drop = drop
         self._loop = loop
         self._used_at = loop.time()
-        self._retire_at = self._used_at + 0.75 * LINE_S
+        self._retire_at = self._used_at + 0.75 * STREAM_S
         self._retired = False
         self._error: P2PNetError | None = None
-        self._core = Asker()
+        self._core = Requester()
         self._alarm = Alarm(self._late)
         self._stream: Stream[vnode_pb2.HopFrame] | None = None
         self._opened = asyncio.Event()  # or failed to open
@@ -228,7 +230,7 @@ class _Line:
             async with AsyncExitStack() as stack:
                 async with asyncio.timeout(OPEN_S):
                     stream: Stream[vnode_pb2.HopFrame] = await stack.enter_async_context(
-                        dialer.stream(contact, "VNode/Hops", vnode_pb2.HopFrame, timeout_s=LINE_S)
+                        dialer.stream(contact, "VNode/Hops", vnode_pb2.HopFrame, timeout_s=STREAM_S)
                     )
                 self._stream = stream
                 self._opened.set()
@@ -250,7 +252,7 @@ class _Line:
     async def _receive(self, stream: Stream[vnode_pb2.HopFrame]) -> None:
         while (raw := await stream.read_raw()) is not None:
             self.heard_at = self._loop.time()
-            replied = self._core.heard(raw)
+            replied = self._core.receive(raw)
             if replied is not None:
                 stream.advance_clock(replied.hlc)
                 answer = self._waiting.get(replied.id)
@@ -319,11 +321,11 @@ class HopsServer:
     def __init__(self, hop: Handler, bytes_max: Callable[[Request], int | None]) -> None:
         self._hop = hop
         self._bytes_max = bytes_max
-        self._room = Room(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
-        self._strange = Room(ALL_EXCHANGES_MAX, ALL_STRANGE_BYTES_MAX)
-        self._callers: dict[str, tuple[Room, Room, int]] = {}  # and open streams
+        self._room = Quota(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
+        self._strange = Quota(ALL_EXCHANGES_MAX, ALL_UNKNOWN_QUOTA_BYTES)
+        self._callers: dict[str, tuple[Quota, Quota, int]] = {}  # and open streams
         self._served: dict[asyncio.Task[None], None] = {}
-        self.method = Method(self._serve, False, LINE_S)
+        self.method = Method(self._serve, False, STREAM_S)
 
     async def close(self) -> None:
         """Closes every stream."""
@@ -341,7 +343,7 @@ class HopsServer:
                 f"you have {streams} streams open already, the most allowed; close one first"
             )
         self._callers[caller.peer_id] = room, strange, streams + 1
-        serving = _Serving(self._hop, Answerer(self._bytes_max, room, strange), caller, write)
+        serving = _Serving(self._hop, Responder(self._bytes_max, room, strange), caller, write)
         task = asyncio.ensure_future(serving.run(requests))
         self._served[task] = None
         try:
@@ -360,9 +362,9 @@ class HopsServer:
             else:
                 self._callers[caller.peer_id] = room, strange, streams - 1
 
-    def _rooms(self) -> tuple[Room, Room]:
-        room = Room(EXCHANGES_MAX, ROOM_BYTES_MAX, self._room)
-        return room, Room(EXCHANGES_MAX, STRANGE_BYTES_MAX, room, self._strange)
+    def _rooms(self) -> tuple[Quota, Quota]:
+        room = Quota(EXCHANGES_MAX, QUOTA_BYTES, self._room)
+        return room, Quota(EXCHANGES_MAX, UNKNOWN_QUOTA_BYTES, room, self._strange)
 
 
 class _Serving:
@@ -371,7 +373,7 @@ class _Serving:
     def __init__(
         self,
         hop: Handler,
-        core: Answerer,
+        core: Responder,
         caller: Caller,
         write: Callable[[bytes], Awaitable[None]],
     ) -> None:
@@ -392,7 +394,7 @@ class _Serving:
             async with asyncio.timeout_at(idle_at) as patience:
                 async for raw in requests:
                     now = self._loop.time()
-                    self._heard(core.heard(raw, now))
+                    self._heard(core.receive(raw, now))
                     self._alarm.by(core.until)
                     if core.outbox and self._sending is None:
                         # Send one frame from here: waking another task costs more than the rest.
@@ -416,13 +418,13 @@ class _Serving:
                 await asyncio.wait(tasks)
             core.close()
 
-    def _heard(self, event: Asked | GivenUp | None) -> None:
-        if isinstance(event, Asked):
+    def _heard(self, event: Requested | Cancelled | None) -> None:
+        if isinstance(event, Requested):
             self._asked(event)
         elif event is not None:
             self._given_up(event)
 
-    def _given_up(self, event: GivenUp) -> None:
+    def _given_up(self, event: Cancelled) -> None:
         if event.id in self._tasks:
             self._tasks[event.id].cancel()
 
@@ -432,7 +434,7 @@ class _Serving:
         self._send_on()
         return self._core.until
 
-    def _asked(self, asked: Asked) -> None:
+    def _asked(self, asked: Requested) -> None:
         who = self._caller
         if who.causality is not None:
             who.causality.incoming(asked.hlc, who.peer_id)

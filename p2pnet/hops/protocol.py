@@ -1,4 +1,4 @@
-"""The hop protocol: the calling side (`Asker`) and the serving side (`Answerer`). No I/O.
+"""The hop protocol: the calling side (`Requester`) and the serving side (`Responder`). No I/O.
 
 Many requests and replies share a stream. Their frames take turns, so a small message waits for
 one frame of each large one, not for all of it. What a peer sends is checked against the size in
@@ -18,11 +18,11 @@ from p2pnet.hops.frames import (
     EXCHANGES_MAX,
     NOTHING,
     PAYLOAD_BYTES_MAX,
-    ROOM_BYTES_MAX,
+    QUOTA_BYTES,
     Assembly,
     Outbox,
+    Quota,
     Request,
-    Room,
     read_frame,
     request_head,
     request_of,
@@ -47,7 +47,7 @@ class Replied:
     hlc: str
 
 
-class Asker:
+class Requester:
     """The calling side of a stream; `until` is when `late` should be called."""
 
     def __init__(self, *, chunk_bytes: int = CHUNK_BYTES) -> None:
@@ -102,7 +102,7 @@ class Asker:
             self._coming_bytes -= coming[0].size_bytes
         self.outbox.give_up(id)
 
-    def heard(self, raw: bytes) -> Replied | None:
+    def receive(self, raw: bytes) -> Replied | None:
         """Processes a received frame.
 
         Raises:
@@ -125,7 +125,7 @@ class Asker:
                 )
             self._coming[id] = frame, Assembly(size_bytes)
             self._coming_bytes += size_bytes
-            if self._coming_bytes > ROOM_BYTES_MAX:
+            if self._coming_bytes > QUOTA_BYTES:
                 raise MalformedError(f"{self._coming_bytes} bytes of replies are arriving at once")
         elif id not in self._coming or not data:
             raise MalformedError(f"received a frame of hop {id} before the start of its reply")
@@ -141,7 +141,7 @@ class Asker:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class Requested:
     """A request has arrived completely."""
 
     id: int
@@ -152,7 +152,7 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
-class GivenUp:
+class Cancelled:
     """The caller no longer waits for a reply: cancel the handler."""
 
     id: int
@@ -166,13 +166,13 @@ class _Open:
     timeout_s: float
     hlc: str
     until: float
-    room: Room
+    room: Quota
     assembly: Assembly | None  # None: complete
     held_bytes: int = 0  # received
     unwanted: bool = False  # cancelled or timed out: send no reply
 
 
-class Answerer:
+class Responder:
     """The serving side of a stream; `until` is when `late` should be called.
 
     Capacity is reserved for bytes received, not for bytes announced.
@@ -187,8 +187,8 @@ class Answerer:
     def __init__(
         self,
         bytes_max: Callable[[Request], int | None],
-        room: Room,
-        strange: Room,
+        room: Quota,
+        strange: Quota,
         *,
         chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
@@ -201,7 +201,7 @@ class Answerer:
         self._open: dict[int, _Open] = {}
         self._refused: dict[int, int] = {}  # bytes still to come of each
 
-    def heard(self, raw: bytes, now: float) -> Asked | GivenUp | None:
+    def receive(self, raw: bytes, now: float) -> Requested | Cancelled | None:
         """Processes a received frame; refusals are sent from here.
 
         Raises:
@@ -237,7 +237,7 @@ class Answerer:
         """Notes that a handler has ended without a reply."""
         self._leave(id)
 
-    def late(self, now: float) -> list[GivenUp]:
+    def late(self, now: float) -> list[Cancelled]:
         """Refuses requests that did not arrive, or were not answered, in time."""
         out = []
         for id in [id for id, there in self._open.items() if there.until <= now]:
@@ -251,7 +251,7 @@ class Answerer:
             else:
                 self._reply(id, BUSY, "the request timed out")
                 there.unwanted = True
-                out.append(GivenUp(id))
+                out.append(Cancelled(id))
         self.until = min((it.until for it in self._open.values()), default=math.inf)
         return out
 
@@ -267,7 +267,7 @@ class Answerer:
         data: memoryview,
         raw_bytes: int,
         now: float,
-    ) -> Asked | None:
+    ) -> Requested | None:
         id, size_bytes = frame.id, frame.size_bytes
         if not self._last < id <= ID_MAX:
             raise MalformedError(f"hop {id} was started after hop {self._last}; ids must increase")
@@ -300,7 +300,7 @@ class Answerer:
         data: memoryview,
         raw_bytes: int,
         now: float,
-    ) -> Asked | None:
+    ) -> Requested | None:
         if not there.room.take(0, raw_bytes):
             self._refuse(id, assembly.left_bytes, BUSY, NO_ROOM)
             self._leave(id)
@@ -314,7 +314,7 @@ class Answerer:
         timeout_s = there.timeout_s - min(REPLY_S, there.timeout_s / 10)
         there.until = now + timeout_s
         self.until = min(self.until, there.until)
-        return Asked(id, there.request, payload if payload else None, timeout_s, there.hlc)
+        return Requested(id, there.request, payload if payload else None, timeout_s, there.hlc)
 
     def _leave(self, id: int) -> _Open | None:
         there = self._open.pop(id, None)
@@ -341,7 +341,7 @@ class Answerer:
         else:
             self._refused.pop(id, None)
 
-    def _give_up(self, id: int) -> GivenUp | None:
+    def _give_up(self, id: int) -> Cancelled | None:
         if not 0 < id <= self._last:
             raise MalformedError(f"hop {id} was cancelled before it was started")
         self._refused.pop(id, None)
@@ -353,4 +353,4 @@ class Answerer:
             self._leave(id)
             return None
         there.unwanted = True  # its capacity is released when its handler ends
-        return GivenUp(id)
+        return Cancelled(id)

@@ -43,7 +43,7 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SpanContext:
     """A span in a trace, which may not have ended yet."""
 
     trace: bytes
@@ -51,9 +51,9 @@ class Place:
     parent: bytes
     write: Callable[[Span], None]
 
-    def below(self, *what: str | int) -> Place:
+    def below(self, *what: str | int) -> SpanContext:
         """A span that this one contains; `what` tells it from the others."""
-        return Place(self.trace, _hash(self.trace, *what)[:_ID_BYTES], self.id, self.write)
+        return SpanContext(self.trace, _hash(self.trace, *what)[:_ID_BYTES], self.id, self.write)
 
     def ended(
         self, name: str, began_ns: int, fields: Fields, *, peer: str = "", failed: str = ""
@@ -74,16 +74,16 @@ class Spans:
         self._paces: dict[tuple[str, str], _Pace] = {}
         self._lock = threading.Lock()
 
-    def step(self, network_id: str, step: int) -> Place | None:
+    def step(self, network_id: str, step: int) -> SpanContext | None:
         """The first span of a step; None: it is not traced."""
         return self._first("step", network_id, step, str(step))
 
-    def answer(self, network_id: str, request_id: bytes) -> Place | None:
+    def answer(self, network_id: str, request_id: bytes) -> SpanContext | None:
         """The first span of an inference; None: it is not traced."""
         number = int.from_bytes(request_id[-4:], "big")
         return self._first("answer", network_id, number, request_id.hex())
 
-    def _first(self, kind: str, network_id: str, number: int, which: str) -> Place | None:
+    def _first(self, kind: str, network_id: str, number: int, which: str) -> SpanContext | None:
         with self._lock:
             pace = self._paces.get((kind, network_id))
             if pace is None:
@@ -92,7 +92,7 @@ class Spans:
             if not pace.chooses(number, self._now()):
                 return None
         ids = _hash(b"p2pnet", kind, network_id, which)
-        return Place(ids[:16], ids[16 : 16 + _ID_BYTES], b"", self._write)
+        return SpanContext(ids[:16], ids[16 : 16 + _ID_BYTES], b"", self._write)
 
 
 class _Pace:

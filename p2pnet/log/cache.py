@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from p2pnet.errors import MalformedError
 from p2pnet.hops.peers import Peers
-from p2pnet.log.history import open_charter
+from p2pnet.log.history import open_manifest_of
 from p2pnet.log.network_log import Log, LogOnPeers
 from p2pnet.log.stores import LogInStore, open_store
 from p2pnet.v1 import common_pb2
@@ -36,7 +36,7 @@ def open_log(
         MalformedError, ForgedError: the manifest is not that network's, or names no location.
         UsageError: this node cannot use the store; the message says why.
     """
-    charter = open_charter(network_id, manifest)
+    charter = open_manifest_of(network_id, manifest)
     if charter.keepers:
         return LogOnPeers(swarm, network_id, charter.keepers, log_replicas[:HINTS_MAX])
     if not charter.state_url:

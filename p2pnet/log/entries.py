@@ -19,7 +19,7 @@ from p2pnet.base.keys import parse_canonical
 from p2pnet.base.versioned_files import unusable
 from p2pnet.errors import ForgedError, LocalError, MalformedError, RemoteError, SpecError
 from p2pnet.hops.refusals import REASON_CHARS_MAX
-from p2pnet.log.governed import check_passed_on, governed
+from p2pnet.log.governed import check_forwarded, governed
 from p2pnet.records.access import ANYONE, Access
 from p2pnet.records.manifest import check_log_replicas, check_network_id
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
@@ -37,7 +37,7 @@ _CANCELLATION_BYTES_MAX = 2 << 10
 _ACCESS_BYTES_MAX = 256 << 10
 STATEMENTS_MAX = 16  # of a verdict
 _SHORT_BYTES = 16 << 10
-CONDEMNED_STEPS = 1000  # a host that has lied gets nothing for so many; 4 times as many each time
+QUARANTINE_STEPS = 1000  # a host that has lied gets nothing for so many; 4 times as many each time
 
 
 def parse_entry(signed: common_pb2.Signed) -> log_pb2.LogEntry:
@@ -114,7 +114,7 @@ def open_access(signed: common_pb2.Signed, network_id: str, owner: bytes) -> tup
         given = parse_canonical(log_pb2.AccessTerms, terms.owners.payload, _ACCESS_BYTES_MAX)
         _check_owner(keys.ACCESS, terms.owners, given.network_id, network_id, owner)
         _check_owner(keys.ACCESS, signed, terms.network_id, network_id, signed.public_key)
-        check_passed_on(signed, terms)
+        check_forwarded(signed, terms)
     else:
         _check_owner(keys.ACCESS, signed, terms.network_id, network_id, owner)
     access = access_in(signed)
@@ -232,13 +232,13 @@ def peek(graph: bytes, key: str) -> object:
     return content.get(key) if isinstance(content, dict) else None
 
 
-def condemned(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:
+def quarantine_ends(verdicts: Iterable[log_pb2.Verdict]) -> dict[str, int]:
     """The hosts that have lied, each with the step until which it gets no VNodes."""
     times: dict[str, int] = {}
     until: dict[str, int] = {}
     for verdict in verdicts:
         times[verdict.host] = min(times.get(verdict.host, 0) + 1, 16)
-        steps = CONDEMNED_STEPS * 4 ** (times[verdict.host] - 1)
+        steps = QUARANTINE_STEPS * 4 ** (times[verdict.host] - 1)
         until[verdict.host] = max(until.get(verdict.host, 0), verdict.step + steps)
     return until
 

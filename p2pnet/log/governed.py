@@ -36,7 +36,7 @@ class Governed:
     lists: tuple[bytes, ...]
 
 
-def owners_terms(signed: common_pb2.Signed) -> common_pb2.Signed:
+def owner_signed_terms(signed: common_pb2.Signed) -> common_pb2.Signed:
     """The last terms that the owner itself has signed; also in those that somebody passed on."""
     terms = AccessTerms.FromString(signed.payload)
     return terms.owners if terms.HasField("owners") else signed
@@ -83,7 +83,7 @@ def _opened(data: bytes) -> Service:
     return open_service(parse_signed(data))
 
 
-def check_passed_on(signed: common_pb2.Signed, terms: AccessTerms) -> None:
+def check_forwarded(signed: common_pb2.Signed, terms: AccessTerms) -> None:
     """Checks terms that somebody has passed on for governors, apart from the owner's in them.
 
     Raises:
@@ -100,14 +100,14 @@ def check_passed_on(signed: common_pb2.Signed, terms: AccessTerms) -> None:
         raise MalformedError("terms that were passed on have another time than their list")
 
 
-def pass_on(
+def forward_terms(
     somebody: KeyPair, last: common_pb2.Signed, lists: Sequence[bytes]
 ) -> common_pb2.Signed:
     """Terms by newer lists of the charter that decides already.
 
     `last`: those in the log; `lists`: what follows the newest in the owner's terms, in order.
     """
-    owners = owners_terms(last)
+    owners = owner_signed_terms(last)
     given = AccessTerms.FromString(owners.payload)
     service = _opened(lists[-1])
     assert service.charter is not None
@@ -135,8 +135,8 @@ def why_void(signed: common_pb2.Signed, last: common_pb2.Signed | None) -> str:
         return f"the governors of {name} say who may use this network: `p2pnet propose` asks them"
     if now.newest.version < before.newest.version:
         return f"the governors of {name} have decided something newer"
-    owners = owners_terms(signed)
-    if owners != signed and owners != owners_terms(last):
+    owners = owner_signed_terms(signed)
+    if owners != signed and owners != owner_signed_terms(last):
         return "the owner has signed newer terms"
     return ""
 

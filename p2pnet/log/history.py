@@ -60,7 +60,7 @@ from p2pnet.log.entries import (
 from p2pnet.log.frozen import States, frozen_states, matches_pin, with_frozen
 from p2pnet.log.governed import why_not_closed, why_void
 from p2pnet.log.jobs import BY_PROGRAM, NO_TERMS, Job, open_job, void_job
-from p2pnet.log.retained_commits import KeptCommits, kept_by_spec
+from p2pnet.log.retained_commits import RetainedCommits, retention_of
 from p2pnet.records.manifest import check_network_id, grants, network_id_of, open_manifest
 from p2pnet.v1 import common_pb2, log_pb2, records_pb2
 
@@ -68,11 +68,11 @@ JOURNALS_MAX = 100
 
 
 def manifest_grants(network_id: str, signed: common_pb2.Signed, peer_id: str) -> bool:
-    """Whether a network's manifest lets a peer orchestrate it; raises as `open_charter`."""
-    return grants(open_charter(network_id, signed), peer_id)
+    """Whether a network's manifest lets a peer orchestrate it; raises as `open_manifest_of`."""
+    return grants(open_manifest_of(network_id, signed), peer_id)
 
 
-def open_charter(network_id: str, signed: common_pb2.Signed) -> records_pb2.Manifest:
+def open_manifest_of(network_id: str, signed: common_pb2.Signed) -> records_pb2.Manifest:
     """Opens and verifies the manifest of a network.
 
     Raises:
@@ -101,7 +101,7 @@ class History:
         self.manifest: common_pb2.Signed | None = None
         self._charter: records_pb2.Manifest | None = None
         self._placed: tuple[int, Mapping[str, str]] = (0, {})  # by the claim in that slot
-        self.commits = KeptCommits()  # those that count and can be returned to
+        self.commits = RetainedCommits()  # those that count and can be returned to
         self._frozen: States = {}  # states that never change
         self.journals: tuple[common_pb2.BlobRef, ...] = ()  # of the last commits, for audits
         self.closing: log_pb2.Cancellation | None = None  # set if the owner has closed the network
@@ -109,7 +109,7 @@ class History:
         self.revert_to = 0  # the step to which the owner returns with the next claim
         self.job: Job | None = None  # the last one
         self.terms = NO_TERMS  # by which hosts train from the next claim on
-        self.is_whole = True  # whether it knows all that it follows from
+        self.is_complete = True  # whether it knows all that it follows from
         self._made: tuple[int, log_pb2.Checkpoint | None] = (0, None)  # `checkpoint` by slot
         self.verdicts: tuple[log_pb2.Verdict, ...] = ()  # on hosts that the owner has not pardoned
         self.log_replicas: tuple[str, ...] = ()  # of the next slot
@@ -121,7 +121,7 @@ class History:
     def charter(self) -> records_pb2.Manifest | None:
         """The manifest's content; None: unclaimed."""
         if self._charter is None and self.manifest is not None:
-            self._charter = open_charter(self.network_id, self.manifest)  # it never changes
+            self._charter = open_manifest_of(self.network_id, self.manifest)  # it never changes
         return self._charter
 
     @property
@@ -217,7 +217,7 @@ class History:
             self.revert_to = 0
             genesis = entry.claim.genesis
             if entry.claim.HasField("genesis"):
-                self.commits = KeptCommits(kept_by_spec(genesis.graph))
+                self.commits = RetainedCommits(retention_of(genesis.graph))
                 self._frozen = frozen_states(genesis)
             if genesis.step:
                 self.commits = self.commits.committed(_begun_with(genesis))
@@ -263,7 +263,7 @@ class History:
     def _return_to(self, step: int) -> None:
         """Undoes the commits after that of `step`."""
         found = self.restorable.get(step)  # perhaps only a job keeps it
-        if found is None and not self.is_whole:
+        if found is None and not self.is_complete:
             found = log_pb2.Commit(step=step)
         self.commits = self.commits.back_to(step)
         if found is not None and (self.commit is None or self.commit.step != step):
@@ -281,7 +281,7 @@ class History:
 
     def lacks_entries_before(self, entry: log_pb2.LogEntry) -> bool:
         """Whether it is a checkpoint that tells more than is known of the entries before it."""
-        is_next = self.is_whole and entry.slot == self.next_slot
+        is_next = self.is_complete and entry.slot == self.next_slot
         return entry.HasField("checkpoint") and entry.slot >= self.next_slot and not is_next
 
     def checkpoint(self) -> log_pb2.Checkpoint | None:
@@ -466,7 +466,7 @@ def log_replicas_of_next(history: History, signed: common_pb2.Signed) -> tuple[s
     """
     if history.next_slot > 1:
         return history.log_replicas
-    return tuple(open_charter(history.network_id, parse_entry(signed).claim.manifest).keepers)
+    return tuple(open_manifest_of(history.network_id, parse_entry(signed).claim.manifest).keepers)
 
 
 def _check_chain(signed: common_pb2.Signed, entry: log_pb2.LogEntry, history: History) -> str:
@@ -505,7 +505,7 @@ def _void(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         if what == "access":
             issued, _ = open_access(entry.access.terms, history.network_id, charter.owner)
             back = log_pb2.AccessTerms.FromString(entry.access.terms.payload).revert_to
-            if back and history.is_whole and back not in history.earlier:
+            if back and history.is_complete and back not in history.earlier:
                 return f"the owner returns to step {back}, but no earlier commit of it is kept"
             last = history.access
             if last and issued <= open_access(last, history.network_id, charter.owner)[0]:
@@ -528,7 +528,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
     if claim.epoch != history.term + 1:
         return f"a claim has number {claim.epoch}, but the next is {history.term + 1}"
     try:
-        charter = open_charter(history.network_id, claim.manifest)
+        charter = open_manifest_of(history.network_id, claim.manifest)
     except (MalformedError, ForgedError) as error:
         return str(error)
     if not grants(charter, signer):
@@ -540,7 +540,7 @@ def _void_claim(signer: str, entry: log_pb2.LogEntry, history: History) -> str:
         return f"the owner allows {limits.claims_max} claims, and all are used"
     before = 0 if history.before is None else history.before.step
     known = claim.from_step in (0, before, history.revert_to)
-    if not known and history.is_whole:  # else its keepers have judged it
+    if not known and history.is_complete:  # else its keepers have judged it
         there = f"the commit before the last is of step {before}" if before else "none is before it"
         return f"a claim goes back from the last commit to step {claim.from_step}, but {there}"
     if bool(charter.keepers) != bool(entry.keepers):
@@ -568,7 +568,7 @@ def _void_commit(signer: str, commit: log_pb2.Commit, history: History) -> str:
 
 def _void_job(signer: str, job: log_pb2.Job, history: History) -> str:
     charter = history.charter
-    if not history.is_whole:
+    if not history.is_complete:
         return ""  # its keepers have judged it
     if charter is None or signer != history.orchestrator:
         return f"a job is written by {signer}, who does not hold the claim"

@@ -18,7 +18,7 @@ from p2pnet.log.entries import parse_entry
 from p2pnet.log.history import History
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
-from p2pnet.log.replication.quorum import remember
+from p2pnet.log.replication.quorum import add_proof
 from p2pnet.v1 import common_pb2, log_pb2
 
 
@@ -163,7 +163,7 @@ class LogOnPeers(Log):
                 driver.close()
             if history.next_slot == self._known.next_slot:
                 self._known.add(decided.entry)
-                remember(self._proofs, decided.entry, decided.proof)
+                add_proof(self._proofs, decided.entry, decided.proof)
             return decided.entry
 
     async def close(self) -> None:
@@ -185,7 +185,7 @@ class LogOnPeers(Log):
                 case reading.Ask():
                     asking.spawn(self._ask(effect, driver))
                 case reading.Found():
-                    remember(self._proofs, effect.entry, effect.proof)
+                    add_proof(self._proofs, effect.entry, effect.proof)
                 case reading.Done():
                     end.set_result(None)
                 case reading.Failed():

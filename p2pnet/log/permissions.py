@@ -16,7 +16,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.refusals import NO_ACCESS
 from p2pnet.log.entries import open_access
-from p2pnet.log.tickets import ticketed
+from p2pnet.log.tickets import ticket_grants
 from p2pnet.records.access import EXPORT, INFER, OWNER, TRAIN, Access
 from p2pnet.v1 import common_pb2
 
@@ -90,7 +90,7 @@ class Permissions:
         grantee = self._grantee(use, proven, caller.tickets)
         if grantee is None:
             raise RefusedError(self._why_denied(use), code=NO_ACCESS)
-        if action == FEED and (why := self.access.refuse_data(self.name)):
+        if action == FEED and (why := self.access.why_dataset_denied(self.name)):
             raise RefusedError(why, code=NO_ACCESS)
         return grantee
 
@@ -107,4 +107,6 @@ class Permissions:
         if not tickets:
             return None
         revoked = self.access.revoked
-        return ticketed(tickets, self.network_id, self.owner, proven, wall_ms(), revoked).get(use)
+        return ticket_grants(tickets, self.network_id, self.owner, proven, wall_ms(), revoked).get(
+            use
+        )

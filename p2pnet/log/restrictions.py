@@ -48,10 +48,10 @@ def _why_unlisted(entry: log_pb2.LogEntry, history: History) -> str:
     name = "" if history.charter is None else history.charter.name
     if entry.HasField("job"):
         begin = begun(log_pb2.JobTerms.FromString(entry.job.terms.payload))
-        return access.refuse_data(name, begin.dataset) if begin.steps else ""
+        return access.why_dataset_denied(name, begin.dataset) if begin.steps else ""
     job, step = history.job, entry.commit.step
     if not step:  # the initial weights
         return ""
     # The steps that a job had decided are committed after it is stopped.
     by_job = job is not None and step <= job.last_step and not (job.end and job.end.state == DONE)
-    return access.refuse_data(name, job.begin.dataset if job is not None and by_job else "")
+    return access.why_dataset_denied(name, job.begin.dataset if job is not None and by_job else "")

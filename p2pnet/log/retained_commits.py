@@ -17,7 +17,7 @@ from p2pnet.v1 import log_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class KeptCommits:
+class RetainedCommits:
     """The commits of a network whose states are kept, in order; `most`: how many there may be."""
 
     most: int = KEEP_MIN
@@ -57,7 +57,7 @@ def _least_missed(steps: Sequence[int]) -> int:
     )
 
 
-def kept_by_spec(graph: bytes) -> int:
+def retention_of(graph: bytes) -> int:
     """How many commits a network keeps, by its compiled graph, without checking the rest."""
     keep = peek(graph, "keep")
     return min(max(keep, KEEP_MIN), KEEP_MAX) if type(keep) is int else KEEP_MIN

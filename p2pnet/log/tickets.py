@@ -85,7 +85,7 @@ def _opened(signed: bytes) -> Ticket | None:
         return None
 
 
-def ticketed(
+def ticket_grants(
     tickets: Sequence[bytes],
     network_id: str,
     owner: bytes,

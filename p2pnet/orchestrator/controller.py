@@ -28,7 +28,7 @@ from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
-from p2pnet.log.history import History, open_charter
+from p2pnet.log.history import History, open_manifest_of
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, Phase
 from p2pnet.orchestrator.heartbeats import CLAIM_CONFLICTS, Heartbeats
@@ -72,7 +72,7 @@ class Controller:
             key,
             history,
             manifest,
-            open_charter(history.network_id, manifest),
+            open_manifest_of(history.network_id, manifest),
             graph,
             dict(states or {}),
             trouble=lambda reason, host: self._recovery.trouble(reason, host),

@@ -241,7 +241,7 @@ class ControllerState:
     def dataset_refusal(self) -> str:
         """Why its charter forbids the data of the open job, or else of a feeder; "" if not."""
         dataset = "" if self.job is None else self.job.begin.dataset
-        return self.access.refuse_data(self.graph.name, dataset)
+        return self.access.why_dataset_denied(self.graph.name, dataset)
 
     def locations(self) -> list[pnode_pb2.Location]:
         """The host of every VNode, then those of its other copies."""

@@ -90,7 +90,7 @@ class Access:
             *who.split(" "),
         )
 
-    def refuse_data(self, name: str, dataset_id: str = "") -> str:
+    def why_dataset_denied(self, name: str, dataset_id: str = "") -> str:
         """Why network `name` may not be trained on a dataset; "" if it may.
 
         Without `dataset_id`: on batches that a caller sends, which nobody can verify.

@@ -35,7 +35,7 @@ TRIES_MAX = 200  # a day, at the longest pauses
 _KIND, _VERSION = b"prom", 1
 
 
-class PromisedStates:
+class BackgroundFetcher:
     """The states that this node still has to fetch. Lives on the gRPC thread.
 
     Args:

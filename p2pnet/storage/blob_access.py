@@ -25,7 +25,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BUSY, NO_ACCESS
 from p2pnet.log.cache import LOGS_MAX, LogCache
-from p2pnet.log.history import History, open_charter
+from p2pnet.log.history import History, open_manifest_of
 from p2pnet.log.permissions import Permissions
 from p2pnet.net.rpc.server import Caller
 from p2pnet.records.access import EXPORT
@@ -70,7 +70,7 @@ class _Rights:
         self.permissions.authorize(caller, EXPORT, (self.orchestrator, *self.hosts.get(digest, ())))
 
 
-class Guards:
+class BlobAccess:
     """The networks whose states are guarded here. Lives on the gRPC thread.
 
     Args:
@@ -167,7 +167,7 @@ class Guards:
         if rights.permissions is None:
             compiled = b"" if history.genesis is None else history.genesis.graph
             graph = await asyncio.to_thread(from_json, compiled)
-            owner = open_charter(network_id, manifest).owner
+            owner = open_manifest_of(network_id, manifest).owner
             rights.permissions = Permissions.of(network_id, owner, graph)
         if rights.next_slot != history.next_slot:
             rights.update(history)
@@ -186,7 +186,7 @@ class Guards:
 
 
 def _recall(path: Path) -> dict[str, common_pb2.Signed]:
-    """What `Guards.put` has written; nobody gets a state of which that is damaged."""
+    """What `BlobAccess.put` has written; nobody gets a state of which that is damaged."""
     try:
         data = read_whole(path, FILE_BYTES_MAX) or b""
         kept = versioned_files.unseal_message(

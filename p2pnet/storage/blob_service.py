@@ -28,13 +28,13 @@ from p2pnet.errors import (
 from p2pnet.hops.peers import Peers
 from p2pnet.hops.refusals import BAD_REQUEST, NO_ACCESS, NO_MEMORY, NOT_GRANTED, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
-from p2pnet.log.history import open_charter
+from p2pnet.log.history import open_manifest_of
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.manifest import check_network_id, network_id_of
-from p2pnet.storage.blob_access import Guards
+from p2pnet.storage.blob_access import BlobAccess
 from p2pnet.storage.blob_store import BlobStore, NoRoomError, StateStore, open_state
-from p2pnet.storage.garbage_collector import Reclaimer
-from p2pnet.storage.retention import BlobAges
+from p2pnet.storage.garbage_collector import GarbageCollector
+from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
     CHUNK_BYTES,
@@ -89,9 +89,9 @@ class BlobService:
         # File times are wall clock; everything else uses the node's clock.
         ago_s, found = clock.wall_ms() / 1000 - swarm.now(), store.written_at()
         ages = {bytes.fromhex(digest): at - ago_s for digest, at in found.items()}
-        self._ages = BlobAges(ages, swarm.now())
-        self._guards = Guards(swarm, guards, found)
-        self.reclaimer = Reclaimer(swarm, self._ages, self._delete, owners)
+        self._ages = BlobRetention(ages, swarm.now())
+        self._guards = BlobAccess(swarm, guards, found)
+        self.reclaimer = GarbageCollector(swarm, self._ages, self._delete, owners)
 
     def services(self) -> dict[str, Mapping[str, Method]]:
         """The gRPC services."""
@@ -452,7 +452,7 @@ def _guard_in(chunk: vnode_pb2.BlobChunk) -> common_pb2.Signed | None:
     """The manifest that restricts access to a blob, if any; verified."""
     if not chunk.HasField("guard"):
         return None
-    open_charter(chunk.network_id, chunk.guard)
+    open_manifest_of(chunk.network_id, chunk.guard)
     return chunk.guard
 
 

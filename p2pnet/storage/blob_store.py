@@ -245,7 +245,7 @@ def check_state(url: str) -> None:
         path_of(url)
 
 
-def is_state_there(url: str) -> bool:
+def store_exists(url: str) -> bool:
     """Whether the store's directory exists on this machine; always True for a bucket.
 
     Creates nothing. Raises UsageError as `check_state`.

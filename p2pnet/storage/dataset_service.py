@@ -28,7 +28,7 @@ from p2pnet.records.datasets import OpenDataset, open_dataset, open_drop
 from p2pnet.records.keyspace import by_distance, dataset_key
 from p2pnet.records.record import DATASET, OwnRecords
 from p2pnet.records.service import Serves, anything
-from p2pnet.storage.background_fetch import PromisedStates
+from p2pnet.storage.background_fetch import BackgroundFetcher
 from p2pnet.storage.blob_service import BlobService
 from p2pnet.v1 import common_pb2, data_pb2
 
@@ -79,7 +79,7 @@ class DatasetService:
         self._asked_at: dict[str, float] = {}  # when somebody last wanted it kept here
         self._records = OwnRecords(swarm.keypair)
         self._tasks = TaskSet("kept datasets")
-        self._states = PromisedStates(
+        self._states = BackgroundFetcher(
             swarm, blobs, directory.with_name(STATES_DIRECTORY), lends=lends
         )
         for file in finished_files(directory):

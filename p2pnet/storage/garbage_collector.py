@@ -38,7 +38,7 @@ from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.storage.referenced_states import needed_states
-from p2pnet.storage.retention import BlobAges, Owner
+from p2pnet.storage.retention import BlobRetention, Owner
 from p2pnet.v1 import kept_pb2, log_pb2, records_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -57,7 +57,7 @@ Listings = Sequence[tuple[str, log_pb2.LogSummary]]
 """The replicas of a log with what each says of it, the longest log first."""
 
 
-class Reclaimer:
+class GarbageCollector:
     """Deletes the blobs that no network needs any more. Lives on the gRPC thread.
 
     Args:
@@ -68,7 +68,7 @@ class Reclaimer:
     def __init__(
         self,
         swarm: Peers,
-        ages: BlobAges,
+        ages: BlobRetention,
         delete: Callable[[bytes], Awaitable[None]],
         file: Path | None = None,
     ) -> None:
@@ -263,7 +263,9 @@ class Reclaimer:
 
 
 def _load(file: Path) -> dict[str, Owner]:
-    """What `Reclaimer` has saved; nothing if that is unusable, as the logs say most of it, too."""
+    """What `GarbageCollector` has saved; nothing if that is unusable, as the logs say most of it,
+    too.
+    """
     try:
         data = read_whole(file, FILE_BYTES_MAX)
         if data is None:

@@ -62,7 +62,7 @@ class _Blob:
         return self.since < now - UNNAMED_KEPT_S or set(needs) == {Need.SPARE}
 
 
-class BlobAges:
+class BlobRetention:
     """The blobs on this disk. Times in seconds of the node's clock.
 
     Args:

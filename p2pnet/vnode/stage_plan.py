@@ -49,7 +49,7 @@ class StagePlanner:
         graph = self._graph
         sums = [] if graph.checked != OFF else sums_of(graph, stage)  # else hosts state each one
         # After a lossy codec, a sum is not the sum of what receivers have.
-        exact = (it for it in sums if not self._lossy(stage.gives_back[it[0]].source))
+        exact = (it for it in sums if not self._lossy(stage.gradients_out[it[0]].source))
         return StagePlan(stage, self._operations(stage), tuple(exact))
 
     def of_part(self, part: GraphPart) -> StagePlan:

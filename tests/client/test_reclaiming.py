@@ -21,7 +21,7 @@ from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.storage.garbage_collector import CHECK_EVERY_S_MAX, FIRST_CHECK_S
-from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobAges
+from p2pnet.storage.retention import UNNAMED_KEPT_S, UPLOAD_KEPT_S, BlobRetention
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.state import encode_state
 
@@ -206,7 +206,7 @@ async def test_upload_is_deleted_when_disks_are_full(tmp_path: Path) -> None:
 
 
 def test_slow_upload_does_not_evict_its_own_states() -> None:
-    ages, later = BlobAges({}, 0.0), 2 * UNNAMED_KEPT_S
+    ages, later = BlobRetention({}, 0.0), 2 * UNNAMED_KEPT_S
     ages.put("upload", b"first", 0.0, uploader="peer")
     assert ages.least_needed(later, "upload") is None
     assert ages.least_needed(later, "another") == b"first"

@@ -12,7 +12,7 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.cli import cli
 from p2pnet.client import tickets
 from p2pnet.errors import SpecError, UsageError
-from p2pnet.log.tickets import new_ticket, ticketed
+from p2pnet.log.tickets import new_ticket, ticket_grants
 from p2pnet.net import identity
 from p2pnet.records.access import REVOKED_MAX, TICKET_MS_MAX, Access
 
@@ -63,7 +63,9 @@ def test_what_is_revoked_counts_no_more() -> None:
     def lets(issued_at_ms: int, revoked: Access) -> dict[str, str]:
         given = new_ticket(OWNER, NETWORK, peer, ["infer"], 10**14, issued_at_ms)
         shown = [given.SerializeToString(deterministic=True)]
-        return dict(ticketed(shown, NETWORK, OWNER.public_key, [peer], NOW_MS, revoked.revoked))
+        return dict(
+            ticket_grants(shown, NETWORK, OWNER.public_key, [peer], NOW_MS, revoked.revoked)
+        )
 
     terms = Access().without_tickets(peer, NOW_MS)
     assert lets(0, Access()) == lets(NOW_MS + 1, terms) == {"infer": peer}

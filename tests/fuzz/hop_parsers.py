@@ -8,8 +8,8 @@ import numpy as np
 from fuzz.mutations import mutated, scrambled
 from fuzz.parsers import Parser, Read, stateless, written
 
-from p2pnet.hops.frames import Room, first_frame, later_frame
-from p2pnet.hops.protocol import Answerer, Asked, Asker
+from p2pnet.hops.frames import Quota, first_frame, later_frame
+from p2pnet.hops.protocol import Requested, Requester, Responder
 from p2pnet.hops.tensors import FP16, INT8, RAW, ZSTD, decode, encode
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -62,13 +62,13 @@ def host_frame(rng: Random) -> bytes:
 
 def start_host(rng: Random) -> Read:
     """A host's side of a stream, which goes on after what should end it."""
-    room = Room(16, ROOM_BYTES)
-    answerer = Answerer(lambda request: BYTES_MAX, room, room)
+    room = Quota(16, ROOM_BYTES)
+    answerer = Responder(lambda request: BYTES_MAX, room, room)
 
     def read(data: bytes) -> None:
         try:
-            event = answerer.heard(data, 0.0)
-            if isinstance(event, Asked) and rng.random() < 0.8:
+            event = answerer.receive(data, 0.0)
+            if isinstance(event, Requested) and rng.random() < 0.8:
                 answerer.answer(event.id, vnode_pb2.HopReply(), event.payload, event.hlc)
         finally:
             while rng.random() < 0.9 and answerer.outbox.take() is not None:
@@ -91,12 +91,12 @@ def caller_frame(rng: Random) -> bytes:
 
 def start_caller(rng: Random) -> Read:
     """A caller's side of a stream."""
-    asker = Asker()
+    asker = Requester()
     for _ in range(ASKED):
         asker.ask(HEADS[1].forward, None, 0.0, 5.0, "", reply_bytes_max=BYTES_MAX)
 
     def read(data: bytes) -> None:
-        replied = asker.heard(data)
+        replied = asker.receive(data)
         assert replied is None or len(replied.payload or b"") <= BYTES_MAX
 
     return read

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from p2pnet.graph.incremental_decoding import looks_around
+from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.graph.spec import load_spec
 
 WIDE = {"embed_dim": 8, "num_heads": 2}
@@ -39,4 +39,4 @@ def test_a_text_can_be_read_in_parts(type: str, config: dict[str, Any], alone: b
         "name": "n", "inputs": {"x": {"shape": [5], "dtype": "int64"}}, "nodes": nodes,
         "loss": {"id": "loss", "type": "MSELoss"}, "optimizer": {"type": "SGD"},
     }  # fmt: skip
-    assert looks_around(load_spec(spec)) == ("" if alone else "it")
+    assert first_noncausal_node(load_spec(spec)) == ("" if alone else "it")

@@ -52,7 +52,7 @@ def test_what_is_all_on_one_host_is_one_stage() -> None:
     assert stage.inputs == (InputEdge("a", 0, "x", False), InputEdge("loss", 1, "y", False))
     assert stage.outputs == ()
     assert stage.learns
-    assert stage.weighs
+    assert stage.has_loss
 
 
 def test_a_residual_block_is_split_where_something_has_to_be_waited_for() -> None:
@@ -83,7 +83,7 @@ def test_only_gradients_that_torch_adds_first_are_added() -> None:
 
     def sums(*here: str) -> list[list[tuple[str, int]]]:
         [stage] = stages_of(graph, here)
-        edges = [(edge.node, edge.slot) for edge in stage.gives_back]
+        edges = [(edge.node, edge.slot) for edge in stage.gradients_out]
         return [[edges[place] for place in places] for places in sums_of(graph, stage)]
 
     assert sums("b", "c", "d") == [[("d", 0), ("c", 0), ("c", 1), ("b", 0)]]

@@ -25,14 +25,14 @@ from p2pnet.hops import hops_shell
 from p2pnet.hops.frames import (
     EXCHANGES_MAX,
     PAYLOAD_BYTES_MAX,
-    ROOM_BYTES_MAX,
+    QUOTA_BYTES,
     Buffer,
+    Quota,
     Request,
-    Room,
     first_frame,
 )
 from p2pnet.hops.hops_shell import UNSENT_BYTES_MAX, Handler, Hops, HopsServer
-from p2pnet.hops.protocol import Answerer, Asker
+from p2pnet.hops.protocol import Requester, Responder
 from p2pnet.net.identity import make_certificate
 from p2pnet.net.rpc.dialer import PeerContact, TcpDialer
 from p2pnet.net.rpc.server import Caller, Method, RawRequests, RpcServer
@@ -384,11 +384,11 @@ class Wire:
     """The called side of a stream without gRPC, which hears frames at once."""
 
     def __init__(self, handler: Handler) -> None:
-        self.asker = Asker()
-        self.room = Room(EXCHANGES_MAX, ROOM_BYTES_MAX)
+        self.asker = Requester()
+        self.room = Quota(EXCHANGES_MAX, QUOTA_BYTES)
         self.replies: list[vnode_pb2.HopReply] = []
         self.replied = asyncio.Event()
-        core = Answerer(lambda request: 1 << 26, self.room, self.room)
+        core = Responder(lambda request: 1 << 26, self.room, self.room)
         self.frames: asyncio.Queue[bytes] = asyncio.Queue()
         self.serving = hops_shell._Serving(handler, core, Caller("c", 60.0), self._write)
         self._task = asyncio.ensure_future(self.serving.run(self._requests()))

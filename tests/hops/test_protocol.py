@@ -19,24 +19,24 @@ from p2pnet.hops.frames import (
     EXCHANGES_MAX,
     PARTS_FREE,
     PAYLOAD_BYTES_MAX,
-    ROOM_BYTES_MAX,
+    QUOTA_BYTES,
     WAITING_MAX,
     Outbox,
+    Quota,
     Request,
-    Room,
     first_frame,
     later_frame,
     read_frame,
 )
-from p2pnet.hops.hops_shell import ALL_BYTES_MAX, ALL_EXCHANGES_MAX, ALL_STRANGE_BYTES_MAX
+from p2pnet.hops.hops_shell import ALL_BYTES_MAX, ALL_EXCHANGES_MAX, ALL_UNKNOWN_QUOTA_BYTES
 from p2pnet.hops.protocol import (
     ARRIVE_S_MAX,
     UNKNOWN_BYTES_MAX,
-    Answerer,
-    Asked,
-    Asker,
-    GivenUp,
+    Cancelled,
     Replied,
+    Requested,
+    Requester,
+    Responder,
 )
 from p2pnet.v1 import common_pb2, vnode_pb2
 
@@ -51,20 +51,20 @@ def forward() -> vnode_pb2.ForwardRequest:
     return vnode_pb2.ForwardRequest(vnode="fc1", request_id=b"r" * 16)
 
 
-def a_room(exchanges_max: int = EXCHANGES_MAX, bytes_max: int = ROOM_BYTES_MAX) -> Room:
-    return Room(exchanges_max, bytes_max)
+def a_room(exchanges_max: int = EXCHANGES_MAX, bytes_max: int = QUOTA_BYTES) -> Quota:
+    return Quota(exchanges_max, bytes_max)
 
 
-def taking(bytes_max: int | None = 1 << 20, room: Room | None = None) -> Answerer:
+def taking(bytes_max: int | None = 1 << 20, room: Quota | None = None) -> Responder:
     room = room or a_room()
-    return Answerer(lambda request: bytes_max, room, room, chunk_bytes=CHUNK)
+    return Responder(lambda request: bytes_max, room, room, chunk_bytes=CHUNK)
 
 
 class Pair:
     """An asker and an answerer with a wire between them."""
 
-    def __init__(self, answerer: Answerer | None = None) -> None:
-        self.asker = Asker(chunk_bytes=CHUNK)
+    def __init__(self, answerer: Responder | None = None) -> None:
+        self.asker = Requester(chunk_bytes=CHUNK)
         self.answerer = answerer or taking()
         self.now = 0.0
 
@@ -73,13 +73,13 @@ class Pair:
         limit = more.get("reply_bytes_max", 1 << 20)
         return self.asker.ask(request, data, self.now, 5.0, "1-0", reply_bytes_max=limit)
 
-    def there(self) -> list[Asked | GivenUp]:
-        heard = [self.answerer.heard(raw, self.now) for raw in frames(self.asker.outbox)]
-        return [event for event in heard if event is not None]
+    def there(self) -> list[Requested | Cancelled]:
+        receive = [self.answerer.receive(raw, self.now) for raw in frames(self.asker.outbox)]
+        return [event for event in receive if event is not None]
 
     def back(self) -> list[Replied]:
-        heard = [self.asker.heard(raw) for raw in frames(self.answerer.outbox)]
-        return [event for event in heard if event is not None]
+        receive = [self.asker.receive(raw) for raw in frames(self.answerer.outbox)]
+        return [event for event in receive if event is not None]
 
 
 def view(payload: bytes | None) -> memoryview | None:
@@ -87,12 +87,12 @@ def view(payload: bytes | None) -> memoryview | None:
     return memoryview(payload) if payload else None
 
 
-def hear(core: Asker | Answerer, raws: Iterable[bytes]) -> None:
+def hear(core: Requester | Responder, raws: Iterable[bytes]) -> None:
     for raw in raws:
-        if isinstance(core, Asker):
-            core.heard(raw)
+        if isinstance(core, Requester):
+            core.receive(raw)
         else:
-            core.heard(raw, 0.0)
+            core.receive(raw, 0.0)
 
 
 def frames(outbox: Outbox) -> list[bytes]:
@@ -108,7 +108,7 @@ def test_a_hop_there_and_back(size: int | None) -> None:
     payload = None if size is None else random.Random(size).randbytes(size)
     id = pair.ask(forward(), payload, reply_bytes_max=8 << 20)
     (asked,) = pair.there()
-    assert asked == Asked(id, forward(), view(payload), 4.5, "1-0")
+    assert asked == Requested(id, forward(), view(payload), 4.5, "1-0")
     reply = vnode_pb2.HopReply(tensor=common_pb2.Tensor(shape=[1]))
     pair.answerer.answer(id, reply, None if payload is None else memoryview(payload), "2-0")
     assert pair.back() == [Replied(id, reply, view(payload), "2-0")]
@@ -131,7 +131,7 @@ def test_every_kind_of_request_travels(request_: Request) -> None:
     pair = Pair()
     pair.ask(request_)
     (asked,) = pair.there()
-    assert isinstance(asked, Asked)
+    assert isinstance(asked, Requested)
     assert asked.request == request_
 
 
@@ -167,8 +167,8 @@ def test_what_is_given_up_is_not_sent_on() -> None:
     pair.asker.give_up(third)  # nothing of it has been sent: nothing is said of it
     raw += frames(pair.asker.outbox)
     assert len(raw) == 4
-    events = [pair.answerer.heard(frame, 0.0) for frame in raw if frame is not None]
-    assert [(type(event), event.id) for event in events if event] == [(Asked, second)]
+    events = [pair.answerer.receive(frame, 0.0) for frame in raw if frame is not None]
+    assert [(type(event), event.id) for event in events if event] == [(Requested, second)]
     assert pair.asker.outbox.unsent_bytes == 0
 
 
@@ -179,7 +179,7 @@ def test_a_late_reply_is_dropped() -> None:
     pair.answerer.answer(id, vnode_pb2.HopReply(), memoryview(bytes(5 * CHUNK)), "")
     first = pair.answerer.outbox.take()
     assert first is not None
-    assert pair.asker.heard(first) is None
+    assert pair.asker.receive(first) is None
     pair.asker.give_up(id)
     assert pair.there() == []  # it has been answered
     assert pair.back() == []
@@ -194,7 +194,7 @@ def test_an_answer_to_what_was_given_up_is_not_sent() -> None:
     held = (1, room.held_bytes)
     assert room.held_bytes > 1
     pair.asker.give_up(id)
-    assert pair.there() == [GivenUp(id)]
+    assert pair.there() == [Cancelled(id)]
     assert (room.exchanges, room.held_bytes) == held  # as long as its handler runs
     pair.answerer.answer(id, vnode_pb2.HopReply(), None, "")
     assert pair.back() == []
@@ -218,14 +218,14 @@ def test_nothing_is_allocated_for_what_is_announced() -> None:
     head = vnode_pb2.HopFrame(id=1, train=train(), size_bytes=PAYLOAD_BYTES_MAX + 1)
     tracemalloc.start()
     try:
-        assert answerer.heard(first_frame(head, memoryview(b"x")), 0.0) is None
+        assert answerer.receive(first_frame(head, memoryview(b"x")), 0.0) is None
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
 
 
 def test_a_peer_has_so_much_room_over_all_its_streams() -> None:
-    room = Room(exchanges_max=3, bytes_max=1000)
+    room = Quota(exchanges_max=3, bytes_max=1000)
     one, other = Pair(taking(room=room)), Pair(taking(room=room))
     ids = [one.ask(train(), bytes(400)), one.ask(train(), bytes(400))]
     assert len(one.there()) == 2
@@ -245,8 +245,8 @@ def test_a_peer_has_so_much_room_over_all_its_streams() -> None:
 
 
 def test_all_peers_together_have_so_much_room() -> None:
-    node = Room(100, 1000)
-    one, other = Room(100, 800, node), Room(100, 800, node)
+    node = Quota(100, 1000)
+    one, other = Quota(100, 800, node), Quota(100, 800, node)
     assert not one.take(1, 801)
     assert one.take(1, 600)
     assert not other.take(1, 600)
@@ -257,28 +257,28 @@ def test_all_peers_together_have_so_much_room() -> None:
     assert (node.exchanges, node.held_bytes, one.exchanges, other.exchanges) == (0, 0, 0, 0)
 
 
-def announce(answerer: Answerer, id: int, size: int, timeout_ms: int = 5000) -> None:
+def announce(answerer: Responder, id: int, size: int, timeout_ms: int = 5000) -> None:
     frame = vnode_pb2.HopFrame(id=id, forward=forward(), size_bytes=size, timeout_ms=timeout_ms)
-    assert answerer.heard(first_frame(frame, memoryview(b"")), 0.0) is None
+    assert answerer.receive(first_frame(frame, memoryview(b"")), 0.0) is None
 
 
 def test_announcements_take_no_room_of_others() -> None:
     """Two strangers announce all that there is, and send nothing."""
-    node = Room(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
+    node = Quota(ALL_EXCHANGES_MAX, ALL_BYTES_MAX)
     for _ in range(2):
-        stranger = taking(PAYLOAD_BYTES_MAX, Room(EXCHANGES_MAX, ROOM_BYTES_MAX, node))
+        stranger = taking(PAYLOAD_BYTES_MAX, Quota(EXCHANGES_MAX, QUOTA_BYTES, node))
         for id in range(1, 9):
-            announce(stranger, id, ROOM_BYTES_MAX // 8)
+            announce(stranger, id, QUOTA_BYTES // 8)
         assert not stranger.outbox  # nothing is refused
-    honest = Pair(taking(room=Room(EXCHANGES_MAX, ROOM_BYTES_MAX, node)))
+    honest = Pair(taking(room=Quota(EXCHANGES_MAX, QUOTA_BYTES, node)))
     honest.ask(train(), bytes(10 * CHUNK))
-    assert [type(event) for event in honest.there()] == [Asked]
+    assert [type(event) for event in honest.there()] == [Requested]
     assert node.held_bytes < 20 * CHUNK
 
 
 def test_a_callers_share_is_well_below_half_of_all() -> None:
-    assert PAYLOAD_BYTES_MAX < ROOM_BYTES_MAX < ALL_BYTES_MAX / 3
-    assert ALL_STRANGE_BYTES_MAX < ALL_BYTES_MAX / 5
+    assert PAYLOAD_BYTES_MAX < QUOTA_BYTES < ALL_BYTES_MAX / 3
+    assert ALL_UNKNOWN_QUOTA_BYTES < ALL_BYTES_MAX / 5
 
 
 @pytest.mark.parametrize("timeout_s", [2.0, 4_000_000.0])
@@ -289,7 +289,7 @@ def test_what_does_not_come_in_time_is_not_waited_for(timeout_s: float) -> None:
     )
     first = pair.asker.outbox.take()
     assert first is not None
-    pair.answerer.heard(first, 0.0)
+    pair.answerer.receive(first, 0.0)
     due = min(timeout_s, ARRIVE_S_MAX)
     assert pair.answerer.until == due
     assert pair.answerer.late(due - 0.1) == []
@@ -307,7 +307,7 @@ def test_who_is_not_answered_in_time_hears_so() -> None:
     id = pair.ask(train(), b"x")
     (asked,) = pair.there()
     assert pair.answerer.until == 4.5
-    assert pair.answerer.late(4.5) == [GivenUp(id)]
+    assert pair.answerer.late(4.5) == [Cancelled(id)]
     assert pair.back()[0].reply.refusal.code == common_pb2.REFUSAL_CODE_BUSY
     assert room.exchanges == 1  # its handler still runs
     pair.answerer.end(asked.id)
@@ -324,7 +324,7 @@ def test_a_caller_gives_up_what_has_no_reply_in_time() -> None:
     assert pair.asker.until == 5.0
     assert pair.asker.late(5.5) == [first]
     assert (pair.asker.until, pair.asker.open) == (6.0, 1)
-    assert pair.there() == [GivenUp(first)]
+    assert pair.there() == [Cancelled(first)]
     assert pair.asker.late(6.0) == [second]
 
 
@@ -341,13 +341,13 @@ def test_room_that_runs_out_while_a_payload_comes() -> None:
 
 def test_a_network_that_is_not_known_has_little_room() -> None:
     room = a_room()
-    strange = Room(EXCHANGES_MAX, 5 * CHUNK, room)
-    answerer = Answerer(lambda request: None, room, strange, chunk_bytes=CHUNK)
+    strange = Quota(EXCHANGES_MAX, 5 * CHUNK, room)
+    answerer = Responder(lambda request: None, room, strange, chunk_bytes=CHUNK)
     pair = Pair(answerer)
     pair.ask(train(), bytes(UNKNOWN_BYTES_MAX + 1))
     pair.ask(train(), bytes(3 * CHUNK))
     pair.ask(train(), bytes(3 * CHUNK))
-    assert [type(event) for event in pair.there()] == [Asked]
+    assert [type(event) for event in pair.there()] == [Requested]
     codes = sorted(it.reply.refusal.code for it in pair.back())
     assert codes == sorted([common_pb2.REFUSAL_CODE_TOO_LARGE, common_pb2.REFUSAL_CODE_BUSY])
     assert strange.held_bytes == room.held_bytes < 5 * CHUNK
@@ -446,28 +446,28 @@ def test_payloads_that_are_late_are_not_begun_without_end() -> None:
 def test_any_order_of_events(seed: int) -> None:
     """Hops, replies and givings up in any order: whatever is answered is right, or given up."""
     rng = random.Random(seed)
-    room = Room(exchanges_max=8, bytes_max=20 * CHUNK)
+    room = Quota(exchanges_max=8, bytes_max=20 * CHUNK)
     pair = Pair(taking(6 * CHUNK, room))
     payloads: dict[int, bytes] = {}
-    waiting: list[Asked] = []
+    waiting: list[Requested] = []
     done: dict[int, Replied] = {}
     given_up: list[int] = []
 
     def to_host(count: int) -> None:
         for _ in range(count):
             raw = pair.asker.outbox.take()
-            event = None if raw is None else pair.answerer.heard(raw, 0.0)
-            if isinstance(event, Asked):
+            event = None if raw is None else pair.answerer.receive(raw, 0.0)
+            if isinstance(event, Requested):
                 assert (event.payload or b"") == payloads[event.id]
                 waiting.append(event)
-            elif isinstance(event, GivenUp):
+            elif isinstance(event, Cancelled):
                 waiting[:] = [asked for asked in waiting if asked.id != event.id]
                 pair.answerer.end(event.id)
 
     def to_caller(count: int) -> None:
         for _ in range(count):
             raw = pair.answerer.outbox.take()
-            event = None if raw is None else pair.asker.heard(raw)
+            event = None if raw is None else pair.asker.receive(raw)
             if event is not None:
                 assert event.id not in done
                 assert event.id not in given_up

@@ -19,7 +19,7 @@ from p2pnet.features.language.import_export import States, network_of, write_che
 from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 from p2pnet.features.language.models.architecture import Source, whole_tensors
 from p2pnet.features.language.models.families import design
-from p2pnet.graph.incremental_decoding import looks_around
+from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.vnode.state import decode_state, weights_of
 from p2pnet.vnode.training.stage_runner import StageRunner
 
@@ -189,7 +189,7 @@ def test_encoders_see_the_whole_text(name: str, tmp_path: Path) -> None:
             wanted = model(tokens).last_hidden_state.numpy()
         np.testing.assert_allclose(outputs(lm, tokens), wanted, atol=1e-4)
     assert lm.graph.context_tokens == 64
-    assert looks_around(lm.graph)
+    assert first_noncausal_node(lm.graph)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from p2pnet.errors import UnreachableError
 from p2pnet.features.sim.nodes.pnode import Folder, KeepingNode
 
 
-class LogReplicaSwarm(Wire):
+class ReplicaSwarm(Wire):
     """Nodes by name; made by a test that runs in virtual time, for `async with`."""
 
     def __init__(self, directory: Path, names: str) -> None:

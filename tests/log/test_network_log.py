@@ -15,7 +15,7 @@ from unittest import mock
 import log_helpers as given
 import pytest
 from memory_wire import keypair_of
-from replica_swarm import LogReplicaSwarm
+from replica_swarm import ReplicaSwarm
 from s3_server import S3Server, serving
 from scale import SCALE
 
@@ -38,7 +38,7 @@ class Place(ABC):
     """Where logs are kept, and what can be done to it. Nodes "a" to "e" can reach it."""
 
     manifest: common_pb2.Signed
-    swarm: LogReplicaSwarm
+    swarm: ReplicaSwarm
 
     @property
     def network(self) -> str:
@@ -59,7 +59,7 @@ class Place(ABC):
 
 
 class OnPeers(Place):
-    def __init__(self, swarm: LogReplicaSwarm, path: Path) -> None:
+    def __init__(self, swarm: ReplicaSwarm, path: Path) -> None:
         self.swarm = swarm
         self.manifest = given.manifest(anybody=True, log_replicas=swarm.ids("abc"))
 
@@ -75,7 +75,7 @@ class OnPeers(Place):
 
 
 class InDirectory(Place):
-    def __init__(self, swarm: LogReplicaSwarm, path: Path) -> None:
+    def __init__(self, swarm: ReplicaSwarm, path: Path) -> None:
         self.swarm, self._path = swarm, path
         self.manifest = given.manifest(anybody=True, url=f"file://{path}/shared")
 
@@ -92,7 +92,7 @@ class InDirectory(Place):
 
 
 class OnS3(Place):
-    def __init__(self, swarm: LogReplicaSwarm, s3: S3Server) -> None:
+    def __init__(self, swarm: ReplicaSwarm, s3: S3Server) -> None:
         self.swarm, self._s3 = swarm, s3
         self.manifest = given.manifest(anybody=True, url=f"s3://{BUCKET}/{s3.url[-5:]}")
 
@@ -135,7 +135,7 @@ def on(
 
         @asynccontextmanager
         async def scene() -> AsyncIterator[Place]:
-            async with LogReplicaSwarm(tmp_path / "nodes", "abcde") as swarm:
+            async with ReplicaSwarm(tmp_path / "nodes", "abcde") as swarm:
                 place: Place
                 if request.param == "peers":
                     place = OnPeers(swarm, tmp_path)
@@ -501,7 +501,7 @@ async def test_a_minority_of_keepers_neither_hides_the_log_nor_speaks_for_it(on:
 async def test_a_store_that_cannot_be_used_is_said_in_one_sentence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with LogReplicaSwarm(tmp_path / "nodes", "a") as swarm:
+    async with ReplicaSwarm(tmp_path / "nodes", "a") as swarm:
         (tmp_path / "file").write_text("in the way")
         nowhere = given.manifest(anybody=True, url=f"file://{tmp_path}/file")
         log = open_log(swarm["a"], given.network_of(nowhere), nowhere)

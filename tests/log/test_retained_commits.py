@@ -8,18 +8,18 @@ import pytest
 from small_network import small_graph
 
 from p2pnet.errors import SpecError
-from p2pnet.log.retained_commits import KeptCommits, kept_by_spec
+from p2pnet.log.retained_commits import RetainedCommits, retention_of
 from p2pnet.v1 import log_pb2
 
 
-def steps_of(kept: KeptCommits) -> list[int]:
+def steps_of(kept: RetainedCommits) -> list[int]:
     return [int(commit.step) for commit in kept.commits]
 
 
 @pytest.mark.parametrize(("most", "too_far"), [(2, 2000), (4, 100), (8, 8), (16, 3)])
 def test_the_commits_that_are_kept_reach_far_back(most: int, too_far: float) -> None:
     """Whatever is spoiled since when: not much more is undone than what came since then."""
-    kept = KeptCommits(most)
+    kept = RetainedCommits(most)
     for number in range(1, 2001):
         kept = kept.committed(log_pb2.Commit(step=20 * number))
         steps = steps_of(kept)
@@ -30,7 +30,7 @@ def test_the_commits_that_are_kept_reach_far_back(most: int, too_far: float) -> 
 
 
 def test_what_is_undone_is_not_kept() -> None:
-    kept = KeptCommits(5)
+    kept = RetainedCommits(5)
     for step in (20, 40, 60, 80):
         kept = kept.committed(log_pb2.Commit(step=step))
     assert steps_of(kept.back_to(40)) == [20, 40]
@@ -38,9 +38,9 @@ def test_what_is_undone_is_not_kept() -> None:
 
 
 def test_a_spec_says_how_many() -> None:
-    assert kept_by_spec(small_graph().to_json()) == 2
-    assert kept_by_spec(small_graph(keep=9).to_json()) == 9
+    assert retention_of(small_graph().to_json()) == 2
+    assert retention_of(small_graph(keep=9).to_json()) == 9
     for damaged in (b"", b'"keep":', b'["keep":3]', b'{"keep":"9"}', b'{"keep":-1}'):
-        assert kept_by_spec(damaged) == 2
+        assert retention_of(damaged) == 2
     with pytest.raises(SpecError, match="keep must be a number of commits, 2 to 16, not 17"):
         small_graph(keep=17)

@@ -155,7 +155,7 @@ class Shuffled:
                     self._post(arrival_of(EPOCH, out, effect, self.seen(payload)))
                 self.mail.append((host, Sent(effect.stage, effect.step, effect.micro_batch)))
             case SendGradients():
-                wanted = self.stages[host][effect.stage].gives_back
+                wanted = self.stages[host][effect.stage].gradients_out
                 for edge, payload in zip(wanted, effect.tensors, strict=True):
                     seen = None if payload is None else self.seen(payload)  # another one has it
                     self._post(arrival_of(EPOCH, edge, effect, seen))

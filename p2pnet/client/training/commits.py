@@ -22,7 +22,7 @@ from p2pnet.graph.compiler import from_json
 from p2pnet.log.history import History
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, sign_job
 from p2pnet.storage.blob_service import BLOBS_BYTES_MAX
-from p2pnet.storage.blob_store import is_state_there, open_state
+from p2pnet.storage.blob_store import open_state, store_exists
 from p2pnet.v1 import log_pb2
 from p2pnet.v1.common_pb2 import REFUSAL_CODE_NO_ACCESS, BlobRef
 from p2pnet.v1.vnode_pb2 import BlobChunk, BlobGetRequest
@@ -113,7 +113,7 @@ async def _terms_then(session: Session, network: NetworkInfo, step: int) -> Trai
 async def _lost(session: Session, states: States, state_url: str) -> list[str]:
     """The VNodes whose states cannot be had now; asks for no more than their beginnings."""
     if state_url:
-        if not is_state_there(state_url):  # only its hosts can see it
+        if not store_exists(state_url):  # only its hosts can see it
             return []
         written = await asyncio.to_thread(open_state(state_url, BLOBS_BYTES_MAX).written_at)
         return [vnode for vnode, ref in states.items() if ref.digest.hex() not in written]

@@ -115,7 +115,7 @@ class Liar(StageRunner):
         found = [*super().do_backward(stage, step, micro_batch, gradients)]
         if (how := self._corruption(RETURNED, step)) is None:
             return tuple(found)
-        for place, edge in enumerate(self.stages[stage].gives_back):
+        for place, edge in enumerate(self.stages[stage].gradients_out):
             if (array := found[place]) is not None:
                 found[place] = corrupted = self._corrupt(how, edge, array)
                 self._state(step, gradient_name(micro_batch, edge.node, edge.slot), corrupted)

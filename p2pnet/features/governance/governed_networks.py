@@ -15,7 +15,7 @@ from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import SHORT
 from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
-from p2pnet.log.governed import Governed, governed, owners_terms, pass_on
+from p2pnet.log.governed import Governed, governed, owner_signed_terms, pass_on
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access
 from p2pnet.records.list_store import Lists
@@ -80,7 +80,7 @@ async def apply(
         needed = [version for version in since if version.before_id or version == last]
         known = [lists.of(version_id(version.payload))[0].signed for version in needed]
         data = [signed.SerializeToString(deterministic=True) for signed in known]
-        owners = log_pb2.AccessTerms.FromString(owners_terms(status.access).payload)
+        owners = log_pb2.AccessTerms.FromString(owner_signed_terms(status.access).payload)
         data = [*by.lists[len(owners.charter) :], *data]
         await ownership.write_access(session, network, pass_on(user, status.access, data))
     return access_terms(seen)

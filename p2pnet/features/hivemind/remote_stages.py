@@ -83,7 +83,7 @@ class RemoteStages(RemoteLayers):
         found = await self._ask(node, (given, total), given.shape, backward=True)
         what = f"the gradient of {node.id} in step {step}"
         seen = await self._compute.run(do_see, found, self._graph.codec_of(source), what)
-        return (seen,) * len(shape.gives_back)
+        return (seen,) * len(shape.gradients_out)
 
     async def infer(self, stage: Stage, parts: Sequence[BatchItem]) -> list[Result]:
         """Runs a batch of requests in one call; raises the same errors as `forward`."""

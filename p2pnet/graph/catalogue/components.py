@@ -39,8 +39,8 @@ from p2pnet.graph.catalogue.losses_and_optimizers import LOSSES as LOSSES
 from p2pnet.graph.catalogue.losses_and_optimizers import OPTIMIZERS as OPTIMIZERS
 from p2pnet.graph.catalogue.losses_and_optimizers import find_loss as find_loss
 from p2pnet.graph.catalogue.losses_and_optimizers import find_optimizer as find_optimizer
-from p2pnet.graph.catalogue.shapes import DoesNotFit as DoesNotFit
 from p2pnet.graph.catalogue.shapes import Shape as Shape
+from p2pnet.graph.catalogue.shapes import ShapeError as ShapeError
 from p2pnet.graph.catalogue.shapes import show as show
 
 INPUTS_MAX = 64

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 
 from p2pnet.graph.catalogue.config import Config
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, as_shape
+from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, as_int, as_shape
 
 _SIDES = {1: "channels with a length", 2: "channels with a height and a width"}
 
@@ -17,7 +17,7 @@ def _sides(config: Config, key: str, given: Shape) -> Shape:
     """A sample's sides, of which `key` says how many there are."""
     sides = len(as_shape(config[key]))
     if len(given) != 1 + sides:
-        raise DoesNotFit(_SIDES[sides])
+        raise ShapeError(_SIDES[sides])
     return given[1:]
 
 
@@ -25,9 +25,9 @@ def _check_channels(config: Config, given: Shape) -> None:
     wanted, groups = as_int(config["in_channels"]), as_int(config["groups"])
     sides = len(as_shape(config["kernel_size"]))
     if len(given) != 1 + sides or given[0] != wanted:
-        raise DoesNotFit(f"in_channels={wanted} {_SIDES[sides]}")
+        raise ShapeError(f"in_channels={wanted} {_SIDES[sides]}")
     if as_int(config["out_channels"]) % groups or wanted % groups:
-        raise DoesNotFit(f"groups={groups} to divide in_channels and out_channels")
+        raise ShapeError(f"groups={groups} to divide in_channels and out_channels")
 
 
 def conv_shape(config: Config, inputs: Shapes) -> Shape:
@@ -44,7 +44,7 @@ def _slid(length: int, kernel: int, stride: int, padding: int, dilation: int) ->
     """How often a window fits (torch.nn.Conv2d's formula)."""
     room = length + 2 * padding - dilation * (kernel - 1) - 1
     if room < 0:
-        raise DoesNotFit(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
+        raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
     return room // stride + 1
 
 
@@ -73,10 +73,10 @@ def transposed_shape(config: Config, inputs: Shapes) -> Shape:
     found = []
     for length, kernel, stride, padding, dilation, more in sides:
         if more >= max(stride, dilation):
-            raise DoesNotFit("an output_padding below stride or dilation")
+            raise ShapeError("an output_padding below stride or dilation")
         found.append((length - 1) * stride - 2 * padding + dilation * (kernel - 1) + more + 1)
     if min(found) < 1:
-        raise DoesNotFit("a smaller padding")
+        raise ShapeError("a smaller padding")
     return (as_int(config["out_channels"]), *found)
 
 
@@ -96,7 +96,7 @@ def pool_shape(config: Config, inputs: Shapes) -> Shape:
     lengths = _sides(config, "kernel_size", given)
     kernels, paddings = as_shape(config["kernel_size"]), as_shape(config["padding"])
     if any(2 * padding > kernel for kernel, padding in zip(kernels, paddings, strict=True)):
-        raise DoesNotFit("a padding of at most half the kernel_size")
+        raise ShapeError("a padding of at most half the kernel_size")
     sides = zip(
         lengths,
         kernels,
@@ -115,7 +115,7 @@ def _pooled(length: int, kernel: int, stride: int, padding: int, dilation: int, 
     # The last window must begin inside the input or its left padding (torch.nn.MaxPool2d).
     count -= (count - 1) * stride >= length + padding
     if count < 1:
-        raise DoesNotFit(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
+        raise ShapeError(f"at least the kernel's size (but {length} + 2 x {padding} is less)")
     return count
 
 
@@ -134,11 +134,11 @@ def upsampled_shape(config: Config, inputs: Shapes) -> Shape:
     scales, mode = as_shape(config["scale_factor"]), str(config["mode"])
     wanted = {"linear": 1, "bilinear": 2, "bicubic": 2}.get(mode, len(given) - 1)
     if not 1 <= len(given) - 1 <= 2 or len(given) - 1 != wanted:
-        raise DoesNotFit(_SIDES[wanted if wanted in _SIDES else 2])
+        raise ShapeError(_SIDES[wanted if wanted in _SIDES else 2])
     if config["align_corners"] and mode.startswith("nearest"):
-        raise DoesNotFit("a mode like bilinear with align_corners")
+        raise ShapeError("a mode like bilinear with align_corners")
     if bool(size) == bool(scales) or len(size or scales) not in (1, len(given) - 1):
-        raise DoesNotFit("either a size or a scale_factor for its sides")
+        raise ShapeError("either a size or a scale_factor for its sides")
     if size:
         return (given[0], *(size * wanted if len(size) < wanted else size))
     factors = scales * wanted if len(scales) < wanted else scales

@@ -20,8 +20,8 @@ from functools import lru_cache
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.shapes import (
-    DoesNotFit,
     Shape,
+    ShapeError,
     Shapes,
     as_shape,
     axis,
@@ -47,10 +47,10 @@ class Function:
 
 
 def broadcast(shapes: Shapes) -> Shape:
-    """The shape of all together; raises DoesNotFit if they have none."""
+    """The shape of all together; raises ShapeError if they have none."""
     sides = [set(lengths) - {1} for lengths in zip(*shapes, strict=False)]
     if len(set(map(len, shapes))) > 1 or any(len(side) > 1 for side in sides):
-        raise DoesNotFit("inputs whose lengths are equal or 1")
+        raise ShapeError("inputs whose lengths are equal or 1")
     return tuple(side.pop() if side else 1 for side in sides)
 
 
@@ -61,7 +61,7 @@ def _together(config: Config, inputs: Shapes) -> Shape:
 def product(one: Shape, other: Shape) -> Shape:
     """The shape of a product of matrices, which are the last two dimensions."""
     if len(one) < 2 or len(other) < 2 or one[-1] != other[-2]:
-        raise DoesNotFit("matrices [rows, n] and [n, columns]")
+        raise ShapeError("matrices [rows, n] and [n, columns]")
     return (*broadcast((one[:-2], other[:-2])), one[-2], other[-1])
 
 
@@ -87,14 +87,14 @@ def _without(config: Config, inputs: Shapes) -> Shape:
 def _with_length(config: Config, given: Shape, length: float) -> Shape:
     place = _place(config, given)
     if not (1 <= length < 2**31 and float(length).is_integer()):
-        raise DoesNotFit(f"a length that is a whole number above 0, not {length:g}")
+        raise ShapeError(f"a length that is a whole number above 0, not {length:g}")
     return (*given[:place], int(length), *given[place + 1 :])
 
 
 def _expanded(config: Config, inputs: Shapes) -> Shape:
     """`values`: how long a dimension of length 1 becomes."""
     if inputs[0][_place(config, inputs[0])] != 1:
-        raise DoesNotFit(f"a length of 1 in dimension dim={config['dim']}")
+        raise ShapeError(f"a length of 1 in dimension dim={config['dim']}")
     return _with_length(config, inputs[0], _values(config)[0])
 
 
@@ -107,7 +107,7 @@ def _padded(config: Config, inputs: Shapes) -> Shape:
 def _indexed(config: Config, inputs: Shapes) -> Shape:
     """The second input says which entries of a dimension to take, for all samples the same."""
     if len(inputs[1]) != 1:
-        raise DoesNotFit("a list of places as its second input")
+        raise ShapeError("a list of places as its second input")
     return _with_length(config, inputs[0], inputs[1][0])
 
 
@@ -154,11 +154,11 @@ COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge")
 def function_shape(config: Config, inputs: Shapes) -> Shape:
     kind, name = FUNCTIONS[str(config["function"])], config["function"]
     if len(inputs) != kind.inputs:
-        raise DoesNotFit(f"{kind.inputs} input{'s' * (kind.inputs > 1)} for {name}")
+        raise ShapeError(f"{kind.inputs} input{'s' * (kind.inputs > 1)} for {name}")
     if len(_values(config)) != kind.values:
-        raise DoesNotFit(f"{kind.values} numbers in values for {name}")
+        raise ShapeError(f"{kind.values} numbers in values for {name}")
     if bool(config["dim"]) != kind.dim:
-        raise DoesNotFit(f"{'a' if kind.dim else 'no'} dim for {name}")
+        raise ShapeError(f"{'a' if kind.dim else 'no'} dim for {name}")
     return kind.shape(config, inputs)
 
 
@@ -182,11 +182,11 @@ def weighted_shape(config: Config, inputs: Shapes) -> Shape:
     weight, given = as_shape(config["shape"]), inputs[0]
     if config["function"] == "matmul":
         if len(weight) != 2 or not given or given[-1] != weight[0]:
-            raise DoesNotFit(f"a sample that ends in {weight[:1]} values, the weight's rows")
+            raise ShapeError(f"a sample that ends in {weight[:1]} values, the weight's rows")
         return (*given[:-1], weight[1])
     padded = (1,) * (len(given) - len(weight)) + weight
     if len(padded) > len(given) or broadcast((given, padded)) != given:
-        raise DoesNotFit(f"a sample that a weight of {show(weight)} can be used with")
+        raise ShapeError(f"a sample that a weight of {show(weight)} can be used with")
     return given
 
 
@@ -203,14 +203,14 @@ def pack_constant(data: bytes) -> str:
 
 
 def unpack_constant(data: str, values: int) -> bytes:
-    """The reverse, of so many numbers; raises DoesNotFit."""
+    """The reverse, of so many numbers; raises ShapeError."""
     try:
         packed = base64.b64decode(data, validate=True)
         found = zlib.decompressobj().decompress(packed, 4 * values + 1)
     except (binascii.Error, zlib.error):
         found = b""
     if len(found) != 4 * values:
-        raise DoesNotFit("data that has the numbers for its shape, as p2pnet packs them")
+        raise ShapeError("data that has the numbers for its shape, as p2pnet packs them")
     return found
 
 
@@ -222,6 +222,6 @@ def _check_constant(data: str, values: int) -> None:
 def constant_shape(config: Config, inputs: Shapes) -> Shape:
     shape = as_shape(config["shape"])
     if 4 * math.prod(shape) > CONSTANT_BYTES_MAX:
-        raise DoesNotFit(f"a constant of at most {CONSTANT_BYTES_MAX >> 20} MiB: make it an input")
+        raise ShapeError(f"a constant of at most {CONSTANT_BYTES_MAX >> 20} MiB: make it an input")
     _check_constant(str(config["data"]), math.prod(shape))
     return shape

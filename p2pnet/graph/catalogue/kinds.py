@@ -24,7 +24,7 @@ from p2pnet.graph.catalogue.shapes import Shape, Shapes
 class Component:
     """A type of component: config, shape rule, parameters (by torch's names), cost per sample.
 
-    `shape` raises DoesNotFit. `flops` is for a forward pass; a backward pass takes `backward`
+    `shape` raises ShapeError. `flops` is for a forward pass; a backward pass takes `backward`
     times as many. `within`: the number of values that a forward keeps for its backward, beside
     inputs and output. `whole`: it takes integers (int64). `tied`: it shares an Embedding's
     weight, and its rules get that config. `neighbour`: the other system that computes it; "":

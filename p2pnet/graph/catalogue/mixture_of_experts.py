@@ -6,7 +6,7 @@ import math
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.sequences import gated_params
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, as_int, feature_shape
+from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, as_int, feature_shape
 
 
 def router_shape(config: Config, inputs: Shapes) -> Shape:
@@ -14,7 +14,7 @@ def router_shape(config: Config, inputs: Shapes) -> Shape:
     given = feature_shape(config, inputs)
     experts, top = as_int(config["experts"]), as_int(config["top"])
     if top > experts:
-        raise DoesNotFit(f"top={top} to be at most experts={experts}")
+        raise ShapeError(f"top={top} to be at most experts={experts}")
     return (*given[:-1], experts)
 
 
@@ -35,7 +35,7 @@ def experts_shape(config: Config, inputs: Shapes) -> Shape:
     x, shares = feature_shape(config, inputs), inputs[1]
     end = as_int(config["first"]) + as_int(config["count"])
     if shares[:-1] != x[:-1] or shares[-1] < end:
-        raise DoesNotFit(f"a Router's shares of at least {end} experts as its second input")
+        raise ShapeError(f"a Router's shares of at least {end} experts as its second input")
     return x
 
 

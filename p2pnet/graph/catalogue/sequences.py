@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.shapes import (
-    DoesNotFit,
     Shape,
+    ShapeError,
     Shapes,
     as_int,
     as_shape,
@@ -31,7 +31,7 @@ def tied_shape(config: Config, inputs: Shapes) -> Shape:
     """From embeddings to a score for each entry; the config is that of the tied Embedding."""
     given, wanted = inputs[0], as_int(config["embedding_dim"])
     if not given or given[-1] != wanted:
-        raise DoesNotFit(f"the embedding's embedding_dim={wanted} values in the last dimension")
+        raise ShapeError(f"the embedding's embedding_dim={wanted} values in the last dimension")
     return (*given[:-1], as_int(config["num_embeddings"]))
 
 
@@ -42,13 +42,13 @@ def tied_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 def positional_shape(config: Config, inputs: Shapes) -> Shape:
     given, (most, width) = inputs[0], embedding_params(config)["weight"]
     if len(given) != 2 or given[0] > most or given[1] != width:
-        raise DoesNotFit(f"a sequence of at most {most} tokens of {width} values")
+        raise ShapeError(f"a sequence of at most {most} tokens of {width} values")
     return given
 
 
 def token_embedding_shape(config: Config, inputs: Shapes) -> Shape:
     if inputs[0] != embedding_shape(config, inputs[1:]):
-        raise DoesNotFit(f"embedding_dim={config['embedding_dim']} values a token, and the tokens")
+        raise ShapeError(f"embedding_dim={config['embedding_dim']} values a token, and the tokens")
     return inputs[0]
 
 
@@ -59,7 +59,7 @@ def token_embedding_params(config: Config) -> dict[str, Shape]:
 def attention_shape(config: Config, inputs: Shapes) -> Shape:
     wanted, heads = as_int(config["embed_dim"]), as_int(config["num_heads"])
     if wanted % heads:
-        raise DoesNotFit(f"embed_dim={wanted} to be a multiple of num_heads={heads}")
+        raise ShapeError(f"embed_dim={wanted} to be a multiple of num_heads={heads}")
     return sequence_shape(config, inputs)
 
 
@@ -87,7 +87,7 @@ def attention_cached(config: Config) -> int:
 
 def masked_shape(config: Config, inputs: Shapes) -> Shape:
     if inputs[1] != inputs[0][:1]:
-        raise DoesNotFit("a sequence, and for each token whether it is seen")
+        raise ShapeError("a sequence, and for each token whether it is seen")
     return attention_shape(config, inputs[:1])
 
 
@@ -97,14 +97,14 @@ def product_shape(config: Config, inputs: Shapes) -> Shape:
     for mask in inputs[3:]:
         alike = len(mask) == len(wanted) and zip(mask, wanted, strict=True)
         if not alike or any(length not in (1, full) for length, full in alike):
-            raise DoesNotFit(f"a mask of {show(wanted)}, or with lengths of 1")
+            raise ShapeError(f"a mask of {show(wanted)}, or with lengths of 1")
     if not all(len(shape) == len(query) >= 2 for shape in inputs) or not (
         key[:-2] == value[:-2] and query[-1] == key[-1] and key[-2] == value[-2]
     ):
-        raise DoesNotFit("a query, a key and a value of matching shapes [..., tokens, values]")
+        raise ShapeError("a query, a key and a value of matching shapes [..., tokens, values]")
     heads = query[-3] % key[-3] if len(query) > 2 else 0  # several may share a key
     if heads or query[:-3] != key[:-3]:
-        raise DoesNotFit("as many heads in keys and values as in queries, or a part of them")
+        raise ShapeError("as many heads in keys and values as in queries, or a part of them")
     return (*query[:-1], value[-1])
 
 
@@ -130,26 +130,26 @@ ROPE_SCALING_MAX = 1 + 256
 
 
 def check_rope(config: Config, turned: int) -> None:
-    """Raises DoesNotFit unless `rope_scaling` fits its kind and so many values that turn."""
+    """Raises ShapeError unless `rope_scaling` fits its kind and so many values that turn."""
     kind, scaling = str(config["rope"]), as_shape(config["rope_scaling"])
     count = ROPES[kind] + (turned // 2 if kind == "longrope" else 0)
     if len(scaling) != count or (kind == "llama3" and scaling[1] >= scaling[2]):
-        raise DoesNotFit(f"rope_scaling with the {count} numbers of rope={kind}")
+        raise ShapeError(f"rope_scaling with the {count} numbers of rope={kind}")
 
 
 def rotary_shape(config: Config, inputs: Shapes) -> Shape:
     heads = as_int(config["num_heads"])
     if heads % as_int(config["num_kv_heads"]):
-        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads")
+        raise ShapeError(f"num_heads={heads} to be a multiple of num_kv_heads")
     if as_int(config["head_dim"]) % 2 or as_int(config["turned"]) % 2:
-        raise DoesNotFit("an even head_dim, and of these an even number turned")
+        raise ShapeError("an even head_dim, and of these an even number turned")
     if as_int(config["turned"]) > as_int(config["head_dim"]):
-        raise DoesNotFit("turned to be at most head_dim")
+        raise ShapeError("turned to be at most head_dim")
     check_rope(config, as_int(config["turned"] or config["head_dim"]))
     if config["ahead"] and (config["window"] or config["sinks"]):
-        raise DoesNotFit("neither a window nor sinks where tokens see those after them")
+        raise ShapeError("neither a window nor sinks where tokens see those after them")
     if as_int(config["distances"]) % 4 or (config["distances"] and not config["ahead"]):
-        raise DoesNotFit("distances in fours, and where tokens see those after them")
+        raise ShapeError("distances in fours, and where tokens see those after them")
     return sequence_shape(config, inputs)
 
 
@@ -192,7 +192,7 @@ def rotary_cached(config: Config) -> int:
 def delta_shape(config: Config, inputs: Shapes) -> Shape:
     heads = as_int(config["num_heads"])
     if heads % as_int(config["num_key_heads"]):
-        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_key_heads")
+        raise ShapeError(f"num_heads={heads} to be a multiple of num_key_heads")
     return sequence_shape(config, inputs)
 
 
@@ -262,7 +262,7 @@ def gated_within(config: Config, inputs: Shapes) -> int:
 def recurrent_shape(config: Config, inputs: Shapes) -> Shape:
     wanted = as_int(config["input_size"])
     if len(inputs[0]) != 2 or inputs[0][1] != wanted:
-        raise DoesNotFit(f"a sequence of input_size={wanted} values each")
+        raise ShapeError(f"a sequence of input_size={wanted} values each")
     return (inputs[0][0], as_int(config["hidden_size"]) * (1 + bool(config["bidirectional"])))
 
 

@@ -1,6 +1,6 @@
 """The catalogue's formulas for shapes, parameters and FLOPs of components.
 
-Shape rules raise DoesNotFit. Shapes are for one sample, without torch's dimension 0, the
+Shape rules raise ShapeError. Shapes are for one sample, without torch's dimension 0, the
 batch: so torch's dimension 1 has index 0 here.
 """
 
@@ -15,7 +15,7 @@ Shape = tuple[int, ...]
 Shapes = tuple[Shape, ...]
 
 
-class DoesNotFit(Exception):
+class ShapeError(Exception):
     """A shape rule refuses its inputs; the message says what was expected."""
 
 
@@ -42,7 +42,7 @@ def axis(config: Config, key: str, dims: int) -> int:
 def _axis(what: str, number: int, dims: int) -> int:
     place = number - 1 if number > 0 else number + dims
     if not number or not 0 <= place < dims:
-        raise DoesNotFit(f"a sample with dimension {what} (0, the batch, cannot be used)")
+        raise ShapeError(f"a sample with dimension {what} (0, the batch, cannot be used)")
     return place
 
 
@@ -84,20 +84,20 @@ def per_element(cost: int) -> Callable[[Config, Shapes, Shape], int]:
 def feature_shape(config: Config, inputs: Shapes) -> Shape:
     """The first input, which must end in `in_features` values."""
     if inputs[0][-1:] != (config["in_features"],):
-        raise DoesNotFit(f"in_features={config['in_features']} values in the last dimension")
+        raise ShapeError(f"in_features={config['in_features']} values in the last dimension")
     return inputs[0]
 
 
 def sequence_shape(config: Config, inputs: Shapes) -> Shape:
     """The first input, which must be a sequence of vectors of `embed_dim` values."""
     if inputs[0][1:] != (config["embed_dim"],):
-        raise DoesNotFit(f"a sequence of tokens of embed_dim={config['embed_dim']} values")
+        raise ShapeError(f"a sequence of tokens of embed_dim={config['embed_dim']} values")
     return inputs[0]
 
 
 def all_alike(config: Config, inputs: Shapes) -> Shape:
     if any(shape != inputs[0] for shape in inputs):
-        raise DoesNotFit("inputs of the same shape")
+        raise ShapeError("inputs of the same shape")
     return inputs[0]
 
 
@@ -114,7 +114,7 @@ def every_input(config: Config, inputs: Shapes, output: Shape) -> int:
 
 def expert_shape(config: Config, inputs: Shapes) -> Shape:
     if not inputs[0]:
-        raise DoesNotFit("a sample with at least one dimension")
+        raise ShapeError("a sample with at least one dimension")
     return as_shape(config["output"]) or inputs[0]
 
 
@@ -125,7 +125,7 @@ def linear_shape(config: Config, inputs: Shapes) -> Shape:
     given, wanted = inputs[0], as_int(config["in_features"])
     if not given or given[-1] != wanted:
         last = "" if len(given) < 2 else " in the last dimension"
-        raise DoesNotFit(f"in_features={wanted} values per sample{last}")
+        raise ShapeError(f"in_features={wanted} values per sample{last}")
     return (*given[:-1], as_int(config["out_features"]))
 
 
@@ -159,7 +159,7 @@ def adapted(
         if len(inputs) > 1:
             values = sum(map(sum, matrices(params(config)).values()))
             if len(inputs[1]) != 1 or inputs[1][0] % values:
-                raise DoesNotFit(f"as its second input an Adapter with {values} values for a rank")
+                raise ShapeError(f"as its second input an Adapter with {values} values for a rank")
         return shape(config, inputs[:1])
 
     return rule
@@ -168,7 +168,7 @@ def adapted(
 def adapter_shape(config: Config, inputs: Shapes) -> Shape:
     sizes = as_shape(config["layers"])
     if len(sizes) % 2:
-        raise DoesNotFit("layers to have two numbers for each layer")
+        raise ShapeError("layers to have two numbers for each layer")
     return (as_int(config["rank"]) * sum(sizes),)
 
 
@@ -186,7 +186,7 @@ def adapter_params(config: Config) -> dict[str, Shape]:
 def ends_in_shape(config: Config, inputs: Shapes) -> Shape:
     wanted = as_shape(config["normalized_shape"])
     if inputs[0][-len(wanted) :] != wanted:
-        raise DoesNotFit(f"a sample that ends in normalized_shape={show(wanted)}")
+        raise ShapeError(f"a sample that ends in normalized_shape={show(wanted)}")
     return inputs[0]
 
 
@@ -207,7 +207,7 @@ def batch_norm_shape(*dims: int) -> Callable[[Config, Shapes], Shape]:
     def shape(config: Config, inputs: Shapes) -> Shape:
         wanted = as_int(config["num_features"])
         if len(inputs[0]) not in dims or inputs[0][0] != wanted:
-            raise DoesNotFit(
+            raise ShapeError(
                 f"num_features={wanted} channels in the first of "
                 f"{' or '.join(map(str, dims))} dimensions"
             )
@@ -233,7 +233,7 @@ def batch_norm_buffers(config: Config) -> dict[str, tuple[Shape, str]]:
 def group_norm_shape(config: Config, inputs: Shapes) -> Shape:
     channels, groups = as_int(config["num_channels"]), as_int(config["num_groups"])
     if not inputs[0] or inputs[0][0] != channels or channels % groups:
-        raise DoesNotFit(f"num_channels={channels} channels first, a multiple of num_groups")
+        raise ShapeError(f"num_channels={channels} channels first, a multiple of num_groups")
     return inputs[0]
 
 
@@ -249,7 +249,7 @@ def prelu_params(config: Config) -> dict[str, Shape]:
 def prelu_shape(config: Config, inputs: Shapes) -> Shape:
     wanted = as_int(config["num_parameters"])
     if wanted > 1 and inputs[0][:1] != (wanted,):
-        raise DoesNotFit(f"num_parameters={wanted} channels")
+        raise ShapeError(f"num_parameters={wanted} channels")
     return inputs[0]
 
 
@@ -260,7 +260,7 @@ def flatten_shape(config: Config, inputs: Shapes) -> Shape:
     given = inputs[0]
     start, end = (axis(config, key, len(given)) for key in ("start_dim", "end_dim"))
     if start > end:
-        raise DoesNotFit("start_dim to come no later than end_dim")
+        raise ShapeError("start_dim to come no later than end_dim")
     return (*given[:start], math.prod(given[start : end + 1]), *given[end + 1 :])
 
 
@@ -274,7 +274,7 @@ def concat_shape(config: Config, inputs: Shapes) -> Shape:
     place = axis(config, "dim", len(first))
     around = {(len(shape), shape[:place], shape[place + 1 :]) for shape in inputs}
     if len(around) > 1:
-        raise DoesNotFit(f"inputs that differ only in dimension dim={config['dim']}")
+        raise ShapeError(f"inputs that differ only in dimension dim={config['dim']}")
     return (*first[:place], sum(shape[place] for shape in inputs), *first[place + 1 :])
 
 
@@ -288,7 +288,7 @@ def transpose_shape(config: Config, inputs: Shapes) -> Shape:
 def permute_shape(config: Config, inputs: Shapes) -> Shape:
     given, dims = inputs[0], as_shape(config["dims"])
     if dims[0] != 0 or sorted(dims) != list(range(len(given) + 1)):
-        raise DoesNotFit(f"the dims 0 to {len(given)}, each once and 0, the batch, first")
+        raise ShapeError(f"the dims 0 to {len(given)}, each once and 0, the batch, first")
     return tuple(given[dim - 1] for dim in dims[1:])
 
 
@@ -296,12 +296,12 @@ def reshape_shape(config: Config, inputs: Shapes) -> Shape:
     """0 keeps the input's length in that dimension; one -1 is inferred."""
     given, wanted = inputs[0], as_shape(config["shape"])
     if any(length == 0 and place >= len(given) for place, length in enumerate(wanted)):
-        raise DoesNotFit(f"a dimension for each 0 of shape={show(wanted)}")
+        raise ShapeError(f"a dimension for each 0 of shape={show(wanted)}")
     shape = [given[place] if length == 0 else length for place, length in enumerate(wanted)]
     known = math.prod(length for length in shape if length != -1)
     total = math.prod(given)
     if shape.count(-1) > 1 or (total % known if -1 in shape else total != known):
-        raise DoesNotFit(f"as many values as shape={show(wanted)} has")
+        raise ShapeError(f"as many values as shape={show(wanted)} has")
     return tuple(total // known if length == -1 else length for length in shape)
 
 
@@ -310,7 +310,7 @@ def narrow_shape(config: Config, inputs: Shapes) -> Shape:
     place = axis(config, "dim", len(given))
     start, length = as_int(config["start"]), as_int(config["length"])
     if start + length > given[place]:
-        raise DoesNotFit(f"at least {start + length} in dimension dim={config['dim']}")
+        raise ShapeError(f"at least {start + length} in dimension dim={config['dim']}")
     return (*given[:place], length, *given[place + 1 :])
 
 
@@ -318,7 +318,7 @@ def mean_shape(config: Config, inputs: Shapes) -> Shape:
     given, dims = inputs[0], as_shape(config["dim"])
     places = [_axis(f"{dim}", dim, len(given)) for dim in dims]
     if len(set(places)) < len(places):
-        raise DoesNotFit("each dimension once in dim")
+        raise ShapeError("each dimension once in dim")
     if config["keepdim"]:
         return tuple(1 if place in places else length for place, length in enumerate(given))
     return tuple(length for place, length in enumerate(given) if place not in places)
@@ -336,10 +336,10 @@ def head_features(config: Config, given: Shape) -> Shape:
         return (math.prod(given),)
     if config["over"] == "picture":
         if len(given) != 3:
-            raise DoesNotFit("channels with a height and a width")
+            raise ShapeError("channels with a height and a width")
         return (given[0] * min(HEAD_POOL, given[1]) * min(HEAD_POOL, given[2]),)
     if not given:
-        raise DoesNotFit("more than a single number per sample")
+        raise ShapeError("more than a single number per sample")
     return given
 
 
@@ -347,14 +347,14 @@ def head_shape(config: Config, inputs: Shapes) -> Shape:
     given, target = inputs
     features, outputs = head_features(config, given), as_int(config["out_features"])
     if features[-1] != config["in_features"]:
-        raise DoesNotFit(f"in_features={config['in_features']} values of a sample")
+        raise ShapeError(f"in_features={config['in_features']} values of a sample")
     prediction = (*features[:-1], outputs)
     if config["loss"] == "CrossEntropyLoss":
         fits = target == (prediction[:-1] if config["class_dim"] == -1 else prediction[1:])
     else:
         fits = math.prod(target) == math.prod(prediction)
     if not fits:
-        raise DoesNotFit(f"a target for predictions of {show(prediction)}")
+        raise ShapeError(f"a target for predictions of {show(prediction)}")
     return ()
 
 
@@ -378,7 +378,7 @@ def head_flops(config: Config, inputs: Shapes, output: Shape) -> int:
 
 def class_target(config: Config, prediction: Shape) -> tuple[Shape, str]:
     if not prediction:
-        raise DoesNotFit("a prediction with one value per class")
+        raise ShapeError("a prediction with one value per class")
     if config["class_dim"] == -1:
         return prediction[:-1], "int64"
     return prediction[1:], "int64"  # torch: [N, classes, d1, ...] against [N, d1, ...]

@@ -11,7 +11,7 @@ import math
 
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.sequences import check_rope, linear_params
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shape, Shapes, adapted, as_int, sequence_shape
+from p2pnet.graph.catalogue.shapes import Shape, ShapeError, Shapes, adapted, as_int, sequence_shape
 
 
 def kv_width(config: Config) -> int:
@@ -43,11 +43,11 @@ def attention_shape(config: Config, inputs: Shapes) -> Shape:
     """The second input has the keys and values; a third one is an adapter."""
     heads, size = as_int(config["num_heads"]), as_int(config["head_dim"])
     if heads % as_int(config["num_kv_heads"]) or size % 2:
-        raise DoesNotFit(f"num_heads={heads} to be a multiple of num_kv_heads, and head_dim even")
+        raise ShapeError(f"num_heads={heads} to be a multiple of num_kv_heads, and head_dim even")
     check_rope(config, size)
     found = adapted(sequence_shape, attention_params)(config, (inputs[0], *inputs[2:]))
     if inputs[1] != (found[0], kv_width(config)):
-        raise DoesNotFit(f"as its second input {kv_width(config)} keys and values a token")
+        raise ShapeError(f"as its second input {kv_width(config)} keys and values a token")
     return found
 
 

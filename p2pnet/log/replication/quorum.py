@@ -170,7 +170,7 @@ def add_decided(signed: common_pb2.Signed, proof: log_pb2.Proof, history: Histor
     history.add(signed)  # refuses entries that would not count
 
 
-def remember(
+def add_proof(
     proofs: dict[int, log_pb2.Proof], signed: common_pb2.Signed, proof: log_pb2.Proof
 ) -> None:
     """Adds an entry's proof to those of its log, by slot; forgets what a checkpoint stands for."""

@@ -34,17 +34,17 @@ from p2pnet.log.history import (
     check_entry,
     log_replicas_of_next,
     manifest_grants,
-    open_charter,
+    open_manifest_of,
 )
 from p2pnet.log.replication.quorum import BallotKey, vote
 from p2pnet.log.replication.replica_store import (
     GONE_MAX,
     NETWORKS_MAX,
-    Gone,
+    EvictionPolicy,
     KeptLog,
-    Places,
+    Tombstone,
     decided_record,
-    refused_gone,
+    evicted_error,
 )
 from p2pnet.log.replication.replica_store import to_ballot as to_ballot
 from p2pnet.log.replication.replica_store import to_key as to_key
@@ -143,7 +143,7 @@ Event = Prepare | Accept | Learn | Read | List | Tick
 Effect = Persist | Forget | Reply
 
 _FLOOR = ("floor", 0)  # the key of the stored `Keeper._floor`
-_GONE = 0  # the slot under which a network's `Gone` is stored
+_GONE = 0  # the slot under which a network's `Tombstone` is stored
 
 
 class LogReplica:
@@ -153,7 +153,7 @@ class LogReplica:
         self._key = key
         self._me = key.peer_id
         self._logs: dict[str, KeptLog] = {}
-        self._gone: dict[str, Gone] = {}
+        self._gone: dict[str, Tombstone] = {}
         self._floor: BallotKey | None = None  # the highest ballot promised in deleted logs
         self._began: float | None = None
         self.leftovers: list[Forget] = []  # what a crash has kept from being deleted
@@ -234,7 +234,7 @@ class LogReplica:
                     replica._floor = to_key(log_pb2.PrepareReply.FromString(data).ballot)
                     continue
                 if slot == _GONE:
-                    replica._gone[network_id] = Gone.parse(data)
+                    replica._gone[network_id] = Tombstone.parse(data)
                     continue
                 record = log_pb2.PrepareReply.FromString(data)
                 log = replica._logs.get(network_id)
@@ -277,7 +277,7 @@ class LogReplica:
         if not log.history.entries:
             # Otherwise any peer could create logs here for networks that do not exist.
             self._check_granted(request.network_id, request.manifest, caller)
-            charter = open_charter(request.network_id, request.manifest)
+            charter = open_manifest_of(request.network_id, request.manifest)
             self._check_named(list(charter.keepers))
         ballot = self._ballot(caller, request.ballot, log, event.wall_ms)
         # Never promise the same ballot twice: a restarted proposer may reuse it for another
@@ -285,7 +285,7 @@ class LogReplica:
         promised = log.promised is None or ballot > log.promised
         effects: list[Effect] = []
         if promised:
-            effects += self._evict(self._in_the_way(log, caller, now))
+            effects += self._evict(self._to_evict(log, caller, now))
             self._logs[request.network_id] = log
             log.promised, log.used_at = ballot, now
             effects.append(_persist(log))
@@ -317,7 +317,7 @@ class LogReplica:
             if log.entry.payload != request.entry.payload:
                 raise ForgedError("two entries were proposed under one ballot")
             return [reply]
-        effects = self._evict(self._in_the_way(log, caller, now, request.entry))
+        effects = self._evict(self._to_evict(log, caller, now, request.entry))
         self._logs[request.network_id] = log
         log.promised = log.accepted = ballot
         log.entry, log.used_at = request.entry, now
@@ -343,13 +343,13 @@ class LogReplica:
                     continue
                 if slot > log.history.next_slot and not entry.HasField("checkpoint"):
                     break  # a gap: a proposer sends the missing entries when asked
-                in_the_way = self._in_the_way(log, caller, now, signed)
+                to_evict = self._to_evict(log, caller, now, signed)
                 log.decide(signed, proof)
             except RemoteError:
                 if effects:
                     break  # earlier entries are learned and must be stored
                 raise
-            effects += self._evict(in_the_way)
+            effects += self._evict(to_evict)
             self._logs[request.network_id] = log
             log.used_at = now
             begins = entry.HasField("checkpoint")
@@ -376,7 +376,7 @@ class LogReplica:
         if gone is not None and next_slot < gone.next_slot and not reply.entries:
             # Empty replies would mean that no more exists; from a majority, that the log is empty.
             if not gone.log_replicas or gone.closed:
-                raise refused_gone(gone)
+                raise evicted_error(gone)
             reply.keepers.extend(gone.log_replicas)
         return reply
 
@@ -404,7 +404,7 @@ class LogReplica:
         if log is None:
             gone = self._gone.get(network_id)
             if gone is not None and gone.closed:
-                raise refused_gone(gone)
+                raise evicted_error(gone)
             log = KeptLog(History(network_id), promised=self._floor)
         if log.history.manifest is not None:
             self._check_granted(network_id, log.history.manifest, caller)
@@ -428,17 +428,17 @@ class LogReplica:
             raise RefusedError("this peer is not a keeper of that slot", code=NOT_HOSTED)
         gone = self._gone.get(log.history.network_id)
         if gone is not None and log.history.next_slot < gone.next_slot:
-            raise refused_gone(gone)  # this keeper may have voted in that slot
+            raise evicted_error(gone)  # this keeper may have voted in that slot
         return to_key(ballot)
 
     # --- eviction ---
 
-    def _in_the_way(
+    def _to_evict(
         self, log: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
         assert self._began is not None
-        places = Places(self._me, self._logs, self._gone, self._began)
-        return places.in_the_way(log, caller, now, entry)
+        places = EvictionPolicy(self._me, self._logs, self._gone, self._began)
+        return places.to_evict(log, caller, now, entry)
 
     def _evict(self, networks: Sequence[str]) -> list[Effect]:
         effects: list[Effect] = []
@@ -449,7 +449,7 @@ class LogReplica:
                 self._floor = max(self._floor or log.promised, log.promised)
                 effects.append(Persist(*_FLOOR, _floor_record(self._floor)))
             else:
-                gone = Gone.of(log, self._gone.get(network_id))
+                gone = Tombstone.of(log, self._gone.get(network_id))
                 self._gone[network_id] = gone
                 effects.append(Persist(network_id, _GONE, gone.record()))
             effects.append(Forget(network_id))

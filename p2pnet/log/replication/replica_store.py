@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from p2pnet.errors import RefusedError
 from p2pnet.hops.refusals import BUSY, CLOSED, NO_MEMORY, NOT_HOSTED
 from p2pnet.log.history import History
-from p2pnet.log.replication.quorum import BallotKey, add_decided, remember
+from p2pnet.log.replication.quorum import BallotKey, add_decided, add_proof
 from p2pnet.v1 import common_pb2, kept_pb2, log_pb2
 
 NEEDED = 4
@@ -33,7 +33,7 @@ class KeptLog:
     def decide(self, signed: common_pb2.Signed, proof: log_pb2.Proof) -> None:
         """Adds the next decided entry; raises as `add_decided`, and then changes nothing."""
         add_decided(signed, proof, self.history)
-        remember(self.proofs, signed, proof)
+        add_proof(self.proofs, signed, proof)
         self.promised = self.accepted = self.entry = None
 
     def since(self, slot: int) -> Iterator[tuple[common_pb2.Signed, log_pb2.Proof]]:
@@ -69,7 +69,7 @@ class KeptLog:
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class Tombstone:
     """What a keeper remembers of an evicted log.
 
     Attributes:
@@ -82,7 +82,7 @@ class Gone:
     closed: bool = False
 
     @classmethod
-    def of(cls, log: KeptLog, before: Gone | None) -> Gone:
+    def of(cls, log: KeptLog, before: Tombstone | None) -> Tombstone:
         """The record for `log`; `before`: the record of an earlier eviction."""
         history = log.history
         # For a log without entries this includes the open slot: it may have been decided with
@@ -93,7 +93,7 @@ class Gone:
         return cls(next_slot, history.log_replicas, history.closing is not None)
 
     @classmethod
-    def parse(cls, data: bytes) -> Gone:
+    def parse(cls, data: bytes) -> Tombstone:
         """Parses the durable form; raises DecodeError."""
         kept = kept_pb2.KeptGone.FromString(data)
         return cls(kept.next_slot, tuple(kept.keepers), kept.closed)
@@ -122,7 +122,7 @@ def to_key(ballot: log_pb2.Ballot) -> BallotKey:
     return ballot.round, ballot.proposer
 
 
-def refused_gone(gone: Gone) -> RefusedError:
+def evicted_error(gone: Tombstone) -> RefusedError:
     """The refusal for an evicted log."""
     if gone.closed:
         return RefusedError(
@@ -136,9 +136,9 @@ def refused_gone(gone: Gone) -> RefusedError:
 # An acceptor that forgets would break Paxos, so none does:
 # - Of logs with only promises, the highest ballot is kept, one for all of them
 #   (`Keeper._floor`): promising more than was asked for is always safe.
-# - In all slots of other logs in which this keeper may have voted, it never votes again (`Gone`):
-#   Paxos tolerates dead keepers. It may learn them again from proofs, like any peer, and be named
-#   as a keeper of later slots.
+# - In all slots of other logs in which this keeper may have voted, it never votes again
+# (`Tombstone`):   Paxos tolerates dead keepers. It may learn them again from proofs, like any peer,
+# and be named   as a keeper of later slots.
 # - A log that others keep is evicted only after they have decided a slot: then a majority of them
 #   has all earlier slots, so there are as many copies as of any entry.
 #
@@ -154,15 +154,15 @@ KEPT_S = 3600.0  # how long an unneeded log stays readable
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class EvictionPolicy:
     """The logs that keeper `me` has, and those evicted; `began`: when its process started."""
 
     me: str
     logs: Mapping[str, KeptLog]
-    gone: Mapping[str, Gone]
+    gone: Mapping[str, Tombstone]
     began: float
 
-    def in_the_way(
+    def to_evict(
         self, wanted: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
         """The logs to evict for `wanted`, or for an entry in it.

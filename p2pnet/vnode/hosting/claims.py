@@ -97,7 +97,7 @@ class _Tail(History):
         self._last = position.slot
         self.previous = position.previous
         self.log_replicas = position.log_replicas
-        self.is_whole = not position.slot
+        self.is_complete = not position.slot
         if position.term:
             self.term = position.term
             self.orchestrator = position.claimant

@@ -74,7 +74,7 @@ class HostedNetwork:
 
     def check_dataset(self, dataset_id: str) -> None:
         """Refuses a job's dataset if the network's charter lists only others."""
-        if why := self.permissions.access.refuse_data(self.graph.name, dataset_id):
+        if why := self.permissions.access.why_dataset_denied(self.graph.name, dataset_id):
             raise RefusedError(why, code=NO_ACCESS)
 
     def check_input(self, caller: Principal, action: str, source: str) -> None:

@@ -21,7 +21,7 @@ from p2pnet.errors import MalformedError, P2PNetError, ResourceError, UsageError
 from p2pnet.graph.stages import Stage, inference_stages_of
 from p2pnet.hops import tensors
 from p2pnet.hops.refusals import clip, refusal
-from p2pnet.hops.spans import Fields, Place, Tracing, named
+from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import Array, Buffer, codec_of
 from p2pnet.v1 import common_pb2, vnode_pb2
 from p2pnet.vnode.executor import ComputeThread
@@ -410,7 +410,7 @@ class Inference:
                 self._fail(done, Failure(f"{hop.vnode} cannot be reached: {error}"))
 
 
-def _place(done: _Pass) -> Place | None:
+def _place(done: _Pass) -> SpanContext | None:
     """Where in its answer's trace a stage is computed; None: it is not traced."""
     if Tracing.spans is None:
         return None

@@ -15,7 +15,7 @@ from p2pnet.errors import MalformedError
 from p2pnet.graph.catalogue.components import LOCAL_HEAD, LOSSES, TIED, find_component
 from p2pnet.graph.catalogue.config import Config
 from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
-from p2pnet.graph.catalogue.shapes import DoesNotFit, Shapes, as_int
+from p2pnet.graph.catalogue.shapes import ShapeError, Shapes, as_int
 from p2pnet.vnode.state import Expected
 
 # Types whose inputs also have to have the right values.
@@ -51,7 +51,7 @@ class InputValidator:
         shapes = tuple(tuple(tensor.shape[1:]) for tensor in inputs)
         try:
             expected = self._dtypes(shapes, entry)
-        except DoesNotFit:
+        except ShapeError:
             raise self.misfit(inputs) from None
         given = [tensor.dtype for tensor in inputs]
         if given != expected and (expected or not {*given} <= {torch.float32, torch.int64}):
@@ -94,16 +94,16 @@ class InputValidator:
     def _dtypes(self, shapes: Shapes, entry: int) -> list[torch.dtype]:
         """The dtypes for inputs of these shapes; none if either will do.
 
-        Raises DoesNotFit for unsupported shapes.
+        Raises ShapeError for unsupported shapes.
         """
         if self._kind is None:
             shape, dtype = LOSSES[self.type].target(self._config, shapes[0])
             if shapes[1:] != (shape,):
-                raise DoesNotFit("another target")
+                raise ShapeError("another target")
             return [torch.float32, getattr(torch, dtype)]
         kind = TIED if entry else self._kind
         if not kind.inputs_min <= len(shapes) <= kind.inputs_max + kind.adapted:
-            raise DoesNotFit("another number of inputs")
+            raise ShapeError("another number of inputs")
         kind.shape(self._config, shapes)
         if self.type == LOCAL_HEAD:
             classes = self._config["loss"] == "CrossEntropyLoss"

@@ -228,7 +228,7 @@ class AllReduce:
 
     def _owner(self, vnode: str, part: int, assignment: ReplicaAssignment | None = None) -> str:
         number = self._first[vnode] + part
-        return (assignment or self._assignment).in_charge(vnode, number, number)
+        return (assignment or self._assignment).responsible_host(vnode, number, number)
 
     def _step(self, step: int) -> _Step:
         if step not in self._steps:

@@ -272,7 +272,7 @@ class StageRunner(InferenceRunner):
                     self._check_held(component, held, step)
                 if op.vnode in self.shared:
                     self._share(step, op.vnode, held)
-        wanted = run.shape.gives_back
+        wanted = run.shape.gradients_out
         for edge in wanted:
             if not finite(leaving[edge.node, edge.slot]):
                 raise MalformedError(_no_number(f"the gradient of {edge.node}", step))
@@ -430,7 +430,7 @@ class StageRunner(InferenceRunner):
         self._forward(run, step, index, inputs, last=True)
         found = self._backward(run, step, index, tensors[count:])
         totals: dict[str, Array] = {}
-        for edge, gradient in reversed(list(zip(run.shape.gives_back, found, strict=True))):
+        for edge, gradient in reversed(list(zip(run.shape.gradients_out, found, strict=True))):
             so_far = totals.get(edge.source)
             totals[edge.source] = gradient if so_far is None else so_far + gradient
         return [totals[ref] for ref in part.inputs if ref in totals]

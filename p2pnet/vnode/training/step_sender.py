@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pnet.errors import RefusedError
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
-from p2pnet.hops.spans import Fields, Place, Tracing, named
+from p2pnet.hops.spans import Fields, SpanContext, Tracing, named
 from p2pnet.hops.tensors import codec_of
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.loading import HostContext
@@ -89,7 +89,7 @@ class StepSender:
             return net.assignment.host(home, net.shard(micro_batch))
         return self._me if home in self._here else net.locations.get(home, "")
 
-    async def _hop(self, events: Sequence[m.Arrival], ref: str, place: Place | None) -> bool:
+    async def _hop(self, events: Sequence[m.Arrival], ref: str, place: SpanContext | None) -> bool:
         """Sends a tensor to nodes on one host, maybe this one; returns whether it arrived.
 
         `ref` is the node whose output, or output's gradient, it is.
@@ -146,7 +146,9 @@ class StepSender:
         fields: Fields = {"network": net.graph.name, "step": effect.step, "epoch": net.term}
         place.ended(named(name, tuple(vnodes)), began_ns, fields, peer=self._me, failed=problem)
 
-    def _place(self, effect: m.RunForward | m.RunBackward | m.RunApply | m.Send) -> Place | None:
+    def _place(
+        self, effect: m.RunForward | m.RunBackward | m.RunApply | m.Send
+    ) -> SpanContext | None:
         """Where in its step's trace something was computed; None: it is not traced."""
         if Tracing.spans is None:
             return None

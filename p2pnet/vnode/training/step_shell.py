@@ -475,7 +475,7 @@ class TrainingVNodes(LoadedVNodes):
                 await self._reporter.report_held(effect, late)
 
     async def _send_gradients(self, effect: m.Send) -> None:
-        edges = self._hosted.stages[effect.stage].gives_back
+        edges = self._hosted.stages[effect.stage].gradients_out
         inputs = self.net.graph.inputs
         for edge, gradient in zip(edges, effect.tensors, strict=True):
             if edge.source in inputs:

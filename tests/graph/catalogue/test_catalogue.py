@@ -16,8 +16,8 @@ from p2pnet.graph.catalogue.components import (
     GIVEN_GRADIENT,
     LOSSES,
     OPTIMIZERS,
-    DoesNotFit,
     Shape,
+    ShapeError,
 )
 from p2pnet.graph.catalogue.config import fill
 from p2pnet.graph.catalogue.functions import pack_constant
@@ -133,7 +133,7 @@ def test_what_torch_refuses_does_not_fit(name: str, written: dict[str, Any], sam
     config = fill("node", COMPONENTS[name].keys, written)
     with pytest.raises((RuntimeError, IndexError, ValueError)):
         getattr(nn, name)(**config)(torch.zeros(2, *sample))
-    with pytest.raises(DoesNotFit):
+    with pytest.raises(ShapeError):
         COMPONENTS[name].shape(config, (sample,))
 
 
@@ -145,7 +145,7 @@ def test_the_batch_dimension_stays_as_it_is(
     name: str, written: dict[str, Any], sample: Shape
 ) -> None:
     config = fill("node", COMPONENTS[name].keys, written)
-    with pytest.raises(DoesNotFit, match="0, the batch, cannot be used"):
+    with pytest.raises(ShapeError, match="0, the batch, cannot be used"):
         COMPONENTS[name].shape(config, (sample,))
 
 
@@ -268,7 +268,7 @@ def test_shapes_of_what_torch_has_no_class_for(
     config = fill("node", keys, written)
     assert component.inputs_min <= len(samples) <= component.inputs_max + component.adapted
     if expected is None:
-        with pytest.raises(DoesNotFit):
+        with pytest.raises(ShapeError):
             component.shape(config, tuple(samples))
     else:
         assert component.shape(config, tuple(samples)) == expected

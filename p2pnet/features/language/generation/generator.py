@@ -33,7 +33,7 @@ from p2pnet.features.language.text.roles import leading_system_messages
 from p2pnet.features.language.text.tokenizer import FIRST, LAST, Tokenizer
 from p2pnet.features.language.text.tool_calls import before_partial
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.incremental_decoding import looks_around
+from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.inference.sessions import SESSION_BYTES_MAX
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
@@ -367,7 +367,7 @@ def context_of(graph: CompiledGraph) -> int:
         graph.at_length(1)
     except SpecError as error:
         raise UsageError(f"{graph.name} cannot be fed token by token: {error}") from None
-    if not graph.tokenizer and (node := looks_around(graph)):  # imported encoders are fine
+    if not graph.tokenizer and (node := first_noncausal_node(graph)):  # imported encoders are fine
         raise UsageError(
             f"{graph.name} cannot generate text, as {node} also looks at later tokens: use "
             "causal attention, as F.scaled_dot_product_attention with is_causal=True"

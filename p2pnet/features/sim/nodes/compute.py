@@ -99,7 +99,7 @@ class Hosted:
                         arrived.setdefault(ref, []).append(part)
                     else:
                         leaving[node, slot] = gradient
-        wanted = shape.gives_back
+        wanted = shape.gradients_out
         return tuple(leaving[edge.node, edge.slot] for edge in wanted)
 
     def pack(self, vnode: str, step: int) -> bytes:
@@ -213,7 +213,7 @@ class Golden:
                 edges = stage.gets_back
                 back = [gradients[edge.consumer, edge.slot] for edge in edges]
                 found_back = hosted.backward(index, step, part, back)
-                wanted = stage.gives_back
+                wanted = stage.gradients_out
                 for wants, gradient in zip(wanted, found_back, strict=True):
                     gradients[wants.node, wants.slot] = gradient
         # Sum in the same order as the step ledger sums shards.
