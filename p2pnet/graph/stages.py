@@ -65,7 +65,7 @@ class Stage:
         return tuple(edge for edge in self.inputs if edge.wants_gradient)
 
     @property
-    def gets_back(self) -> tuple[OutputEdge, ...]:
+    def gradients_wanted(self) -> tuple[OutputEdge, ...]:
         """The outputs whose gradients a backward pass needs, in this order."""
         return tuple(edge for edge in self.outputs if edge.brings_gradient)
 

@@ -9,7 +9,7 @@ from enum import Enum, auto
 from p2pnet.base.keys import KeyPair, short
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
-from p2pnet.log.entries import condemned
+from p2pnet.log.entries import quarantine_ends
 from p2pnet.log.history import History
 from p2pnet.log.jobs import Job
 from p2pnet.log.permissions import Permissions
@@ -318,9 +318,9 @@ class ControllerState:
 
     def verdicts_changed(self) -> None:
         """Others may have lied, or been pardoned: those get nothing, or again something."""
-        until = condemned((*self.history.verdicts, *self.verdicts))
+        until = quarantine_ends((*self.history.verdicts, *self.verdicts))
         step = self.committed_step
-        self.hosts.condemned = {host: None for host in until if step < until[host]}
+        self.hosts.quarantine_ends = {host: None for host in until if step < until[host]}
 
     def release(self, host: str, term: int) -> m.CallHost:
         """Has a former host drop its VNodes of all epochs up to this one."""

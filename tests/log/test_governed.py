@@ -12,7 +12,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import ForgedError
 from p2pnet.log.entries import open_access
-from p2pnet.log.governed import pass_on
+from p2pnet.log.governed import forward_terms
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.jobs import STOPPED, sign_job
 from p2pnet.log.new_entries import (
@@ -80,7 +80,7 @@ def test_governors_decide_from_then_on(people: tuple[Person, Person]) -> None:
     refused(history, owners(Access(train=OWNER), 6, first), "not those of the charter")
     new = decide(people, LATER_MS, access={"train": "owner"})
     assert history.access is not None
-    terms = pass_on(SOMEBODY, history.access, [new])  # whoever it is
+    terms = forward_terms(SOMEBODY, history.access, [new])  # whoever it is
     assert add(history, terms) == ""
     owner = given.OWNER.public_key
     at_ms, access = open_access(terms, given.NETWORK, owner)
@@ -96,15 +96,17 @@ def test_new_governors_are_followed(people: tuple[Person, Person]) -> None:
     other = decide(people, LATER_MS, add=key_of("dora"))
     last = decide(people, LATER_MS + 1, access={"infer": "owner"})
     assert history.access is not None
-    refused(history, pass_on(SOMEBODY, history.access, [last]), "do not follow each other")
-    assert add(history, pass_on(SOMEBODY, history.access, [other, last])) == ""
+    refused(history, forward_terms(SOMEBODY, history.access, [last]), "do not follow each other")
+    assert add(history, forward_terms(SOMEBODY, history.access, [other, last])) == ""
 
 
 def test_nobody_says_more_than_governors_have_signed(people: tuple[Person, Person]) -> None:
     history = given.claimed(A)
     add(history, owners(Access(revoked=((A.peer_id, 9),)), 5, held(people[0])))
     assert history.access is not None
-    good = pass_on(SOMEBODY, history.access, [decide(people, LATER_MS, access={"train": "owner"})])
+    good = forward_terms(
+        SOMEBODY, history.access, [decide(people, LATER_MS, access={"train": "owner"})]
+    )
     for change, why in (
         ({"train": "anyone"}, "not those of the charter"),
         ({"pardoned": [A.peer_id]}, "only the owner"),
@@ -124,12 +126,12 @@ def test_an_owner_ends_only_what_the_charter_does_not_list(people: tuple[Person,
     add(history, owners(Access(), 5, held(people[0])))
     listed = decide(people, LATER_MS, networks=(given.NETWORK,))
     assert history.access is not None
-    add(history, pass_on(SOMEBODY, history.access, [listed]))
+    add(history, forward_terms(SOMEBODY, history.access, [listed]))
     closing = new_closing(history, A, new_cancellation(given.OWNER, given.NETWORK, "", 5))
     with pytest.raises(ForgedError, match="propose --drop"):
         check_entry(closing, history)
     dropped = decide(people, LATER_MS + 1, drop=(given.NETWORK,))
-    add(history, pass_on(SOMEBODY, history.access, [dropped]))
+    add(history, forward_terms(SOMEBODY, history.access, [dropped]))
     closing = new_closing(history, A, new_cancellation(given.OWNER, given.NETWORK, "", 5))
     assert history.add(closing) == ""
 
@@ -151,7 +153,9 @@ def test_governors_may_do_what_the_owner_may(people: tuple[Person, Person]) -> N
 
     def admitted(use: str, *lists: bytes) -> list[str]:
         assert history.access is not None
-        _, access = open_access(pass_on(SOMEBODY, history.access, lists), given.NETWORK, owner)
+        _, access = open_access(
+            forward_terms(SOMEBODY, history.access, lists), given.NETWORK, owner
+        )
         peers = {name: keys.peer_id_of(*key_of(name)) for name in ("ann", "bob", "dora", "eve")}
         return [name for name, peer in peers.items() if access.allows(peer, use, owner)]
 

@@ -15,7 +15,7 @@ from p2pnet.client.signed_lists import find_all
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.features.governance.charter_actions import SHORT
 from p2pnet.features.governance.charters import access_terms, find_charter, standing_list
-from p2pnet.log.governed import Governed, governed, owner_signed_terms, pass_on
+from p2pnet.log.governed import Governed, forward_terms, governed, owner_signed_terms
 from p2pnet.log.new_entries import new_access
 from p2pnet.records.access import Access
 from p2pnet.records.list_store import Lists
@@ -82,7 +82,7 @@ async def apply(
         data = [signed.SerializeToString(deterministic=True) for signed in known]
         owners = log_pb2.AccessTerms.FromString(owner_signed_terms(status.access).payload)
         data = [*by.lists[len(owners.charter) :], *data]
-        await ownership.write_access(session, network, pass_on(user, status.access, data))
+        await ownership.write_access(session, network, forward_terms(user, status.access, data))
     return access_terms(seen)
 
 

@@ -73,7 +73,7 @@ class RemoteStages(RemoteLayers):
         shape = self._stages[stage]
         node, source = self._graph.node(shape.nodes[0]), shape.inputs[0].source
         given = self._inputs.pop((stage, step, micro_batch))
-        bringing = shape.gets_back
+        bringing = shape.gradients_wanted
         arrived = sorted(
             ((-self._position[edge.consumer], edge.slot, place) for place, edge in
              enumerate(bringing)),

@@ -98,7 +98,7 @@ def input_names(graph: CompiledGraph, task: Task) -> list[str]:
 
 
 def _gradients(stage: Stage, micro_batch: int) -> list[str]:
-    return [gradient_name(micro_batch, out.consumer, out.slot) for out in stage.gets_back]
+    return [gradient_name(micro_batch, out.consumer, out.slot) for out in stage.gradients_wanted]
 
 
 def do_recompute(runner: StageRunner, task: Task, given: Mapping[str, Array]) -> Recomputed:

@@ -15,14 +15,14 @@ from p2pnet.client.inspection.explain import Checked
 from p2pnet.errors import NotFoundError
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.log.credits import credits as log_credits
-from p2pnet.log.entries import condemned
+from p2pnet.log.entries import quarantine_ends
 from p2pnet.v1 import log_pb2, orchestrator_pb2
 
 
 def quarantined(checked: Sequence[Checked]) -> list[dict[str, Any]]:
     """The hosts that get no VNodes because they have lied, with the last step of that."""
     verdicts, step = _verdicts(checked)
-    until = condemned(verdicts)
+    until = quarantine_ends(verdicts)
     return [
         {
             "peer_id": host,

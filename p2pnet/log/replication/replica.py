@@ -40,8 +40,8 @@ from p2pnet.log.replication.quorum import BallotKey, vote
 from p2pnet.log.replication.replica_store import (
     GONE_MAX,
     NETWORKS_MAX,
+    AcceptorLog,
     EvictionPolicy,
-    KeptLog,
     Tombstone,
     decided_record,
     evicted_error,
@@ -152,7 +152,7 @@ class LogReplica:
     def __init__(self, key: KeyPair) -> None:
         self._key = key
         self._me = key.peer_id
-        self._logs: dict[str, KeptLog] = {}
+        self._logs: dict[str, AcceptorLog] = {}
         self._gone: dict[str, Tombstone] = {}
         self._floor: BallotKey | None = None  # the highest ballot promised in deleted logs
         self._began: float | None = None
@@ -246,7 +246,7 @@ class LogReplica:
                     continue
                 elif log is not None and (slot != log.history.next_slot or log.promised):
                     raise MalformedError("the record before it is missing")
-                log = log or replica._logs.setdefault(network_id, KeptLog(History(network_id)))
+                log = log or replica._logs.setdefault(network_id, AcceptorLog(History(network_id)))
                 if record.decided:
                     log.decide(record.entry, record.proof)
                 else:
@@ -397,7 +397,7 @@ class LogReplica:
 
     # --- checks ---
 
-    def _find(self, caller: str, network_id: str) -> KeptLog:
+    def _find(self, caller: str, network_id: str) -> AcceptorLog:
         """The log, or a new one, not stored yet; refuses callers without the owner's grant."""
         check_network_id(network_id)
         log = self._logs.get(network_id)
@@ -405,7 +405,7 @@ class LogReplica:
             gone = self._gone.get(network_id)
             if gone is not None and gone.closed:
                 raise evicted_error(gone)
-            log = KeptLog(History(network_id), promised=self._floor)
+            log = AcceptorLog(History(network_id), promised=self._floor)
         if log.history.manifest is not None:
             self._check_granted(network_id, log.history.manifest, caller)
         return log
@@ -418,7 +418,9 @@ class LogReplica:
         if self._me not in replicas:
             raise RefusedError("the network's manifest names other keepers", code=NOT_HOSTED)
 
-    def _ballot(self, caller: str, ballot: log_pb2.Ballot, log: KeptLog, wall_ms: int) -> BallotKey:
+    def _ballot(
+        self, caller: str, ballot: log_pb2.Ballot, log: AcceptorLog, wall_ms: int
+    ) -> BallotKey:
         if ballot.proposer != caller or not 1 <= ballot.round <= ROUND_MAX:
             raise MalformedError("a ballot is not its sender's own, or has an invalid round")
         step_max = (log.promised[0] if log.promised else 0) + ROUND_STEP
@@ -434,7 +436,7 @@ class LogReplica:
     # --- eviction ---
 
     def _to_evict(
-        self, log: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
+        self, log: AcceptorLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
         assert self._began is not None
         places = EvictionPolicy(self._me, self._logs, self._gone, self._began)
@@ -456,7 +458,7 @@ class LogReplica:
         return effects
 
 
-def _persist(log: KeptLog) -> Persist:
+def _persist(log: AcceptorLog) -> Persist:
     return Persist(log.history.network_id, log.history.next_slot, log.open_record())
 
 

@@ -15,7 +15,7 @@ NEEDED = 4
 
 
 @dataclass(slots=True)
-class KeptLog:
+class AcceptorLog:
     """A log, and the acceptor state of its next slot."""
 
     history: History
@@ -82,7 +82,7 @@ class Tombstone:
     closed: bool = False
 
     @classmethod
-    def of(cls, log: KeptLog, before: Tombstone | None) -> Tombstone:
+    def of(cls, log: AcceptorLog, before: Tombstone | None) -> Tombstone:
         """The record for `log`; `before`: the record of an earlier eviction."""
         history = log.history
         # For a log without entries this includes the open slot: it may have been decided with
@@ -142,9 +142,9 @@ def evicted_error(gone: Tombstone) -> RefusedError:
 # - A log that others keep is evicted only after they have decided a slot: then a majority of them
 #   has all earlier slots, so there are as many copies as of any entry.
 #
-# The least needed logs go first (`KeptLog.use`). A log that somebody may want to read is evicted
-# only after an hour without changes. Later readers are told that the network has ended, or who
-# keeps its log now, but never that there is none.
+# The least needed logs go first (`AcceptorLog.use`). A log that somebody may want to read is
+# evicted only after an hour without changes. Later readers are told that the network has ended, or
+# who keeps its log now, but never that there is none.
 
 NETWORKS_MAX = 1_024
 UNCLAIMED_MAX = 16  # logs without an entry, per caller
@@ -158,12 +158,12 @@ class EvictionPolicy:
     """The logs that keeper `me` has, and those evicted; `began`: when its process started."""
 
     me: str
-    logs: Mapping[str, KeptLog]
+    logs: Mapping[str, AcceptorLog]
     gone: Mapping[str, Tombstone]
     began: float
 
     def to_evict(
-        self, wanted: KeptLog, caller: str, now: float, entry: common_pb2.Signed | None = None
+        self, wanted: AcceptorLog, caller: str, now: float, entry: common_pb2.Signed | None = None
     ) -> list[str]:
         """The logs to evict for `wanted`, or for an entry in it.
 
@@ -203,7 +203,7 @@ class EvictionPolicy:
             if not log.history.entries and log.promised and log.promised[1] == caller
         )
 
-    def _spare(self, wanted: KeptLog, now: float) -> list[str]:
+    def _spare(self, wanted: AcceptorLog, now: float) -> list[str]:
         """The logs that may be evicted: least needed first, then longest unused."""
         found: list[tuple[int, float, str]] = []
         for network_id, log in self.logs.items():

@@ -82,13 +82,13 @@ class PipelineProgress:
         self._inboxes = {at: to for at, to in self._inboxes.items() if at[0] != shard}
         for index in here:
             stage, first = stages[index], after_step * self.in_shard
-            into, back = [Inbox() for _ in stage.inputs], [Inbox() for _ in stage.gets_back]
+            into, back = [Inbox() for _ in stage.inputs], [Inbox() for _ in stage.gradients_wanted]
             line = ShardProgress(shard, index, stage, into, back, *([first] * 5))
             self._lines[shard, index] = line
             for edge, inbox in zip(stage.inputs, into, strict=True):
                 place = shard, m.ActivationArrived, edge.node, edge.source, edge.slot
                 self._inboxes[place] = line, inbox
-            for out, inbox in zip(stage.gets_back, back, strict=True):
+            for out, inbox in zip(stage.gradients_wanted, back, strict=True):
                 origin = shard, m.GradientArrived, out.node, out.consumer, out.slot
                 self._inboxes[origin] = line, inbox
         self._lines = dict(sorted(self._lines.items()))

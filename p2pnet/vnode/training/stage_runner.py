@@ -238,7 +238,7 @@ class StageRunner(InferenceRunner):
         inside: dict[tuple[str, int], Tensor] = {}  # gradients that do not leave this host
         stated = self.statements
         whole = stated is not None and (step == self._again or stated.keeps)
-        for out, array in zip(run.shape.gets_back, gradients, strict=True):
+        for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
             if array is not None:
                 place = (-self._made.position[out.consumer], out.slot, to_tensor(array))
                 arrived.setdefault(out.node, []).append(place)
@@ -277,7 +277,7 @@ class StageRunner(InferenceRunner):
             if not finite(leaving[edge.node, edge.slot]):
                 raise MalformedError(_no_number(f"the gradient of {edge.node}", step))
         if self.statements is not None:
-            for out, array in zip(run.shape.gets_back, gradients, strict=True):
+            for out, array in zip(run.shape.gradients_wanted, gradients, strict=True):
                 assert array is not None  # where hosts state gradients, they send each
                 name = gradient_name(micro_batch, out.consumer, out.slot)
                 self.statements.got(self.repeats, step, name, array)

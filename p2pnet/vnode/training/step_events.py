@@ -470,5 +470,5 @@ def bad_senders(effect: RunForward | RunBackward, stage: Stage) -> list[str]:
     if isinstance(effect, RunForward):
         given = zip((edge.source for edge in stage.inputs), effect.inputs, strict=True)
     else:
-        given = zip((out.consumer for out in stage.gets_back), effect.gradients, strict=True)
+        given = zip((out.consumer for out in stage.gradients_wanted), effect.gradients, strict=True)
     return [sender for sender, tensor in given if not is_finite(tensor)]

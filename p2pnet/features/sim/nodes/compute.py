@@ -78,7 +78,7 @@ class Hosted:
         """Returns the gradients of the input edges, and accumulates those of the VNodes."""
         shape = self.stages[stage]
         arrived: dict[str, list[tuple[int, int, bytes]]] = {}
-        bringing = shape.gets_back
+        bringing = shape.gradients_wanted
         for edge, gradient in zip(bringing, gradients, strict=True):
             place = (-self._position[edge.consumer], edge.slot, gradient)
             arrived.setdefault(edge.node, []).append(place)
@@ -210,7 +210,7 @@ class Golden:
                 stage = hosted.stages[index]
                 if not stage.learns:
                     continue
-                edges = stage.gets_back
+                edges = stage.gradients_wanted
                 back = [gradients[edge.consumer, edge.slot] for edge in edges]
                 found_back = hosted.backward(index, step, part, back)
                 wanted = stage.gradients_out
