@@ -61,7 +61,7 @@ s3: $(READY)
 	$(S3)/bin/docker-compose config --quiet
 	PATH="$$PATH:$(CURDIR)/$(S3)/bin" $(BIN)/python tests/support/compose_s3.py $(BIN)/pytest \
 	  tests/net/test_object_store.py tests/log/test_network_log.py tests/bar/test_r24_stores.py \
-	  tests/cluster/test_object_store.py
+	  tests/cluster/training/test_state_in_a_bucket.py
 
 pythons:
 	set -e; for version in $(PYTHONS); do \
@@ -90,7 +90,7 @@ programs: $(READY)
 	$(PROGRAMS)/bin/pip install --quiet openai anthropic instructor langchain langchain-openai \
 	  'litellm[proxy]' llama-index-embeddings-openai-like llama-index-llms-openai-like llm \
 	  openai-agents 'pydantic-ai-slim[openai]'
-	$(BIN)/pytest -s tests/cluster/test_programs.py
+	$(BIN)/pytest -s tests/cluster/features/test_programs.py
 
 gpu: $(READY)
 	@$(BIN)/python -m benchmarks --only device $(ARGS)

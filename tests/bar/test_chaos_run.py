@@ -1,6 +1,6 @@
 """R4 to R10 in real processes: a process is killed every 5 s for 60 s, whichever it is.
 
-The short form is tests/cluster/test_chaos.py, which runs alone: it needs the machine.
+The short form is tests/cluster/training/test_chaos.py, which runs alone: it needs the machine.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def test_killed_every_five_seconds(
     seed: int, tmp_path: Path, scale: Scale, figure: Callable[[str], None]
 ) -> None:
     if not scale.as_written:
-        pytest.skip("its short form is tests/cluster/test_chaos.py")
+        pytest.skip("its short form is tests/cluster/training/test_chaos.py")
     with Swarm(tmp_path, cold=True) as swarm:
         story = live_through(swarm, seed, for_s=FOR_S)
     figure("\n".join(story.figures()))

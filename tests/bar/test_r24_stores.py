@@ -3,7 +3,7 @@
 A node dies at each write of the first commits: of a state, of a copy of it, of a log entry, before
 it is done or just after. And an object store fails in all its ways for a while, or for the whole of
 a run. Each time the network ends with the bits of plain torch. Full disks are in
-`tests/cluster/test_trouble_with_states.py`.
+`tests/cluster/training/test_storage_faults.py`.
 
 As written every write and 40 storms, in short every 53rd write and 2 storms.
 """

@@ -1,7 +1,8 @@
 """R27: all nodes are switched off, and `join` alone brings everything back.
 
 Short form: 1, 2 and 5 nodes, 3 seeds each, off for 10 s, 3 min and 5 days; and 32 nodes once. As
-written: 20 seeds of each. `tests/cluster/test_nights.py` does the same with real processes.
+written: 20 seeds of each. `tests/cluster/features/test_full_shutdown.py` does the same with real
+processes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Keys and sockets on a file system without permissions and hard links, which is simulated here.
 
-tests/cluster/test_external_disks.py mounts real ones.
+tests/cluster/node/test_external_disks.py mounts real ones.
 """
 
 from __future__ import annotations
