@@ -160,7 +160,7 @@ async def caller(there: dict[str, str], host: str = LOOPBACK) -> None:
 
 
 def _start(*arguments: str) -> subprocess.Popen[str]:
-    command = [sys.executable, "-m", "benchmarks.ways", *arguments]
+    command = [sys.executable, "-m", "benchmarks.nat_routes", *arguments]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 

@@ -140,9 +140,9 @@ def test_a_failed_row_shows_its_error_and_fails_the_command(
 @pytest.mark.parametrize(
     ("program", "result"),
     [
-        ("training_apart apart --steps 2 --round 1", "apart, seed 0: loss"),
+        ("diloco_quality rounds --steps 2 --round 1", "rounds, seed 0: loss"),
         ("local_learning --seeds 1 --steps 1", "| chain |"),
-        ("ways", '"of_direct"'),
+        ("nat_routes", '"of_direct"'),
     ],
 )
 def test_the_separate_benchmarks_run(program: str, result: str) -> None:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from digits import DIGITS
+from homes import Homes
 from swarm import START_S, until
-from test_homes import Homes
 
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import why_not
 
 pytestmark = [pytest.mark.skipif(bool(why_not()), reason=why_not()), pytest.mark.more]
 
@@ -31,16 +30,6 @@ table ip small {
   chain forward { type filter hook forward priority -10; meta length > 1280 drop; }
 }
 """
-
-
-@pytest.fixture
-def homes(tmp_path: Path) -> Iterator[Homes]:
-    with Internet() as internet:
-        homes = Homes(internet, tmp_path)
-        try:
-            yield homes
-        finally:
-            homes.end()
 
 
 def inside(prefix: list[str], *command: str, stdin: str = "") -> None:

@@ -3,26 +3,15 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from homes import Homes
 from swarm import START_S, until
-from test_homes import Homes
 
-from p2pnet.features.demo.virtual_internet import Internet, why_not
+from p2pnet.features.demo.virtual_internet import why_not
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
-
-
-@pytest.fixture
-def homes(tmp_path: Path) -> Iterator[Homes]:
-    with Internet() as internet:
-        found = Homes(internet, tmp_path)
-        try:
-            yield found
-        finally:
-            found.end()
 
 
 @pytest.mark.more

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 
 import pytest
+from homes import Homes
 from swarm import START_S, until
-from test_homes import Homes
 
 from p2pnet.features.demo.virtual_internet import Internet, why_not
 from p2pnet.node.contribution import METERED

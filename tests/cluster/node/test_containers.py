@@ -20,7 +20,7 @@ from p2pnet.cli.node.autostart import STOP_S
 from p2pnet.cli.node.join import join
 from p2pnet.storage.blob_store import check_state
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 INSTRUCTIONS = ("FROM", "RUN", "COPY", "WORKDIR", "ENV", "USER", "VOLUME", "EXPOSE", "ENTRYPOINT")
 
 

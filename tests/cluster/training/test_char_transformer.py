@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from swarm import environment, loaded, run
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "char_transformer.py"
+EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "char_transformer.py"
 LIMIT_S = 240.0
 
 
