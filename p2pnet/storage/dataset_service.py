@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -83,18 +83,19 @@ class DatasetService:
             swarm, blobs, directory.with_name(STATES_DIRECTORY), lends=lends
         )
         for file in finished_files(directory):
-            self._recall(file)
+            self._recall(file.name, file.read_bytes)
 
-    def _recall(self, file: Path) -> None:
+    def _recall(self, name: str, read: Callable[[], bytes]) -> None:
         try:
-            signed = common_pb2.Signed.FromString(file.read_bytes())
-            if file.name.endswith(_DROPPED):
+            signed = common_pb2.Signed.FromString(read())
+            if name.endswith(_DROPPED):
                 self._dropped[open_drop(signed)[0]] = signed
             else:
                 found = open_dataset(signed)
                 self._kept[found.dataset_id] = found
                 self._unsure[found.dataset_id] = False
         except (DecodeError, RemoteError, OSError) as error:
+            file = self._directory / name
             otherwise = f"cannot use {file}: {error}; delete it to give it up"
             raise unusable(file, error, otherwise) from None
 

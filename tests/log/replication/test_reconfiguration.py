@@ -27,7 +27,7 @@ from p2pnet.log.new_entries import new_checkpoint
 from p2pnet.log.replication import proposer as writing
 from p2pnet.log.replication import reader as reading
 from p2pnet.log.replication import replica_store
-from p2pnet.log.replication.quorum import majority, remember
+from p2pnet.log.replication.quorum import add_proof, majority
 from p2pnet.log.replication.replica import (
     Accept,
     Effect,
@@ -212,10 +212,10 @@ class World:
                 self.wire.append(("to", writer, core, effect))
                 continue
             if isinstance(effect, reading.Found):
-                remember(writer.proofs, effect.entry, effect.proof)
+                add_proof(writer.proofs, effect.entry, effect.proof)
                 self.said(effect.entry)
             elif isinstance(effect, writing.Decided):
-                remember(writer.proofs, effect.entry, effect.proof)
+                add_proof(writer.proofs, effect.entry, effect.proof)
                 self.said(effect.entry)
                 writer.history.add(effect.entry)
                 writer.core = None
