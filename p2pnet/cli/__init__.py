@@ -1,6 +1,7 @@
-"""The command line: parses arguments, calls the client and prints. No logic.
+"""The command line: parses arguments, calls the client and prints the result.
 
-Heavy modules are imported inside the verbs that need them, so that `--help` is instant.
+Commands are imported on demand, and import heavy modules inside their functions, so that `--help`
+is instant.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from p2pnet.cli.terminal import accept_any_locale
 from p2pnet.errors import P2PNetError
 from p2pnet.wiring import Slot
 
-# Nobody waits for these to end, so they do not report each of their waits.
+# Long-running commands, which do not report what they are waiting for.
 _SERVERS = ("join", "gateway", "api", "dashboard", "top", "demo", "sim")
 COMMANDS: Slot[click.Command] = Slot("command")
 

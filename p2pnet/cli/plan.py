@@ -23,42 +23,42 @@ _ROWS_MAX = 20  # rejections printed without --json
     "--batch-size", type=Integer(1, 1024), default=32, show_default=True,
     help="Batch size for the predicted step time.",
 )  # fmt: skip
-@click.option("--data", "dataset", metavar="NAME", help="Data that peers keep: show where.")
+@click.option("--data", "dataset", metavar="NAME", help="Also show the holders of this dataset.")
 @client_options
 def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions) -> None:
     """Show where a network's VNodes would be placed and why, without placing them.
 
-    Memory is always reserved for the largest batch. The estimate leaves out the client's own work.
+    Memory is always reserved for the largest batch. The estimate excludes the client's own work.
 
     \b
     JSON:
     name, batch_size
     placements: {"vnode", "peer_id", "copies", "score", "type", "group", "ip_group",
-        "memory_bytes", "step_ms"}; copies: peers with its other copies;
-        score: the host's load and transfers in ms, when it was placed
+        "memory_bytes", "step_ms"}; copies: the hosts of its other replicas;
+        score: the host's load and transfer time in ms, when it was chosen
     rejected: {"vnode", "peer_id", "reason"}, about 1,000 at most;
         vnode is null for peers that host nothing
     predicted: step_ms, samples_per_s; path: the VNodes on the critical path;
         slowest_host, busiest_host: {"peer_id", "ms"};
         slowest_edge: {"from", "to", "ms"} or null;
-        pipelined: {"micro_batches", "step_ms"} if so many would save a fifth, or null
-    micro_batches, batch_max: as `submit` chooses them, if the spec leaves them open
-    copies: the same with 1, 2, 4, ... copies, up to the number of lanes:
+        pipelined: {"micro_batches", "step_ms"} if pipelining saves 20 %, else null
+    micro_batches, batch_max: as `submit` would choose them, unless the spec does
+    copies: predictions for 1, 2, 4, ... replicas, up to the number of shards:
         {"copies", "step_ms", "exchange_ms", "samples_per_s"};
-        exchange_ms: of it to add up gradients
-    rounds: with `rounds` in the spec, for a step that is measured on this machine:
-        {"peers", "step_ms", "round_s", "sharing_s", "samples_per_s", "times"}: `times` as
-        many samples as this machine alone; sharing_s: of a round, to share what has changed
-    checks: with `check` in the spec: repeated: the least share of steps that others compute
-        again; unseen: the probability that 1, 10 or 100 lies of a host go unseen
-    warnings: {"peer_id", "factor", "step_ms_without", "text"} for peers without which
-        a step would take at most 4/5 of the time
-    kernel_warning: names hosts of a language model without memory for compiled kernels, or ""
-    data: with --data, as `p2pnet data show` prints it
+        exchange_ms: the all-reduce's share of the step
+    rounds: with `rounds` in the spec, based on a step measured on this machine:
+        {"peers", "step_ms", "round_s", "sharing_s", "samples_per_s", "times"};
+        times: speedup over this machine; sharing_s: time to exchange updates
+    checks: with `check` in the spec: repeated: the minimum fraction of steps verified;
+        unseen: the probability that 1, 10 or 100 wrong results go undetected
+    warnings: {"peer_id", "factor", "step_ms_without", "text"} for each peer without
+        which a step would be at least 20 % shorter
+    kernel_warning: hosts of a language model that lack memory for compiled kernels, or ""
+    data: with --data, as in `p2pnet data show`
 
-    If the swarm is too small, the exit code is 1, and JSON has {"name", "error",
-    "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: `peers_missing` more
-    peers with `peer_bytes` free each would do.
+    If the swarm is too small, the exit code is 1, and the JSON is {"name", "error",
+    "memory_missing_bytes", "peers_missing", "peer_bytes", "rejected", ...}: it would take
+    `peers_missing` more peers with `peer_bytes` free each.
     """
     from p2pnet.client.auto_settings import OPEN, choose, explain
     from p2pnet.client.training.strategy import strategy_of
@@ -84,48 +84,47 @@ def plan(spec: Path, batch_size: int, dataset: str | None, common: CommonOptions
 def _text(found: dict[str, Any]) -> Iterator[str]:
     from p2pnet.base.units import format_size
 
-    # Plain lines, not a table fitted to the terminal, so that ids stay whole for copying.
+    # Plain lines rather than a table fitted to the terminal, so that ids are not truncated.
     line = "{:16}  {:52}  {:>9}  {:>9}  {:>9}  {}"
     yield line.format("VNode", "Peer", "Memory", "Step", "Score", "Group").rstrip()
     for row in found["placements"]:
         memory = format_size(row["memory_bytes"])
         step, score = f"{row['step_ms']:.1f} ms", f"{row['score']:.1f} ms"
         yield line.format(row["vnode"], row["peer_id"], memory, step, score, row["group"]).rstrip()
-    # A node of an earlier version says nothing about copies.
+    # Older nodes do not report replicas.
     others = dict.fromkeys(p for row in found["placements"] for p in row.get("copies", ()))
     if others:
-        yield f"Other copies on: {', '.join(others)}"
-    if apart := found.get("rounds"):
-        yield f"A step of {found['batch_size']} samples takes {apart['step_ms']:.0f} ms here."
+        yield f"Other replicas on: {', '.join(others)}"
+    if rounds := found.get("rounds"):
+        yield f"A step of {found['batch_size']} samples takes {rounds['step_ms']:.0f} ms here."
         yield (
-            f"Peers that can train it in rounds: {apart['peers']}. Together they do "
-            f"{apart['times']:.1f} times as many samples as this machine alone: a round takes "
-            f"{apart['round_s']:.1f} s, {apart['sharing_s']:.1f} s of it to share what has changed."
+            f"Peers that can train it in rounds: {rounds['peers']}. Together they process "
+            f"{rounds['times']:.1f} times as many samples as this machine alone: a round takes "
+            f"{rounds['round_s']:.1f} s, {rounds['sharing_s']:.1f} s of it to exchange updates."
         )
     else:
         predicted, edge = found["predicted"], found["predicted"]["slowest_edge"]
         host = predicted["slowest_host"]
-        far = f", {edge['ms']:.0f} ms between {edge['from']} and {edge['to']}" if edge else ""
+        transfer = f", {edge['ms']:.0f} ms between {edge['from']} and {edge['to']}" if edge else ""
         yield (
             f"A step of {found['batch_size']} samples would take about "
             f"{predicted['step_ms']:.0f} ms ({predicted['samples_per_s']:.0f} samples/s), "
-            f"{host['ms']:.0f} ms of it on {host['peer_id']}{far}."
+            f"{host['ms']:.0f} ms of it on {host['peer_id']}{transfer}."
         )
-        if better := predicted.get("pipelined"):  # which nodes of earlier versions do not say
+        if better := predicted.get("pipelined"):  # older nodes do not report this
             yield (
                 f"With `micro_batches: {better['micro_batches']}` in its spec: about "
                 f"{better['step_ms']:.0f} ms."
             )
     for row in found.get("copies", ())[1:]:
         yield (
-            f"With {row['copies']} copies of each VNode: about {row['step_ms']:.0f} ms "
-            f"({row['samples_per_s']:.0f} samples/s), {row['exchange_ms']:.0f} ms of it to add up "
-            "gradients."
+            f"With {row['copies']} replicas of each VNode: about {row['step_ms']:.0f} ms "
+            f"({row['samples_per_s']:.0f} samples/s), {row['exchange_ms']:.0f} ms of it all-reduce."
         )
     if checks := found.get("checks"):
         yield (
-            f"Other copies repeat {checks['repeated']:.1%} of the steps, or more of new hosts. 10 "
-            f"lies go unseen with a probability of {checks['unseen']['10']:.0%}."
+            f"Other replicas verify {checks['repeated']:.1%} of the steps, and more for new hosts. "
+            f"10 wrong results go undetected with a probability of {checks['unseen']['10']:.0%}."
         )
     if data := found.get("data"):
         hosts = {row["peer_id"]: row["vnode"] for row in found["placements"]}
@@ -139,5 +138,5 @@ def _text(found: dict[str, Any]) -> Iterator[str]:
         yield f"... and {len(found['rejected']) - _ROWS_MAX} more; --json shows all"
     for warning in found["warnings"]:
         yield click.style(f"Warning: {warning['text']}.", fg="yellow")
-    if warning := found.get("kernel_warning"):  # older nodes do not say
+    if warning := found.get("kernel_warning"):  # older nodes do not report this
         yield click.style(f"Warning: {warning}.", fg="yellow")

@@ -38,7 +38,7 @@ def members(common: CommonOptions) -> None:
 
     \b
     state: alive, suspect, left or failed
-    trust: registered, if one of the authorities vouches for it, else untrusted
+    trust: registered, if it has a credential from one of the authorities, else untrusted
     round_trip_s: from the local node; null if unknown
 
     \b
@@ -46,11 +46,11 @@ def members(common: CommonOptions) -> None:
     cpus, memory_bytes, memory_used_bytes, arch, devices, device, threads, hosting
     matmul_gflops: 0 until measured
     neighbours: "hivemind" if it has a gateway
-    serving: ids of the networks for which it answers, see `p2pnet serve`
+    serving: ids of the networks that it serves, see `p2pnet serve`
     reach: direct, or relayed through the members in relays
     paused: its owner needs the machine
-    up_bytes_per_s, down_bytes_per_s: its line to other places; 0 until measured
-    near_bytes_per_s: the same within its place
+    up_bytes_per_s, down_bytes_per_s: its internet bandwidth; 0 until measured
+    near_bytes_per_s: its bandwidth on the local network
     """
     with common.connect() as client:
         rows = client.members()
@@ -60,14 +60,13 @@ def members(common: CommonOptions) -> None:
 def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
     from p2pnet.base.units import format_size
 
-    # Plain lines, not a table fitted to the terminal, so that ids stay whole for copying.
+    # Plain lines rather than a table fitted to the terminal, so that ids are not truncated.
     line = "{:52}  {:7}  {:>4}  {:>9}  {:>12}  {:>6}  {}"
     yield line.format("Peer", "State", "CPUs", "Memory", "Speed", "VNodes", "Address")
     for row in rows:
         capabilities = row["capabilities"]
-        speed = (
-            f"{capabilities['matmul_gflops']:.0f} GFLOP/s" if capabilities["matmul_gflops"] else ""
-        )
+        gflops = capabilities["matmul_gflops"]
+        speed = f"{gflops:.0f} GFLOP/s" if gflops else ""
         cpus, memory = f"{capabilities['cpus']:g}", format_size(capabilities["memory_bytes"])
         addr = row["addrs"][0] if row["addrs"] else ""
         state = "paused" if row["state"] == "alive" and capabilities["paused"] else row["state"]

@@ -1,16 +1,16 @@
-"""`p2pnet serve`: has idle peers answer for a network."""
+"""`p2pnet serve`: adds inference replicas of a network on idle peers."""
 
 from __future__ import annotations
 
 import click
 
-from p2pnet.cli.options import CommonOptions, Parsed, client_options, release_option
+from p2pnet.cli.options import CommonOptions, Parsed, client_options, option, release_option
 from p2pnet.errors import UsageError
 
 _AUTO = "auto"
 
 
-def _copies(text: str) -> int:
+def _parse_replicas(text: str) -> int:
     from p2pnet.client.inference.serving import COPIES_MAX
 
     if text == _AUTO:
@@ -22,27 +22,27 @@ def _copies(text: str) -> int:
 
 @click.command()
 @click.argument("name")
-@click.option(
-    "--copies", type=Parsed("number", _copies), default=_AUTO, show_default=True,
-    metavar="N|auto",
-    help="How many peers, up to 64, idle ones first; auto: all idle ones, which have no VNodes.",
+@option(
+    "--replicas", alias="--copies", type=Parsed("number", _parse_replicas), default=_AUTO,
+    show_default=True, metavar="N|auto",
+    help="Number of peers, up to 64, idle ones first. auto: all peers that host no VNodes.",
 )  # fmt: skip
 @release_option
 @client_options
-def serve(name: str, copies: int, common: CommonOptions) -> None:
-    """Have more peers answer for a network, with its last commit, until Ctrl-C.
+def serve(name: str, replicas: int, common: CommonOptions) -> None:
+    """Serve a network's last commit from additional peers, until Ctrl-C.
 
-    JSON: a line for each change, {"peers", "step", "refused"}: `step` is that of the oldest commit
-    among them, and `refused` says why fewer answer than you asked for.
+    JSON: one {"peers", "step", "refused"} per change. `step` is the oldest commit that they serve,
+    and `refused` explains why there are fewer peers than requested.
     """
     with common.connect() as client:
         network = client.network(name)
-        for state in network.serve(copies):
+        for state in network.serve(replicas):
             peers = len(state.peers)
-            them = "1 more peer answers" if peers == 1 else f"{peers} more peers answer"
-            text = f"{them} for {state.network}, as of step {state.step}."
+            subject = "1 more peer answers" if peers == 1 else f"{peers} more peers answer"
+            text = f"{subject} for {state.network}, as of step {state.step}."
             if not peers:
-                why = state.refused or "none is idle; with --copies N busy ones are asked, too"
+                why = state.refused or "none is idle; --replicas N also uses busy peers"
                 text = f"No other peer answers for {state.network}: {why}."
             row = {"peers": list(state.peers), "step": state.step, "refused": state.refused}
             common.print(row, text)

@@ -167,7 +167,7 @@ def test_classes_are_written_by_their_names(network: FakeNetwork, tmp_path: Path
     assert (tmp_path / "y.csv").read_text().splitlines()[:3] == ["y0,y1", "0.0,2.0", "2.0,0.0"]
     network.graph.tensor = lambda ref: SimpleNamespace(shape=(2, 2), dtype="float32")
     done = run(infer, *given)
-    assert "an output of net is more than a line: write them to" in str(done.exception)
+    assert "the outputs of net do not fit in table rows: write them to" in str(done.exception)
 
 
 def test_a_table_for_other_programs(network: FakeNetwork, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What the demo and tests do with a node of `join --faults`: stop it in a step, or have it lie."""
+"""Fault injection for a node started with `join --faults`: breakpoints and wrong results."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from p2pnet.vnode.hosting.breakpoints import Breakpoints
 
 
 class Faults(Breakpoints):
-    """Breakpoints that can be armed, of a host that can be told to lie."""
+    """Breakpoints that can be armed, plus corruption of the host's results on command."""
 
     def __init__(self, emit: Callable[..., None]) -> None:
         super().__init__(True, emit)
         self._lie = "", 0
 
     def make_runner(self, *args: Any) -> Any:
-        """What computes VNodes here. Loads torch."""
+        """Creates a stage runner that can be made faulty. Imports torch."""
         from p2pnet.features.demo.faulty_hosts import lying
 
         return lying(lambda: self._lie)(*args)
 
     def tell(self, lie: str, from_step: int) -> None:
-        """This host tells a lie from a step on; "": it is honest again. Raises UsageError."""
+        """Corrupts results from a step on, or stops if `lie` is "". Raises UsageError."""
         from p2pnet.features.demo.faulty_hosts import check_lie
 
         if lie:

@@ -1,7 +1,7 @@
-"""Joins concurrent calls to one expert into batches. Pure.
+"""Dynamic batching of concurrent calls to one expert. Sans-I/O.
 
-While a lane has its maximum of batches in progress, calls wait; then all that wait go as one
-batch, in order of arrival. So a slow expert gets large batches, and a fast one never waits for
+While a queue has its maximum number of batches in flight, new calls wait; they are then sent as one
+batch, in order of arrival. A slow expert thus gets large batches, and a fast one never waits for
 more calls (like group commit: Gray and Reuter 1992, section 9.4).
 """
 
@@ -12,19 +12,19 @@ from dataclasses import dataclass, field
 
 from p2pnet.base.units import format_size
 
-CALLS_MAX = 256  # waiting, in all lanes together
+CALLS_MAX = 256  # waiting, over all queues
 BYTES_MAX = 256 << 20
-BATCHES_MAX = 2  # per lane
+BATCHES_MAX = 2  # in flight, per queue
 
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """Calls that may be joined: those of one kind to one expert."""
+    """Identifies a queue of calls that can be batched: one direction of one expert."""
 
     expert: str
     backward: bool
     samples_max: int  # per batch
-    batches_max: int = BATCHES_MAX  # in progress at a time
+    batches_max: int = BATCHES_MAX  # in flight at a time
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Gone:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A batch is answered, or has failed."""
+    """A batch has been answered or has failed."""
 
     shard: Shard
 
@@ -75,7 +75,7 @@ Effect = Send | Refuse
 
 @dataclass(slots=True)
 class _State:
-    under_way: int = 0
+    in_flight: int = 0
     waiting: deque[Asked] = field(default_factory=deque)
 
 
@@ -83,70 +83,70 @@ class Batching:
     """Decides which calls are sent together, and when."""
 
     def __init__(self) -> None:
-        self._shards: dict[Shard, _State] = {}  # only lanes with calls
+        self._queues: dict[Shard, _State] = {}  # only queues with calls
         self._waiting: dict[int, Asked] = {}
         self._waiting_bytes = 0
 
     def handle(self, event: Event) -> list[Effect]:
-        """Handles one event; returns what to do."""
+        """Handles one event, and returns the effects."""
         match event:
             case Asked():
-                return self._ask(event)
+                return self._enqueue(event)
             case Gone():
-                asked = self._waiting.get(event.call)
-                if asked is not None:
-                    self._shards[asked.shard].waiting.remove(asked)
-                    self._leave(asked)
+                request = self._waiting.get(event.call)
+                if request is not None:
+                    self._queues[request.shard].waiting.remove(request)
+                    self._dequeue(request)
                 return []
             case Ended():
-                self._shards[event.shard].under_way -= 1
+                self._queues[event.shard].in_flight -= 1
                 return self._next(event.shard)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        waiting = [asked for state in self._shards.values() for asked in state.waiting]
-        assert sorted(asked.call for asked in waiting) == sorted(self._waiting)
-        assert sum(asked.size_bytes for asked in waiting) == self._waiting_bytes <= BYTES_MAX
+        waiting = [request for state in self._queues.values() for request in state.waiting]
+        assert sorted(request.call for request in waiting) == sorted(self._waiting)
+        assert sum(request.size_bytes for request in waiting) == self._waiting_bytes <= BYTES_MAX
         assert len(waiting) <= CALLS_MAX
-        for shard, state in self._shards.items():
-            assert 0 < state.under_way <= shard.batches_max
-            assert not state.waiting or state.under_way == shard.batches_max
+        for shard, state in self._queues.items():
+            assert 0 < state.in_flight <= shard.batches_max
+            assert not state.waiting or state.in_flight == shard.batches_max
 
-    def _ask(self, asked: Asked) -> list[Effect]:
-        size_bytes = self._waiting_bytes + asked.size_bytes
+    def _enqueue(self, request: Asked) -> list[Effect]:
+        size_bytes = self._waiting_bytes + request.size_bytes
         if len(self._waiting) >= CALLS_MAX or size_bytes > BYTES_MAX:
             waiting = f"{len(self._waiting)} calls of {format_size(self._waiting_bytes)}"
             return [
                 Refuse(
-                    asked.call,
+                    request.call,
                     f"this gateway is busy: {waiting} are waiting, the limit is {CALLS_MAX} of "
                     f"{format_size(BYTES_MAX)}. Try again in a moment",
                 )
             ]
-        self._waiting[asked.call] = asked
+        self._waiting[request.call] = request
         self._waiting_bytes = size_bytes
-        self._shards.setdefault(asked.shard, _State()).waiting.append(asked)
-        return self._next(asked.shard)
+        self._queues.setdefault(request.shard, _State()).waiting.append(request)
+        return self._next(request.shard)
 
     def _next(self, shard: Shard) -> list[Effect]:
-        state = self._shards[shard]
+        state = self._queues[shard]
         sent: list[Effect] = []
-        while state.waiting and state.under_way < shard.batches_max:
+        while state.waiting and state.in_flight < shard.batches_max:
             samples = 0
             calls: list[int] = []
             while state.waiting:
                 samples += state.waiting[0].samples
                 if calls and samples > shard.samples_max:
                     break
-                asked = state.waiting.popleft()
-                self._leave(asked)
-                calls.append(asked.call)
-            state.under_way += 1
+                request = state.waiting.popleft()
+                self._dequeue(request)
+                calls.append(request.call)
+            state.in_flight += 1
             sent.append(Send(shard, tuple(calls)))
-        if not state.under_way:
-            del self._shards[shard]
+        if not state.in_flight:
+            del self._queues[shard]
         return sent
 
-    def _leave(self, asked: Asked) -> None:
-        del self._waiting[asked.call]
-        self._waiting_bytes -= asked.size_bytes
+    def _dequeue(self, request: Asked) -> None:
+        del self._waiting[request.call]
+        self._waiting_bytes -= request.size_bytes

@@ -1,4 +1,4 @@
-"""Runs `batching`: concatenates concurrent calls to an expert, and splits the answers."""
+"""The shell of `batching`: concatenates concurrent calls to an expert, and splits the results."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class _Call:
 
 
 class Joiner:
-    """Joins concurrent calls into batches. Use it only on its event loop."""
+    """Batches concurrent calls. Use it only on its event loop."""
 
     def __init__(self) -> None:
         self._batching = Batching()

@@ -32,15 +32,15 @@ from p2pnet.hops.tensors import Array
 
 FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # servers send half of it
 INFO_BYTES_MAX = 1 << 20
-SLACK_BYTES = 1 << 20  # of an answer beside its tensors: headers, codebooks
+SLACK_BYTES = 1 << 20  # allowed on top of a response's tensors, for headers and codebooks
 _HANDLER = "ConnectionHandler"  # the name of hivemind's class is part of the protocol
 
 
 async def ask_info(p2p: Any, peer_id: str, uid: str) -> object:
-    """A server's description of an expert: untrusted and not validated.
+    """Fetches a server's description of an expert, which is untrusted and not yet validated.
 
     Raises:
-        P2PHandlerError: the server failed. Other exceptions of hivemind and ValueError, too.
+        P2PHandlerError: the server failed. Also other hivemind errors, and ValueError.
     """
     stub = get_server_stub(p2p, PeerID.from_base58(peer_id))
     info = await stub.rpc_info(runtime_pb2.ExpertUID(uid=uid))
@@ -112,7 +112,7 @@ logger = logging.getLogger(__name__)
 
 
 def unpacked(packed: Packed) -> Array:
-    """The array of a checked tensor; a view of its bytes if it is not compressed.
+    """Decodes a validated tensor. An uncompressed one is returned as a view of its bytes.
 
     Raises:
         CallError: its bytes do not match its compression.
@@ -134,7 +134,7 @@ def unpacked(packed: Packed) -> Array:
 
 
 def pack(array: Array, compression: int) -> runtime_pb2.Tensor:
-    """An array as hivemind's tensor; uncompressed if the codec cannot encode it."""
+    """Encodes an array as a hivemind tensor, uncompressed if the codec fails on it."""
     if compression != NONE and array.dtype == np.float32:
         import torch
 

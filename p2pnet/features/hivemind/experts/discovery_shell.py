@@ -27,14 +27,14 @@ class Finder:
         self._session = session
         self._names = names
         self._known: dict[str, NetworkInfo] = {}  # by id
-        self._said: dict[str, None] = {}
+        self._warned: dict[str, None] = {}
         self._first = 0  # the member to ask first, if there are too many to ask all
 
     async def find(self) -> list[NetworkInfo]:
-        """The current networks; each name once.
+        """Returns the current networks, at most one per name.
 
         Raises:
-            UsageError: the node is gone.
+            UsageError: the node is not running.
         """
         wanted = self._names[:NETWORKS_MAX] or await self._hosted()
         known: dict[str, NetworkInfo] = {}
@@ -68,10 +68,9 @@ class Finder:
         return list(found.values())
 
     def _warn_once(self, what: str) -> None:
-        """Logs a warning, once."""
-        if what not in self._said:
+        if what not in self._warned:
             logger.warning("%s", what)
-        keep_latest(self._said, what, None, NETWORKS_MAX)
+        keep_latest(self._warned, what, None, NETWORKS_MAX)
 
     async def _hosted(self) -> list[str]:
         """The ids of the networks whose VNodes members host."""
@@ -80,10 +79,10 @@ class Finder:
             first = self._first % len(members)
             members = (members[first:] + members[:first])[:MEMBERS_ASKED]
             self._first += MEMBERS_ASKED
-        gate = asyncio.Semaphore(ASKED_AT_ONCE)
+        semaphore = asyncio.Semaphore(ASKED_AT_ONCE)
 
         async def ask(peer_id: str) -> list[str]:
-            async with gate:
+            async with semaphore:
                 try:
                     reply = await self._session.call(
                         peer_id, pnode_pb2.DescribeRequest(), timeout_s=DESCRIBE_TIMEOUT_S

@@ -1,8 +1,8 @@
-"""Checks incoming calls of experts: their tensors, and the memory they may use. Pure.
+"""Validation and admission control for incoming expert calls. Sans-I/O.
 
-A tensor arrives in one message, or in several: the first has its shape and dtype, the others
-only more bytes (hivemind.utils.streaming). Shape and dtype are checked before any bytes are
-kept, and never more bytes than they allow.
+A tensor arrives in one message or several: the first has its shape and dtype, the others only more
+bytes (hivemind.utils.streaming). Shape and dtype are validated before any bytes are buffered, and
+they bound the size of the buffer.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Message(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """A checked tensor, still encoded."""
+    """A validated tensor, still encoded."""
 
     shape: tuple[int, ...]
     dtype: str
@@ -52,7 +52,7 @@ class Packed:
 
 
 class Intake:
-    """Collects and checks the tensors of one call. Raises only CallError."""
+    """Reassembles and validates the tensors of one call. Raises only CallError."""
 
     def __init__(self, expert: Expert, *, backward: bool) -> None:
         self._expert = expert
@@ -71,21 +71,23 @@ class Intake:
 
     @property
     def room_bytes(self) -> int:
-        """How many bytes may still come, at most."""
+        """An upper bound on the bytes still to come."""
         begun = len(self._taken) + (self._open is not None)
         samples = self._samples or self._expert.samples_max
         later = (_payload_bytes_max(slot.spec, samples) for slot in self._slots[begun:])
         return self._open_bytes + sum(later)
 
     def add(self, message: Message) -> None:
-        """Adds a tensor, its beginning, or more bytes of the last one."""
+        """Adds a complete tensor, the start of one, or more bytes of the last one."""
         if message.dtype or self._open is None:
             self._close()
-            self._open = self._begun(message)
+            self._open = self._begin_tensor(message)
         part = message.buffer
         self._open_bytes -= len(part)
         if self._open_bytes < 0:
-            raise self._misfit(self._slots[len(self._taken)].of, "has too many bytes for its shape")
+            raise self._invalid(
+                self._slots[len(self._taken)].of, "has too many bytes for its shape"
+            )
         self._open.payload.extend(part)
 
     def done(self) -> list[Packed]:
@@ -95,7 +97,7 @@ class Intake:
             raise self._wrong_count(str(len(self._taken)))
         return self._taken
 
-    def _begun(self, head: Message) -> Packed:
+    def _begin_tensor(self, head: Message) -> Packed:
         """Checks the header of a tensor; returns the tensor, still without bytes."""
         index = len(self._taken)
         if index == len(self._slots):
@@ -103,26 +105,26 @@ class Intake:
         slot = self._slots[index]
         given, shape = head.dtype or "nothing", tuple(head.size)
         if given != slot.spec.dtype or shape[1:] != slot.spec.shape or not shape:
-            wanted = _form(slot.spec.dtype, slot.spec.shape)
-            found = _form(given, shape[1:]) if shape else f"a single {given}"
-            raise self._misfit(slot.of, f"must be {wanted} per sample, not {found}")
+            wanted = _describe(slot.spec.dtype, slot.spec.shape)
+            found = _describe(given, shape[1:]) if shape else f"a single {given}"
+            raise self._invalid(slot.of, f"must be {wanted} per sample, not {found}")
         samples, limit = shape[0], self._expert.samples_max
         if not 1 <= samples <= limit:
             most, size = format_size(limit * slot.spec.size_bytes), slot.spec.size_bytes
-            raise self._misfit(
+            raise self._invalid(
                 slot.of,
                 f"must have 1 to {limit} samples per call (at most {most}), not {samples} "
                 f"({format_size(samples * size)})",
             )
         self._samples = self._samples or samples
         if samples != self._samples:
-            raise self._misfit(slot.of, f"has {samples} samples, but the others {self._samples}")
+            raise self._invalid(slot.of, f"has {samples} samples, but the others {self._samples}")
         if head.compression not in COMPRESSIONS.values():
-            raise self._misfit(
+            raise self._invalid(
                 slot.of, f"has an unsupported compression: use {', '.join(COMPRESSIONS)}"
             )
         if head.compression != NONE and slot.spec.dtype != DTYPE:
-            raise self._misfit(slot.of, f"is {slot.spec.dtype}, which must not be compressed")
+            raise self._invalid(slot.of, f"is {slot.spec.dtype}, which must not be compressed")
         self._open_bytes = _payload_bytes(head.compression, slot.spec, samples)
         return Packed(shape, given, head.compression, bytearray())
 
@@ -136,11 +138,11 @@ class Intake:
             self._open_bytes -= 4 * (_CODEBOOK_MAX - floats)
         if self._open_bytes:
             of = self._slots[len(self._taken)].of
-            raise self._misfit(of, "has too few bytes for its shape")
+            raise self._invalid(of, "has too few bytes for its shape")
         self._taken.append(packed)
         self._open = None
 
-    def _misfit(self, of: str, what: str) -> CallError:
+    def _invalid(self, of: str, what: str) -> CallError:
         return CallError(f"expert {self._expert.uid} refuses the call: {of} {what}")
 
     def _wrong_count(self, given: str) -> CallError:
@@ -150,7 +152,7 @@ class Intake:
         )
 
 
-def _form(dtype: str, shape: Sequence[int]) -> str:
+def _describe(dtype: str, shape: Sequence[int]) -> str:
     return f"{dtype}{list(shape)}"
 
 
@@ -178,37 +180,37 @@ CALLS_MAX = 256  # open at a time
 
 
 @dataclass(slots=True)
-class _Taken:
+class _Usage:
     calls: int = 0
     size_bytes: int = 0
 
 
 class Room:
-    """Admits calls. A single caller gets at most half of the capacity."""
+    """Admission control for streamed calls. One caller gets at most half of the capacity."""
 
     def __init__(self, bytes_max: int = BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
         self._bytes_max = bytes_max
         self._calls_max = calls_max
-        self._all = _Taken()
-        self._of: dict[str, _Taken] = {}  # by caller, only those with open calls
+        self._all = _Usage()
+        self._by_caller: dict[str, _Usage] = {}  # by caller, only those with open calls
 
     def enter(self, caller: str) -> Place:
         """Admits one more call of a caller; raises CallError if too many are open."""
-        theirs = self._of.get(caller) or _Taken()
+        theirs = self._by_caller.get(caller) or _Usage()
         if self._all.calls >= self._calls_max or theirs.calls >= self._calls_max // 2:
             raise CallError(
                 f"this gateway is busy: {self._all.calls} large calls are open ({theirs.calls} of "
                 f"them yours), the limit is {self._calls_max} ({self._calls_max // 2} per caller). "
                 "Try again in a moment"
             )
-        self._of[caller] = theirs
+        self._by_caller[caller] = theirs
         theirs.calls += 1
         self._all.calls += 1
         return Place(self, caller)
 
     def hold(self, caller: str, before_bytes: int, size_bytes: int) -> None:
         """Changes a call's reserved bytes; raises CallError, without changes, if it is too much."""
-        theirs, more_bytes = self._of[caller], size_bytes - before_bytes
+        theirs, more_bytes = self._by_caller[caller], size_bytes - before_bytes
         if size_bytes > self._bytes_max:
             raise CallError(
                 f"this call needs {format_size(size_bytes)} with its answer, the limit is "
@@ -229,20 +231,20 @@ class Room:
 
     def leave(self, caller: str, size_bytes: int) -> None:
         """Removes a call and its reserved bytes."""
-        theirs = self._of[caller]
+        theirs = self._by_caller[caller]
         for taken in (theirs, self._all):
             taken.calls -= 1
             taken.size_bytes -= size_bytes
         if not theirs.calls:
-            del self._of[caller]
+            del self._by_caller[caller]
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
-        assert self._all.calls == sum(taken.calls for taken in self._of.values())
-        assert self._all.size_bytes == sum(taken.size_bytes for taken in self._of.values())
+        assert self._all.calls == sum(taken.calls for taken in self._by_caller.values())
+        assert self._all.size_bytes == sum(taken.size_bytes for taken in self._by_caller.values())
         assert 0 <= self._all.size_bytes <= self._bytes_max
         assert 0 <= self._all.calls <= self._calls_max
-        assert all(taken.calls > 0 for taken in self._of.values())
+        assert all(taken.calls > 0 for taken in self._by_caller.values())
 
 
 class Place:

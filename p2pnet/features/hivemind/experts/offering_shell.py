@@ -37,13 +37,13 @@ from p2pnet.graph.compiler import from_json
 
 logger = logging.getLogger(__name__)
 
-LOOK_S = 2.0  # between searches for networks
+LOOK_S = 2.0  # interval between searches for networks
 MISSED_S = 30.0  # a network that is missing for this long is withdrawn
-LOCATE_S = 1.0  # between lookups of all VNodes' hosts, or longer, as ...
+LOCATE_S = 1.0  # minimum interval between lookups of all VNodes' hosts
 LOCATED_AT_ONCE = 8  # networks
-LOCATED_A_SECOND = 200  # ... this many VNodes are looked up per second; each asks several peers
+LOCATED_A_SECOND = 200  # rate limit in VNodes, since each lookup queries several peers
 GRAPH_S = 10.0
-SAID_MAX = 256
+WARNINGS_MAX = 256
 _IDLE_S = 60.0
 
 
@@ -70,7 +70,7 @@ class Offering:
         self._claims = Claims(daemon.peer_id)
         self._changed = asyncio.Event()
         self._closing: dict[asyncio.Task[None], str] = {}  # networks' names
-        self._said: dict[str, None] = {}
+        self._warned: dict[str, None] = {}
 
     async def run(self) -> None:
         """Offers the networks until cancelled; then commits what was trained."""
@@ -128,13 +128,13 @@ class Offering:
         elsewhere = asked_elsewhere(network.graph for network in networks)
         experts = {one.uid: (network, one) for network in networks for one in network.experts}
         for uid in elsewhere:
-            if uid in experts and uid not in self._said:
+            if uid in experts and uid not in self._warned:
                 logger.warning(
                     "%s of network %s is not offered: network %s uses a hivemind server's expert "
                     "with the same uid. Rename one of them",
                     uid, experts[uid][0].info.name, elsewhere[uid],
                 )  # fmt: skip
-                keep_latest(self._said, uid, None, SAID_MAX)
+                keep_latest(self._warned, uid, None, WARNINGS_MAX)
         return {uid: experts[uid] for uid in experts if uid not in elsewhere}
 
     async def _graph(self, info: NetworkInfo) -> CompiledGraph | None:
@@ -157,14 +157,16 @@ class Offering:
     async def _locate(self) -> None:
         while True:
             networks = list(self._offered.values())
-            gate = asyncio.Semaphore(LOCATED_AT_ONCE)
-            await asyncio.gather(*(self._locate_one(network.info, gate) for network in networks))
+            semaphore = asyncio.Semaphore(LOCATED_AT_ONCE)
+            await asyncio.gather(
+                *(self._locate_one(network.info, semaphore) for network in networks)
+            )
             vnodes = sum(len(network.info.vnodes) for network in networks)
             await asyncio.sleep(max(LOCATE_S, vnodes / LOCATED_A_SECOND))
 
-    async def _locate_one(self, info: NetworkInfo, gate: asyncio.Semaphore) -> None:
+    async def _locate_one(self, info: NetworkInfo, semaphore: asyncio.Semaphore) -> None:
         try:
-            async with gate:
+            async with semaphore:
                 rows = await self._session.where_is(info)
         except P2PNetError as error:
             logger.info("cannot look up the hosts of %s: %s", info.name, error)

@@ -36,11 +36,11 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 STREAM_S = 24 * 3600.0
-AT_ONCE = 16  # calls to servers
+AT_ONCE = 16  # concurrent calls to servers
 FOUND_S = 5.0  # how long an expert's server is cached
 INFO_TIMEOUT_S = 5.0
 ANSWER_TIMEOUT_S = 10.0
-REPLY_S = 0.2  # of a caller's timeout, reserved for telling it about a failure
+REPLY_S = 0.2  # the part of a caller's timeout that is reserved for reporting a failure
 EXPERTS_KEPT = 1024
 RETRY_S, RETRY_MAX_S = 0.5, 5.0
 
@@ -55,7 +55,7 @@ class _Remote:
 
 
 async def run_outward(session: Session, daemon: Daemon) -> None:
-    """Makes the node's calls until cancelled; reconnects when the node was gone."""
+    """Performs the node's calls until cancelled, reconnecting if the node goes away."""
     outward, attaching = _Outward(session, daemon), control_pb2.NeighbourRequest(kind=HIVEMIND)
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
     while True:
@@ -79,31 +79,31 @@ async def run_outward(session: Session, daemon: Daemon) -> None:
 
 
 class _Outward:
-    """Makes the calls of one node. Use it only on its event loop."""
+    """Performs the calls of one node. Use it only on its event loop."""
 
     def __init__(self, session: Session, daemon: Daemon) -> None:
         self._session = session
         self._daemon = daemon
-        self._gate = asyncio.Semaphore(AT_ONCE)
+        self._semaphore = asyncio.Semaphore(AT_ONCE)
         self._remotes: dict[str, _Remote] = {}
         self._failed: dict[str, None] = {}  # uids to look up again
 
     async def carry_out(self, attached: bytes, call: control_pb2.NeighbourCall) -> None:
-        """Makes one call and sends the node the answer or refusal."""
+        """Performs one call, and sends the result or refusal to the node."""
         answer = control_pb2.NeighbourAnswer(attached=attached, id=call.id)
-        patience_s = max(REPLY_S, call.timeout_ms / 1000 - REPLY_S)
+        limit_s = max(REPLY_S, call.timeout_ms / 1000 - REPLY_S)
         try:
-            async with asyncio.timeout(patience_s), self._gate:
-                answer.tensors.append(pack_inline(await self._make(call, patience_s)))
+            async with asyncio.timeout(limit_s), self._semaphore:
+                answer.tensors.append(pack_inline(await self._make(call, limit_s)))
         except TimeoutError:
             answer.refusal.code = common_pb2.REFUSAL_CODE_FAILED
-            answer.refusal.detail = f"{call.expert} did not answer within {patience_s:.1f} s"
+            answer.refusal.detail = f"{call.expert} did not answer within {limit_s:.1f} s"
         except P2PNetError as error:
             bad = isinstance(error, MalformedError)
             codes = (common_pb2.REFUSAL_CODE_FAILED, common_pb2.REFUSAL_CODE_BAD_REQUEST)
             answer.refusal.code = codes[bad]
             answer.refusal.detail = clip(str(error))
-        except Exception as error:  # any of hivemind's; other calls must continue
+        except Exception as error:  # any hivemind exception; other calls must continue
             logger.exception("a call to %s failed", call.expert)
             answer.refusal.code = common_pb2.REFUSAL_CODE_FAILED
             answer.refusal.detail = clip(f"{type(error).__name__}: {error}")
@@ -119,16 +119,12 @@ class _Outward:
         arrays = [unpack_inline(tensor, bytes_max=CALL_BYTES_MAX) for tensor in call.tensors]
         if any(array.dtype != DTYPE for array in arrays):
             raise MalformedError(f"{uid} takes only {DTYPE} tensors")
-        well = False
         try:
             found = await self._ask(uid, arrays, backward, timeout_s)
-            well = True
-        except MalformedError:
-            well = True  # not the server's fault
-            raise
-        finally:
-            if not well:
+        except BaseException as error:  # including cancellation by the caller's timeout
+            if not isinstance(error, MalformedError):  # which is not the server's fault
                 keep_latest(self._failed, uid, None, EXPERTS_KEPT)
+            raise
         if len(found) != 1:
             raise RefusedError(f"{uid} returned {len(found)} tensors instead of one")
         return found[0]
@@ -200,12 +196,12 @@ class _Outward:
             raise RefusedError(text) from None
         except (P2PDaemonError, OSError, EOFError) as error:
             raise UnreachableError(f"cannot reach the server of {uid}: {_brief(error)}") from None
-        except (DecodeError, *_NONSENSE) as error:
+        except (DecodeError, *_PARSE_ERRORS) as error:
             raise RefusedError(f"{uid} sent an invalid answer: {_brief(error)}") from None
 
 
 # What hivemind's parsers raise for invalid bytes.
-_NONSENSE = (ValueError, TypeError, KeyError, IndexError, AttributeError, RuntimeError)
+_PARSE_ERRORS = (ValueError, TypeError, KeyError, IndexError, AttributeError, RuntimeError)
 
 
 def _packed(arrays: Sequence[Array], forms: Sequence[Form]) -> list[Any]:

@@ -1,7 +1,7 @@
-"""Parses the schema of a hivemind server's expert, and checks calls against it. Pure.
+"""Parses the schema of a hivemind server's expert, and validates calls against it. Sans-I/O.
 
-A HivemindExpert has one input and one output, float32, batch first. A server may never answer
-a call that does not match its schema (hivemind.moe.client.expert), so calls are checked first.
+A HivemindExpert has one input and one output, float32, batch first. A server may never answer a
+call that does not match its schema (hivemind.moe.client.expert), so calls are validated first.
 """
 
 from __future__ import annotations
@@ -100,11 +100,11 @@ def _form(uid: str, leaf: Any) -> Form:
     """Parses a BatchTensorDescriptor, whose first dimension, the batch, is None."""
     size, compression = getattr(leaf, "size", None), getattr(leaf, "compression", None)
     dtype = str(getattr(leaf, "dtype", "")).removeprefix("torch.")
-    if not isinstance(size, tuple) or not 1 < len(size) <= DIMS_MAX + 1 or size[0] is not None:
-        raise RefusedError(f"the server of {uid} sent an invalid schema")
-    if not all(type(length) is int and 0 < length <= LENGTH_MAX for length in size[1:]):
-        raise RefusedError(f"the server of {uid} sent an invalid schema")
-    if not isinstance(compression, int) or not 0 <= compression <= COMPRESSION_MAX:
+    if not (
+        isinstance(size, tuple) and 1 < len(size) <= DIMS_MAX + 1 and size[0] is None
+        and all(type(length) is int and 0 < length <= LENGTH_MAX for length in size[1:])
+        and isinstance(compression, int) and 0 <= compression <= COMPRESSION_MAX
+    ):  # fmt: skip
         raise RefusedError(f"the server of {uid} sent an invalid schema")
     if dtype != DTYPE:
         raise MalformedError(f"{uid} uses {dtype[:32]}, but HivemindExpert supports only {DTYPE}")

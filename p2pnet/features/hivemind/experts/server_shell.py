@@ -35,8 +35,8 @@ logger = logging.getLogger(__name__)
 
 READ_S = 60.0  # to receive a whole call
 WRITE_S = 60.0
-LAST_S = 5.0  # for a refused caller to read the refusal and stop sending
-LAST_BYTES_MAX = 64 << 20
+DRAIN_S = 5.0  # for a refused caller to read the refusal and stop sending
+DRAIN_BYTES_MAX = 64 << 20
 FRAME_BYTES_MAX = 2 * DEFAULT_MAX_MSG_SIZE  # callers send half of it
 
 
@@ -64,7 +64,7 @@ async def answer_stream(
         try:
             try:
                 call = begin()
-            except CallError as error:  # too many are open already to drain this one
+            except CallError as error:  # too many calls are open to spend time draining this one
                 await _refuse(writer, error)
                 return
             with closing(call):
@@ -110,15 +110,15 @@ async def _write(
 
 
 async def _refuse(writer: asyncio.StreamWriter, error: CallError) -> None:
-    async with asyncio.timeout(LAST_S):
+    async with asyncio.timeout(DRAIN_S):
         await P2P.send_protobuf(RPCError(message=str(error)), writer)
 
 
 async def _discard(reader: asyncio.StreamReader) -> None:
     """Reads until the caller hangs up; closing earlier could discard the refusal."""
     discarded = 0
-    async with asyncio.timeout(LAST_S):
-        while discarded < LAST_BYTES_MAX and (data := await reader.read(1 << 16)):
+    async with asyncio.timeout(DRAIN_S):
+        while discarded < DRAIN_BYTES_MAX and (data := await reader.read(1 << 16)):
             discarded += len(data)
 
 
@@ -131,8 +131,8 @@ def handler(begin: Callable[[str], Incoming]) -> Callable[..., Awaitable[None]]:
     return handle
 
 
-UIDS_SAID = 5
-HEAD_BYTES_MAX = 64 << 10  # of a message beside a tensor's bytes
+UIDS_LISTED = 5
+HEAD_BYTES_MAX = 64 << 10  # allowed per message on top of a tensor's bytes
 _KINDS = (("forward", False), ("backward", True))
 # hivemind silently drops larger answers.
 ANSWER_BYTES_MAX = DEFAULT_MAX_MSG_SIZE - (64 << 10)
@@ -148,8 +148,8 @@ class Experts:
         """An expert and its network; raises CallError if it is not offered."""
         found = self.by_uid.get(uid)
         if found is None:
-            some = ", ".join(list(self.by_uid)[:UIDS_SAID]) or "none"
-            more = ", …" if len(self.by_uid) > UIDS_SAID else ""
+            some = ", ".join(list(self.by_uid)[:UIDS_LISTED]) or "none"
+            more = ", …" if len(self.by_uid) > UIDS_LISTED else ""
             raise CallError(f"this gateway has no expert {uid[:200]!r}, only {some}{more}")
         return found
 
@@ -194,7 +194,7 @@ class ConnectionHandler:
     async def _unary(
         self, request: runtime_pb2.ExpertRequest, context: P2PContext, *, backward: bool
     ) -> runtime_pb2.ExpertResponse:
-        """Answers a call of one message with one message."""
+        """Handles a unary call."""
         network, expert = self.find(request.uid, backward)
         intake = Intake(expert, backward=backward)
         for tensor in request.tensors:
@@ -259,7 +259,7 @@ class ConnectionHandler:
 
 
 class _Stream:
-    """A call of several messages; see `Incoming`."""
+    """A streamed call; see `Incoming`."""
 
     def __init__(self, handler: ConnectionHandler, place: Place, backward: bool) -> None:
         self._handler = handler

@@ -1,4 +1,4 @@
-"""The experts that a network offers to hivemind, and their uids. Pure.
+"""The experts that a network offers to hivemind, and their uids. Sans-I/O.
 
 The network's owner decides what callers may do with them (`experts:` in the spec).
 """
@@ -70,10 +70,10 @@ class Slot:
 
 @dataclass(frozen=True, slots=True)
 class Expert:
-    """A whole network, or a part of one.
+    """A whole network or one of its subgraphs (a "part"), exposed as a hivemind expert.
 
-    `part` is the part to ask for gradients and to train; "" if no single part covers the whole
-    network. `whole`: its inputs and output are the network's.
+    `part` is the subgraph that backward calls use, or "" if no single one covers the whole network.
+    `whole` is True if the expert's inputs and output are the network's.
     """
 
     uid: str
@@ -107,21 +107,21 @@ def experts_of(graph: CompiledGraph, taken: Collection[str] = ()) -> list[Expert
         return []
     parts = {name: part for name, part in graph.parts.items() if part.outputs}
     uids = uids_of(graph.name, parts, taken)
-    all_of_it = [name for name, part in parts.items() if is_whole(graph, part)]
+    whole_parts = [name for name, part in parts.items() if is_whole(graph, part)]
     experts = [
         Expert(
             uids[""],
             graph.name,
-            all_of_it[0] if all_of_it else "",
+            whole_parts[0] if whole_parts else "",
             True,
             tuple(Slot(ref, spec) for ref, spec in graph.inputs.items()),
             (Slot(graph.output, graph.tensor(graph.output)),),
             graph.batch_max,
-            *_backward(graph, trainable=True, part=bool(all_of_it)),
+            *_backward(graph, trainable=True, part=bool(whole_parts)),
         )
     ]
     for name, part in parts.items():
-        whole = name in all_of_it and part.outputs == (graph.output,)
+        whole = name in whole_parts and part.outputs == (graph.output,)
         experts.append(
             Expert(
                 uids[name],
@@ -138,7 +138,7 @@ def experts_of(graph: CompiledGraph, taken: Collection[str] = ()) -> list[Expert
 
 
 def _backward(graph: CompiledGraph, *, trainable: bool, part: bool) -> tuple[str, str]:
-    """What a backward call does, and the refusal if there is none. No weights: no step."""
+    """Returns the backward mode, and the refusal if there is none. Training needs weights."""
     if trainable and graph.experts == TRAIN:
         return TRAIN, ""
     if part and allows(graph, GRADIENTS):

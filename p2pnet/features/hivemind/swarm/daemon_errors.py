@@ -1,4 +1,4 @@
-"""Turns errors of hivemind and its daemon p2pd into messages that say what to do. Pure.
+"""Translates errors of hivemind and its daemon p2pd into actionable messages. Sans-I/O.
 
 The patterns match the messages of hivemind 1.1.12.
 """
@@ -23,10 +23,11 @@ _CLOCKS = re.compile(r"local: ([0-9.]+), peer: ([0-9.]+)")
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Why the daemon is down.
+    """The reason that the daemon is down.
 
-    `text` says what happened and what to do, without a capital or full stop. `tries`: give up
-    after this many failed first starts; 0: never. `taken`: another program has the port.
+    `text` states what happened and what to do, without a capital or full stop. `tries` is the
+    number of failed initial starts after which to give up (0: never). `taken` means that the port
+    is in use.
     """
 
     text: str
@@ -35,7 +36,7 @@ class Problem:
 
 
 def ended(lines: Sequence[str], code: int, identity: str) -> Problem:
-    """The daemon ended before it was up.
+    """Explains why the daemon exited during startup.
 
     Args:
         lines: the last lines of its output.
@@ -45,13 +46,13 @@ def ended(lines: Sequence[str], code: int, identity: str) -> Problem:
     for line in reversed(lines):
         if found := _BAD_ADDR.search(line):
             return Problem(
-                f"hivemind's daemon cannot use the multiaddr {_shown(found[1])} "
-                f"({_shown(found[2])}): write it like /ip4/203.0.113.7/tcp/31337",
+                f"hivemind's daemon cannot use the multiaddr {_clipped(found[1])} "
+                f"({_clipped(found[2])}): write it like /ip4/203.0.113.7/tcp/31337",
                 tries=1,
             )
         if found := _LISTENING.search(line):
             return _cannot_listen(found[1], found[2])
-    last = _shown(lines[-1]) if lines else "nothing"
+    last = _clipped(lines[-1]) if lines else "nothing"
     if code in (126, 127):
         last = last.rpartition(": 1: ")[2]  # after the name of the shell, and the line
         return Problem(f"hivemind's daemon cannot be executed ({last}): {REINSTALL}", tries=1)
@@ -71,7 +72,7 @@ def ended(lines: Sequence[str], code: int, identity: str) -> Problem:
 
 def silent(lines: Sequence[str], timeout_s: float) -> Problem:
     """The daemon did not start before the timeout."""
-    last = f"last output: {_shown(lines[-1])}" if lines else "no output"
+    last = f"last output: {_clipped(lines[-1])}" if lines else "no output"
     return Problem(
         f"hivemind's daemon was not ready within {timeout_s:g} s ({last}): check whether the "
         "machine is busy or out of memory"
@@ -91,7 +92,7 @@ def unreached(problems: Mapping[str, str]) -> Problem:
 
 def dial_problem(message: str) -> str:
     """Why a peer was not reached, from p2pd's error message."""
-    for sign, words in (
+    for pattern, reason in (
         ("connection refused", "connection refused"),
         ("peer id mismatch", "a peer with another id answers there"),
         ("no such host", "unknown host name"),
@@ -103,9 +104,9 @@ def dial_problem(message: str) -> str:
         ("failed to negotiate security", "not a hivemind peer"),
         ("dial to self", "this gateway's own address"),
     ):
-        if sign in message:
-            return words
-    return _shown(message.removeprefix("Connect failed. msg="))
+        if pattern in message:
+            return reason
+    return _clipped(message.removeprefix("Connect failed. msg="))
 
 
 def not_joined(message: str, announced: Sequence[str]) -> Problem:
@@ -127,7 +128,7 @@ def not_joined(message: str, announced: Sequence[str]) -> Problem:
             "the initial peers can be reached but do not answer as peers of a hivemind DHT: "
             "check that --initial-peers names peers of a swarm with hivemind 1.1"
         )
-    return Problem(f"cannot join the hivemind swarm: {_shown(message)}")
+    return Problem(f"cannot join the hivemind swarm: {_clipped(message)}")
 
 
 def died(lines: Sequence[str], code: int) -> Problem:
@@ -135,7 +136,7 @@ def died(lines: Sequence[str], code: int) -> Problem:
     if code > 128:
         how = f"was killed by signal {code - 128}"
     else:
-        how = f"exited with code {code}" + (f" ({_shown(lines[-1])})" if lines else "")
+        how = f"exited with code {code}" + (f" ({_clipped(lines[-1])})" if lines else "")
     return Problem(f"hivemind's daemon {how}: the swarm is unreachable until it has restarted")
 
 
@@ -146,7 +147,7 @@ def hung(timeout_s: float) -> Problem:
 
 def failed(error: BaseException) -> Problem:
     """hivemind has raised an undocumented exception."""
-    return Problem(f"hivemind failed ({type(error).__name__}: {_shown(str(error))})")
+    return Problem(f"hivemind failed ({type(error).__name__}: {_clipped(str(error))})")
 
 
 def _cannot_listen(addr: str, why: str) -> Problem:
@@ -167,9 +168,9 @@ def _cannot_listen(addr: str, why: str) -> Problem:
             "/ip4/0.0.0.0/tcp/0 for all",
             tries=1,
         )
-    return Problem(f"hivemind's daemon cannot listen on {addr}: {_shown(why)}")
+    return Problem(f"hivemind's daemon cannot listen on {addr}: {_clipped(why)}")
 
 
-def _shown(text: str) -> str:
+def _clipped(text: str) -> str:
     text = " ".join(printable(text).split())
     return text if len(text) <= _LINE_CHARS_MAX else f"{text[:_LINE_CHARS_MAX]}…"

@@ -27,13 +27,11 @@ from p2pnet.features.hivemind.swarm.dht_storage import Held
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
 from p2pnet.features.hivemind.swarm.swarm_shell import Link, unreachable
 
-__all__ = ["Daemon", "DaemonSettings", "Found", "Stored"]
-
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 LOOK_S = 5.0  # between health checks of daemon and swarm
-ALONE_SAY_S = 60.0  # between warnings while no peer of the swarm answers
+WARN_EVERY_S = 60.0  # interval between warnings while no peer of the swarm answers
 NEVER = float("-inf")
 
 
@@ -115,7 +113,7 @@ class Daemon:
                 problem = daemon_errors.failed(error)
             wait_s = self._backoff.failed(time.monotonic() - began)
             self._why_down = problem.text
-            self._give_up_if_hopeless(problem)
+            self._raise_if_permanent(problem)
             logger.warning("%s; retrying in %.0f s", problem.text, wait_s)
             await asyncio.sleep(wait_s)
 
@@ -222,11 +220,11 @@ class Daemon:
             while new := [one for one in self._handlers.values() if one not in served]:
                 await link.serve(new[0])
                 served.append(new[0])
-            await self._be_up(link)
+            await self._run_while_up(link)
         finally:
             await daemon.stop()
 
-    async def _be_up(self, link: Link) -> None:
+    async def _run_while_up(self, link: Link) -> None:
         self._addrs = await link.addrs()
         self._peer_id = link.daemon.p2p.peer_id.to_base58()
         self._held = link.node.protocol.storage
@@ -248,21 +246,21 @@ class Daemon:
 
     async def _watch(self, link: Link) -> None:
         """Checks daemon and swarm until the daemon dies; raises DaemonError."""
-        said_at = NEVER
+        warned_at = NEVER
         while not link.daemon.ended.done():
             await asyncio.wait({link.daemon.ended}, timeout=LOOK_S)
             self._addrs = await link.addrs()
             problem = await swarm_shell.stay(link, self._settings.initial_peers, self._rng)
             now = time.monotonic()
-            if problem is None and said_at > NEVER:
-                said_at = NEVER
+            if problem is None and warned_at > NEVER:
+                warned_at = NEVER
                 logger.warning("reconnected to the hivemind swarm")
-            elif problem is not None and now - said_at >= ALONE_SAY_S:
-                said_at = now
+            elif problem is not None and now - warned_at >= WARN_EVERY_S:
+                warned_at = now
                 logger.warning("lost the hivemind swarm: %s; retrying", problem.text)
         raise DaemonError(link.daemon.how_it_ended())
 
-    def _give_up_if_hopeless(self, problem: daemon_errors.Problem) -> None:
+    def _raise_if_permanent(self, problem: daemon_errors.Problem) -> None:
         if self._starts:  # it has worked before, so the problem may be temporary
             return
         if problem.taken:

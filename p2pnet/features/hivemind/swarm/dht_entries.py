@@ -1,10 +1,10 @@
-"""Decides which records the gateway stores in hivemind's DHT. Pure.
+"""Decides which records the gateway stores in hivemind's DHT. Sans-I/O.
 
-`Directory` stores where VNodes live: under `p2pnet.<network>.<vnode>`, with the host's peer id
-as sub-key. `Claims` stores the records by which hivemind's clients find experts.
+`Directory` publishes VNode locations under `p2pnet.<network>.<vnode>`, with the host's peer id as
+sub-key. `Claims` publishes the records by which hivemind's clients find experts.
 
-Of two values hivemind keeps the one that expires later, and it caches values until they expire.
-So values expire soon and are renewed often, and a new value must expire later than the old one.
+Of two values, hivemind keeps the one that expires later, and it caches values until they expire. So
+values are short-lived and renewed often, and a new value must expire later than the old one.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What the DHT has under a key. Untrusted: anybody may write it.
+    """The DHT's content under a key. It is untrusted, since any peer can write it.
 
-    `value` is a plain value, or None if there are `subkeys` or it is unreadable. Each sub-key
-    has its own value and expiry.
+    `value` is a plain value, or None if there are `subkeys` or it is unreadable. Each sub-key has
+    its own value and expiry.
     """
 
     value: Any
@@ -151,21 +151,21 @@ class Directory:
         newest: dict[str, int] = {}
         for item in items.values():
             newest[item.vnode] = max(newest.get(item.vnode, 0), item.term)
-        # Older epochs come from peers that are behind.
+        # Older terms come from peers with stale records.
         places = [place for place in found if place.term >= newest.get(place.vnode, 0)]
-        homes = {place.vnode: place for place in places if place.role != STANDBY}
-        here: dict[_Name, None] = {}
+        primaries = {place.vnode: place for place in places if place.role != STANDBY}
+        current: dict[_Name, None] = {}
         for place in places:
             name = (f"p2pnet.{network}.{place.vnode}", place.host)
             if name[0] == key_of(network):  # reserved for introductions of nodes
                 continue
-            here[name] = None
+            current[name] = None
             self._put(items, name, place, now)
         for name, item in items.items():
-            home = homes.get(item.vnode)
-            if name in here or home is None or item.last or home.term < item.term:
+            primary = primaries.get(item.vnode)
+            if name in current or primary is None or item.last or primary.term < item.term:
                 continue
-            item.value = {"moved_to": home.host, "epoch": home.term}
+            item.value = {"moved_to": primary.host, "epoch": primary.term}
             item.due, item.until, item.last, item.changed = now, math.inf, True, True
         if not items:
             del self._items[network]
@@ -233,7 +233,7 @@ class Offered:
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """What the DHT has under the uids of an `Ask`."""
+    """The result of a `Lookup`."""
 
     asked: tuple[str, ...]
     found: Mapping[str, Found]
@@ -244,7 +244,7 @@ ClaimsEvent = Offered | Heard | Forgotten | Tick
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """Look up who offers these experts; `Heard` follows if that succeeds."""
+    """Look up which peers offer these experts; `LookupResult` follows on success."""
 
     uids: tuple[str, ...]
 
@@ -282,7 +282,7 @@ class Claims:
         self._claims: dict[str, _Claim] = {}  # by uid
 
     def handle(self, event: ClaimsEvent, now: float) -> list[Effect]:
-        """Handles one event; returns what to do."""
+        """Handles one event, and returns the effects."""
         match event:
             case Offered():
                 uids = event.uids[:UIDS_MAX]
@@ -315,15 +315,15 @@ class Claims:
             claim, found = self._claims.get(uid), heard.found.get(uid)
             if claim is None:  # no longer offered
                 continue
-            who = holder(found)
-            alone = who in ("", self._peer_id)
-            claim.ours = alone or (claim.ours and self._peer_id < who)
+            owner = holder(found)
+            alone = owner in ("", self._peer_id)
+            claim.ours = alone or (claim.ours and self._peer_id < owner)
             if claim.ours:
                 items += self._records(uid, found, now)
-            elif claim.holder != who:
-                claim.holder = who
-                left.setdefault(who, []).append(uid)
-        effects: list[Effect] = [StandBy(tuple(uids), who) for who, uids in left.items()]
+            elif claim.holder != owner:
+                claim.holder = owner
+                left.setdefault(owner, []).append(uid)
+        effects: list[Effect] = [StandBy(tuple(uids), owner) for owner, uids in left.items()]
         return [*effects, Store(tuple(items))] if items else effects
 
     def _records(self, uid: str, found: Found | None, now: float) -> list[Stored]:

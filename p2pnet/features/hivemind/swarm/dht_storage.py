@@ -21,19 +21,19 @@ HELD_BYTES_MAX = 32 << 20  # hivemind sends all of it to each new peer
 CACHED_BYTES_MAX = 16 << 20
 VALUE_BYTES_MAX = 64 << 10
 SUBKEY_BYTES_MAX = 1024  # hivemind's own sub-keys contain an RSA key
-FOR_S_MAX = 24 * 3600.0
-ENTRY_BYTES = 1024  # memory of an entry beside its value: objects, dicts and a heap
-COUNT_S = 1.0  # between exact counts, which visit every entry
+TTL_S_MAX = 24 * 3600.0
+ENTRY_BYTES = 1024  # memory per entry on top of its value: objects, dicts and a heap
+COUNT_S = 1.0  # minimum interval between exact counts, which visit every entry
 
 GARBAGE = MSGPackSerializer.dumps(None)
-_A_PEER = object()
+_FROM_PEER = object()
 
 
 class Readable(RecordValidatorBase):  # type: ignore[misc]  # hivemind has no types
     """Reads invalid values as None, so that they do not fail a whole lookup."""
 
     def validate(self, record: Any) -> bool:
-        """Accepts everything; `Held` refuses values."""
+        """Accepts everything; `BoundedStorage` is what rejects values."""
         return True
 
     def strip_value(self, record: Any) -> Any:
@@ -54,15 +54,15 @@ class Held(DHTLocalStorage):  # type: ignore[misc]
         self._used_bytes = 0  # upper limit: replaced and expired values count until `_tidy`
         self._counted_at = -math.inf
 
-    def store(self, key: Any, value: Any, expiration_time: float, subkey: Any = _A_PEER) -> bool:
+    def store(self, key: Any, value: Any, expiration_time: float, subkey: Any = _FROM_PEER) -> bool:
         """Stores a value.
 
         hivemind passes `subkey`, which may be None, for this peer's own values (`store_many`),
         and omits it for others' (`rpc_store`).
         """
-        if subkey is not None and subkey is not _A_PEER:
+        if subkey is not None and subkey is not _FROM_PEER:
             return self._store_subkey(key, subkey, value, expiration_time, ours=True)
-        if not self._takes(value, expiration_time, ours=subkey is None):
+        if not self._admit(value, expiration_time, ours=subkey is None):
             return False
         return bool(TimedStorage.store(self, key, value, expiration_time))
 
@@ -95,7 +95,7 @@ class Held(DHTLocalStorage):  # type: ignore[misc]
     def _store_subkey(
         self, key: Any, subkey: Any, value: Any, expiration_time: float, *, ours: bool
     ) -> bool:
-        if not _fits_subkey(subkey) or not self._takes(value, expiration_time, ours=ours):
+        if not _fits_subkey(subkey) or not self._admit(value, expiration_time, ours=ours):
             return False
         held = super().get(key)
         if held is not None and isinstance(held.value, DictionaryDHTValue):
@@ -108,13 +108,13 @@ class Held(DHTLocalStorage):  # type: ignore[misc]
         under.store(subkey, value, expiration_time)
         return bool(TimedStorage.store(self, key, under, expiration_time))
 
-    def _takes(self, value: Any, expiration_time: float, *, ours: bool) -> bool:
+    def _admit(self, value: Any, expiration_time: float, *, ours: bool) -> bool:
         values = [value]
         if isinstance(value, DictionaryDHTValue):  # the result of a lookup, for the cache
             values = [inner for _, (inner, _) in value.items()]
         if not all(isinstance(one, bytes) and len(one) <= VALUE_BYTES_MAX for one in values):
             return False
-        if not -math.inf < expiration_time <= get_dht_time() + FOR_S_MAX:  # nor is NaN
+        if not -math.inf < expiration_time <= get_dht_time() + TTL_S_MAX:  # also rejects NaN
             return False
         size_bytes = sum(ENTRY_BYTES + len(one) for one in values)
         if not self._has_room(size_bytes) and not ours:

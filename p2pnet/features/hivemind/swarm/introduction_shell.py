@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 VALID_S = 120  # short, so that dead nodes soon disappear
 REFRESH_S = 40.0
 LOOK_S = 5.0  # between checks whether the node's addresses have changed
-RETRY_S = 5.0  # after the swarm has not accepted it
+RETRY_S = 5.0  # after the swarm has rejected the introduction
 
 
 async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
@@ -33,17 +33,17 @@ async def run_introducing(session: Session, daemon: Daemon, name: str) -> None:
         P2PNetError: node or daemon are gone, or the node has no address to announce.
     """
     now = asyncio.get_running_loop().time
-    shown: tuple[object, ...] = ()
+    published: tuple[object, ...] = ()
     due_at = 0.0
     warned = False
     while True:
         raw = await _ask(session, name)
         introduction = open_introduction(raw, name, wall_ms())
         # After a restart of the daemon the introduction may be lost.
-        now_true = (daemon.starts, introduction.addrs, introduction.kad_protocol)
-        if now_true != shown or now() >= due_at:
-            if await _show(daemon, introduction, raw):
-                shown, warned = now_true, False
+        current = (daemon.starts, introduction.addrs, introduction.kad_protocol)
+        if current != published or now() >= due_at:
+            if await _publish(daemon, introduction, raw):
+                published, warned = current, False
                 due_at = now() + REFRESH_S
             else:
                 if not warned:
@@ -62,7 +62,7 @@ async def _ask(session: Session, name: str) -> bytes:
     return reply.introduction.SerializeToString(deterministic=True)
 
 
-async def _show(daemon: Daemon, introduction: OpenIntroduction, raw: bytes) -> bool:
+async def _publish(daemon: Daemon, introduction: OpenIntroduction, raw: bytes) -> bool:
     item = Stored(
         key_of(introduction.name),
         introduction.peer_id,

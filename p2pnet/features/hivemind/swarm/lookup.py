@@ -76,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         except MalformedError as error:
             raise Failed(USAGE, str(error)) from None
         _load()
-        found = asyncio.run(_until_told(options.name, options.addrs))
+        found = asyncio.run(_find_until_sigterm(options.name, options.addrs))
     except Failed as error:
         sys.stderr.write(f"{SAID}{error}\n")
         return error.code
@@ -102,7 +102,7 @@ def _load() -> None:
         ) from None
 
 
-async def _until_told(name: str, addrs: Sequence[str]) -> list[bytes]:
+async def _find_until_sigterm(name: str, addrs: Sequence[str]) -> list[bytes]:
     from p2pnet.features.hivemind.swarm.p2pd_shell import hush
 
     loop = asyncio.get_running_loop()

@@ -39,7 +39,7 @@ LINES_KEPT = 20
 UNARY_BYTES_MAX = 4 << 20  # hivemind's own limit; larger calls are streamed
 
 # $0 is the folder of sockets. The exit code is p2pd's.
-_AROUND = '"$@"; code=$?; rm -rf -- "$0"; exit $code'
+_WRAPPER = '"$@"; code=$?; rm -rf -- "$0"; exit $code'
 
 
 class DaemonError(Exception):
@@ -205,7 +205,7 @@ async def _spawn(run_dir: Path, *command: str) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         "/bin/sh",
         "-c",
-        _AROUND,
+        _WRAPPER,
         str(run_dir),
         *command,
         stdin=asyncio.subprocess.DEVNULL,

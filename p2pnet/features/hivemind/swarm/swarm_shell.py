@@ -224,10 +224,10 @@ async def dial(daemon: GoDaemon, addrs: Sequence[str], timeout_s: float) -> dict
     Raises:
         DaemonError: the daemon has died.
     """
-    told = await asyncio.gather(*(_dial_one(daemon, addr, timeout_s) for addr in addrs))
+    results = await asyncio.gather(*(_dial_one(daemon, addr, timeout_s) for addr in addrs))
     if daemon.ended.done():
         raise DaemonError(daemon.how_it_ended())
-    return {addr: why for addr, why in zip(addrs, told, strict=True) if why is not None}
+    return {addr: why for addr, why in zip(addrs, results, strict=True) if why is not None}
 
 
 async def _dial(daemon: GoDaemon, addrs: Sequence[str]) -> list[str]:
