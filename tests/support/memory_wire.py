@@ -16,7 +16,7 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import P2PNetError, UnreachableError
 from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.environment.machine import Machine
+from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.pnode import contact_of
 from p2pnet.features.sim.nodes.rpc import Dialer, MessageStream
 from p2pnet.hops.frames import Buffer, Request

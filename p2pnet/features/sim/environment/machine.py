@@ -268,6 +268,3 @@ class Request:
 
     def __post_init__(self) -> None:
         self.boots = self.asker.boots
-
-
-Machine = BaseMachine  # for tests/support/memory_wire.py
