@@ -28,14 +28,14 @@ def lines_for(vnodes: int, moves: int = 0) -> list[str]:
 
 
 def test_small_network_lists_every_vnode() -> None:
-    assert lines_for(2) == ["v0 A step 7", "C copy", "v1 B step 8", "C copy"]
+    assert lines_for(2) == ["v0 A step 7", "C replica", "v1 B step 8", "C replica"]
 
 
 def test_large_network_is_summarized_by_host() -> None:
     assert lines_for(241) == [
         "121 VNodes A step 7: v0, …",
         "120 VNodes B step 8: v1, …",
-        "241 VNodes C copy",
+        "241 VNodes C replica",
         "`p2pnet whereis big` lists all 241 VNodes.",
     ]
 

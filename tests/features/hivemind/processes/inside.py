@@ -25,7 +25,7 @@ from p2pnet.features.hivemind.experts.uids import experts_of
 from p2pnet.features.hivemind.swarm.dht_storage import (
     COUNT_S,
     ENTRY_BYTES,
-    FOR_S_MAX,
+    TTL_S_MAX,
     SUBKEY_BYTES_MAX,
     VALUE_BYTES_MAX,
     Held,
@@ -64,10 +64,10 @@ def check_garbage_is_refused_and_good_values_are_held() -> None:
 
 def check_no_expiry_is_too_late_or_no_number() -> None:
     held = Held(ROOM)
-    for bad in (math.inf, math.nan, -math.inf, get_dht_time() + FOR_S_MAX + 60, 0.0):
+    for bad in (math.inf, math.nan, -math.inf, get_dht_time() + TTL_S_MAX + 60, 0.0):
         assert not held.store(key(1), pack(1), bad), bad
         assert not held.store_subkey(key(1), "a", pack(1), bad), bad
-    assert held.store(key(1), pack(1), get_dht_time() + FOR_S_MAX - 60)
+    assert held.store(key(1), pack(1), get_dht_time() + TTL_S_MAX - 60)
 
 
 def check_a_sub_key_that_is_none_is_refused() -> None:
