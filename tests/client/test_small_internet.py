@@ -17,7 +17,7 @@ import os, sys
 from p2pnet.features.demo.virtual_internet import Internet
 with Internet() as internet:
     internet.home()
-    print(*(os.stat(space).st_ino for space in internet._spaces.values()), flush=True)
+    print(*(os.stat(space).st_ino for space in internet._namespaces.values()), flush=True)
     sys.stdin.read()
 """
 

@@ -141,20 +141,6 @@ class Daemon:
         """Its peer id (base58), permanent for a data dir. Empty before `up`."""
         return self._peer_id
 
-    @property
-    def p2p(self) -> Any:
-        """hivemind's current `P2P`; do not keep it, as a restart replaces it.
-
-        Raises:
-            UnreachableError: the daemon is down.
-        """
-        return self._linked().daemon.p2p
-
-    @property
-    def node(self) -> Any:
-        """hivemind's current `DHTNode`; do not keep it either. Raises as `p2p`."""
-        return self._linked().node
-
     async def through(self, work: Callable[[Any], Awaitable[T]], timeout_s: float) -> T:
         """Returns `work(p2p)`, with a timeout: hivemind's own calls can hang forever.
 

@@ -25,8 +25,8 @@ from p2pnet.features.hivemind.experts.uids import experts_of
 from p2pnet.features.hivemind.swarm.dht_storage import (
     COUNT_S,
     ENTRY_BYTES,
-    TTL_S_MAX,
     SUBKEY_BYTES_MAX,
+    TTL_S_MAX,
     VALUE_BYTES_MAX,
     Held,
     Readable,

@@ -158,7 +158,7 @@ async def holding():
         await ended(one)
     return told
 
-server_shell.LAST_S = 0.05
+server_shell.DRAIN_S = 0.05
 told = {"holding": asyncio.run(holding()), "reading": asyncio.run(reading())}
 print(json.dumps(told))
 """
