@@ -92,7 +92,7 @@ async def test_an_honest_commit_follows_from_the_one_before(
         assert (whole.after_step, whole.step, whole.verdict) == (0, STEPS, "same")
 
 
-class Liar(StageRunner):
+class FaultyRunner(StageRunner):
     """Applies gradients that are a little larger than those that it has computed."""
 
     def do_apply(self, step: int, norm: float) -> None:
@@ -103,7 +103,7 @@ class Liar(StageRunner):
 
 
 async def test_a_lying_host_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(InlineCompute, "make_runner", Liar)
+    monkeypatch.setattr(InlineCompute, "make_runner", FaultyRunner)
     async with MemorySwarm(tmp_path) as swarm:
         session = MemorySession(swarm)
         network = await submit(session, swarm["a"].peer_id, optimizer={"type": "SGD", "lr": 0.1})

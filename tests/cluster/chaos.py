@@ -22,7 +22,7 @@ import p2pnet
 from p2pnet.base.keys import short
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim.checker import Decided, Heard, Recording, Violation, check
+from p2pnet.features.sim.checker import Decided, Recording, StepReported, Violation, check
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.log.entries import placement_of
@@ -266,7 +266,7 @@ def live_through(swarm: Swarm, seed: int, *, for_s: float, orchestrators: bool =
 
         def on_step(step: int, loss: float) -> None:
             heard_at.append(time.monotonic())
-            recording.note(Heard("the feeder", step, loss))
+            recording.note(StepReported("the feeder", step, loss))
             if step == QUIET_STEPS:
                 chaos.start()
 
@@ -342,7 +342,7 @@ def judge(story: Story, *, kills: int) -> None:
     assert len(story.kills) == kills
     assert any(kill.orchestrated for kill in story.kills)
     assert len({claim.orchestrator for claim in story.claims()}) > 1  # a takeover happened
-    heard = [seen.step for seen in story.recording.seen if isinstance(seen, Heard)]
+    heard = [seen.step for seen in story.recording.seen if isinstance(seen, StepReported)]
     assert heard == list(range(1, story.steps + 1))
     assert story.committed == story.steps
     assert story.violations() == []

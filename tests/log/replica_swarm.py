@@ -8,7 +8,7 @@ from pathlib import Path
 from memory_wire import Letter, Wire
 
 from p2pnet.errors import UnreachableError
-from p2pnet.features.sim.nodes.pnode import Folder, KeepingNode
+from p2pnet.features.sim.nodes.pnode import Folder, LogNode
 
 
 class ReplicaSwarm(Wire):
@@ -20,12 +20,12 @@ class ReplicaSwarm(Wire):
         self._by_name = {name: self._node(name) for name in names}
         self.nodes = {node.peer_id: node for node in self._by_name.values()}
 
-    def _node(self, name: str) -> KeepingNode:
-        node = KeepingNode(self.machine(name), disk=Folder(self.directory / name))
+    def _node(self, name: str) -> LogNode:
+        node = LogNode(self.machine(name), disk=Folder(self.directory / name))
         node.dialer = self.dialer(name)
         return node
 
-    def __getitem__(self, name: str) -> KeepingNode:
+    def __getitem__(self, name: str) -> LogNode:
         return self._by_name[name]
 
     def ids(self, names: str) -> list[str]:

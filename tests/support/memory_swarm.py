@@ -23,8 +23,8 @@ from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
 from p2pnet.errors import UnreachableError
 from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.nodes.membership_model import ToldView
-from p2pnet.features.sim.nodes.pnode import MEMORY_BYTES, Folder, ShellNode
+from p2pnet.features.sim.nodes.membership_model import OracleView
+from p2pnet.features.sim.nodes.pnode import MEMORY_BYTES, Folder, SimulatedPNode
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.hops.peers import MemberView
@@ -43,7 +43,7 @@ NOTICE_S = 2.0  # the failure detector's delay
 SEED = 1
 
 
-class Node(ShellNode):
+class Node(SimulatedPNode):
     def __init__(
         self, swarm: MemorySwarm, name: str, *, lent_bytes: int, says_bytes: int, hosting: bool
     ) -> None:
@@ -54,7 +54,7 @@ class Node(ShellNode):
         self.directory = swarm.directory / name
         self._swarm = swarm
         machine = swarm.machine(name)
-        self.seen = ToldView(machine, [*filter(swarm.is_seen, swarm.nodes), machine.peer_id])
+        self.seen = OracleView(machine, [*filter(swarm.is_seen, swarm.nodes), machine.peer_id])
         super().__init__(
             machine,
             Records(swarm, machine.peer_id),

@@ -63,7 +63,7 @@ LIES: Mapping[str, Lie] = {
 }
 
 
-class Liar(StageRunner):
+class FaultyRunner(StageRunner):
     """A stage runner that corrupts its results on command."""
 
     def __init__(self, graph: CompiledGraph, vnodes: Sequence[str], device: str = "cpu") -> None:
@@ -143,11 +143,11 @@ class Liar(StageRunner):
                     weights[...] = how(weights, weights)
 
 
-def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., Liar]:
+def lying(lies: Callable[[], tuple[str, int]]) -> Callable[..., FaultyRunner]:
     """A factory of faulty runners. `lies` returns the fault's name (or "") and its first step."""
 
-    def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> Liar:
-        liar = Liar(graph, vnodes, device)
+    def make(graph: CompiledGraph, vnodes: Sequence[str], device: str) -> FaultyRunner:
+        liar = FaultyRunner(graph, vnodes, device)
         liar.lies = lies
         return liar
 

@@ -16,11 +16,11 @@ from p2pnet.client.aio import AsyncClient
 from p2pnet.client.session import Session
 from p2pnet.errors import UsageError, root_of
 from p2pnet.features.hivemind.experts.offering_shell import Offering
-from p2pnet.features.hivemind.experts.outbound_shell import run_outward
+from p2pnet.features.hivemind.experts.outbound_shell import run_outbound
 from p2pnet.features.hivemind.supervision import Node, keep
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon, DaemonSettings
 from p2pnet.features.hivemind.swarm.introduction_shell import run_introducing
-from p2pnet.features.hivemind.swarm.p2pd_shell import hush
+from p2pnet.features.hivemind.swarm.p2pd_shell import redirect_logs
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ async def run_gateway(
         ResourceError: a gateway already runs there, or a port is taken.
         LocalError: the node is gone.
     """
-    hush(asyncio.get_running_loop())
+    redirect_logs(asyncio.get_running_loop())
     data_dir = options.swarm.data_dir
     try:
         DataDir(data_dir).socket()
@@ -109,7 +109,7 @@ def _parts(
     networks, compression = options.networks, options.compression
     return [
         ("offering networks", lambda: Offering(session, daemon, networks, compression).run()),
-        ("calling experts", lambda: run_outward(session, daemon)),
+        ("calling experts", lambda: run_outbound(session, daemon)),
         ("announcing the node", lambda: run_introducing(session, daemon, options.name)),
     ]
 

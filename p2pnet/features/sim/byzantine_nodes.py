@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pnet.dht.wire import PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
-from p2pnet.features.sim.environment.connections import Silence
+from p2pnet.features.sim.environment.connections import NoReply
 from p2pnet.features.sim.environment.machine import Program
 from p2pnet.features.sim.environment.world import Machine
 from p2pnet.features.sim.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
@@ -28,7 +28,7 @@ from p2pnet.records.keyspace import peer_position, position
 from p2pnet.v1 import gossip_pb2, records_pb2
 
 
-class Liar(Program, ABC):
+class ByzantineProgram(Program, ABC):
     """A protocol handler without a core. `announced` lists further protocols that it advertises."""
 
     def __init__(self, machine: Machine, protocol: str, *announced: str) -> None:
@@ -54,7 +54,7 @@ class Liar(Program, ABC):
         return len(payload) if isinstance(payload, bytes) else 0
 
 
-class DhtLiar(Liar):
+class ByzantineDhtPeer(ByzantineProgram):
     """A DHT server whose replies come from `forge_reply`."""
 
     def __init__(self, machine: Machine) -> None:
@@ -67,7 +67,7 @@ class DhtLiar(Liar):
         return None if payload.kind is Kind.ADD_PROVIDER else self.forge_reply(peer_id, payload)
 
     @abstractmethod
-    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
+    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
         """Returns the reply to a request."""
 
     def announce(self, node: DhtNode) -> None:
@@ -75,15 +75,15 @@ class DhtLiar(Liar):
         node.meet(self.machine)
 
 
-class SilentPeer(DhtLiar):
+class SilentPeer(ByzantineDhtPeer):
     """Accepts connections and never answers."""
 
-    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
-        """See `DhtLiar`."""
-        return Silence()
+    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
+        """See `ByzantineDhtPeer`."""
+        return NoReply()
 
 
-class LyingRouter(DhtLiar):
+class MisroutingPeer(ByzantineDhtPeer):
     """Sends well-formed replies that name peers of its choice.
 
     `names(key)` returns those peers, for example its accomplices (`nearest_of`).
@@ -93,15 +93,15 @@ class LyingRouter(DhtLiar):
         super().__init__(machine)
         self._names = names
 
-    def forge_reply(self, peer_id: str, message: Message) -> Message | Silence:
-        """See `DhtLiar`."""
+    def forge_reply(self, peer_id: str, message: Message) -> Message | NoReply:
+        """See `ByzantineDhtPeer`."""
         closer = tuple(self._names(message.key))[:PEERS_MAX]
         if message.kind is Kind.PUT_VALUE:  # acknowledges, and drops it
             return Message(message.kind, message.key, value=message.value, closer=closer)
         return Message(message.kind, message.key, closer=closer)
 
 
-class FalseAccuser(Liar):
+class FalseAccuser(ByzantineProgram):
     """A member that answers probes, and accuses others of having failed on command.
 
     It has a valid member record and signs its accusations, since they would be ignored otherwise.

@@ -29,7 +29,7 @@ _TIMEOUT_S = 2.0
 _LEASE_S = 60
 
 
-class Villain:
+class ByzantineOrchestrator:
     """Attacks on command, based on the current log. `saw` is called with each entry it reads."""
 
     def __init__(

@@ -63,7 +63,7 @@ class Saved:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class StepReported:
     """A feeder received the result of a step. The loss is NaN if it was lost with its host."""
 
     feeder: str
@@ -72,14 +72,14 @@ class Heard:
 
 
 @dataclass(frozen=True, slots=True)
-class ToldCommitted:
+class CommitReported:
     """A feeder was notified that all steps up to this one are committed."""
 
     feeder: str
     step: int
 
 
-Observation = Decided | Acknowledged | Accepted | Saved | Heard | ToldCommitted
+Observation = Decided | Acknowledged | Accepted | Saved | StepReported | CommitReported
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ def check(
         *_check_commits(slots, recording.of(Saved), golden),
         *_check_acknowledged(slots, recording.of(Acknowledged)),
         *_check_accepted(slots, recording.of(Accepted)),
-        *_check_reports(slots, recording.of(Heard), recording.of(ToldCommitted), loss),
+        *_check_reports(slots, recording.of(StepReported), recording.of(CommitReported), loss),
     ]
 
 
@@ -327,8 +327,8 @@ def _check_accepted(slots: Sequence[_Slot], accepted: Sequence[Accepted]) -> Ite
 
 def _check_reports(
     slots: Sequence[_Slot],
-    heard: Sequence[Heard],
-    told: Sequence[ToldCommitted],
+    heard: Sequence[StepReported],
+    told: Sequence[CommitReported],
     loss: GoldenLoss,
 ) -> Iterator[Violation]:
     last: dict[str, int] = {}

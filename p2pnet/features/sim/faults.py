@@ -20,7 +20,7 @@ _PAUSE_S_MAX = 8.0
 _CUT_S_MAX = 8.0
 
 
-def any_links(rng: random.Random) -> Links:
+def random_links(rng: random.Random) -> Links:
     """Links with random latency, and possibly loss, duplication and reordering."""
     links = Links(near_s=0.0005, far_s=10 ** rng.uniform(-3.0, -0.7), jitter=rng.uniform(0, 1))
     if rng.random() < 0.5:
@@ -32,13 +32,13 @@ def any_links(rng: random.Random) -> Links:
     return links
 
 
-def any_world(seed: int, what: str) -> tuple[World, random.Random]:
+def random_world(seed: int, what: str) -> tuple[World, random.Random]:
     """A world with random links, and a generator for the scenario named `what`."""
     rng = Scheduler(seed).rng_of(what)
-    return World(seed, any_links(rng)), rng
+    return World(seed, random_links(rng)), rng
 
 
-def any_clock(rng: random.Random, *, wrong: bool) -> Clock:
+def random_clock(rng: random.Random, *, wrong: bool) -> Clock:
     """A correct clock, or one that is up to an hour off and up to 2 % fast or slow."""
     if not wrong:
         return Clock()
@@ -84,7 +84,7 @@ class Faults:
         what = self._rng.choice(self._kinds)()
         self.log.append((self._world.now, what))
 
-    def cease(self) -> None:
+    def stop_all(self) -> None:
         """Ends all faults: repairs the links and resumes paused machines."""
         self._world.links.perfect()
         for machine in self._machines:
@@ -124,7 +124,7 @@ class Faults:
         one, other = self._rng.sample(self._machines, 2)
         both = self._rng.random() < 0.5
         self._world.links.cut(one, other, both_ways=both)
-        self._world.after(self._cut_duration_s(), self._world.links.mend, one, other)
+        self._world.after(self._cut_duration_s(), self._world.links.repair, one, other)
         return f"cut {one.number} {'<->' if both else '->'} {other.number}"
 
     def _isolate(self) -> str:
@@ -135,7 +135,7 @@ class Faults:
             if other is not one:
                 ends = (one, other) if mute else (other, one)
                 self._world.links.cut(*ends)
-                self._world.after(lasts_s, self._world.links.mend, one, other)
+                self._world.after(lasts_s, self._world.links.repair, one, other)
         return f"{one.number} {'cannot send' if mute else 'cannot receive'}"
 
     def _split(self) -> str:
@@ -150,7 +150,7 @@ class Faults:
     def _worsen(self) -> str:
         one, other = self._rng.sample(self._machines, 2)
         loss = self._rng.uniform(0.2, 0.9)
-        self._world.links.worsen(one, other, loss)
+        self._world.links.set_loss(one, other, loss)
         return f"lose {loss:.0%} {one.number} -> {other.number}"
 
     def _jump_clock(self) -> str:

@@ -19,7 +19,7 @@ _POLL_S = 0.2
 _LOGGED_FIELDS = ("epoch", "slot", "step", "reason", "vnode", "host")
 
 
-class Drill(Simulation):
+class TrainingSimulation(Simulation):
     """Base class of training scenarios: measures recovery times and records who commits.
 
     `options` are the scenario's, and `settings` go to `TrainingSwarm`. Nodes and jobs exist only
@@ -42,10 +42,10 @@ class Drill(Simulation):
         **settings: Any,
     ) -> None:
         # Imported here because the shells load gRPC, which other scenarios do not need.
-        from p2pnet.features.sim.training_swarm import Orchestra
+        from p2pnet.features.sim.training_swarm import TrainingSwarm
 
         shared = {key: options[key] for key in ("gossip", "compute_s", "homes") if key in options}
-        self.swarm = Orchestra(world, nodes, **(shared | settings))
+        self.swarm = TrainingSwarm(world, nodes, **(shared | settings))
         self.options = options
         self.world = world
         self.relocation_s: list[float] = []
@@ -66,7 +66,7 @@ class Drill(Simulation):
         """Starts the recovery timers. Call this just before a machine dies."""
         me, now = machine.peer_id, self.world.now
         for job in self.swarm.jobs.values():
-            found = self.swarm.conductors(job)
+            found = self.swarm.controllers(job)
             newest = max(found, key=lambda machine: found[machine].term, default=None)
             if newest is None or job.done:
                 continue

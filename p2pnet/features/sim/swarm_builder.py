@@ -10,7 +10,7 @@ from functools import partial
 from p2pnet.base.backoff import Tries
 from p2pnet.dht.routing_table import Contact, K
 from p2pnet.features.sim.environment.machine import BaseMachine, Clock
-from p2pnet.features.sim.environment.nat import connect_homes, send_home
+from p2pnet.features.sim.environment.nat import connect_to_relays, put_behind_nat
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.dht_node import DhtNode
 from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
@@ -97,7 +97,7 @@ class Peer:
                     self.maybe_gossip.join(who)
                 if self.maybe_dht is not None:
                     self.maybe_dht.meet(who)
-            alone = not any(map(self._reached, machine.lines))
+            alone = not any(map(self._reached, machine.connections))
             tries.ended(peer_id, machine.now, reached=who is not None, alone=alone)
 
         for peer_id in tries.due(machine.now, needless):
@@ -119,7 +119,10 @@ class Peer:
         return self.dht.core.local.table.get(peer_id) is not None
 
     def _needless(self, peer_id: str) -> bool:
-        return self._reached(peer_id) or sum(map(self._reached, self.machine.lines)) >= _ENOUGH_MET
+        return (
+            self._reached(peer_id)
+            or sum(map(self._reached, self.machine.connections)) >= _ENOUGH_MET
+        )
 
     def _changed(self, node: GossipNode, change: MemberChanged) -> None:
         # Wait until the core has finished the event that caused the change.
@@ -155,7 +158,7 @@ class Peer:
             self.machine.disk[_FILE] = known[:_KNOWN_MAX]
 
 
-def settle(
+def add_peer(
     world: World,
     *,
     dht: bool = True,
@@ -173,7 +176,7 @@ def settle(
     )
 
 
-def acquainted(
+def converged_swarm(
     world: World,
     n: int,
     *,
@@ -188,19 +191,21 @@ def acquainted(
     Their DHT does no maintenance until it meets a new peer. `homes` is the fraction behind NAT; see
     `put_behind_nat`. For `save_s`, see `DhtNode`.
     """
-    peers = [settle(world, dht=dht, gossip=gossip, config=config, save_s=save_s) for _ in range(n)]
+    peers = [
+        add_peer(world, dht=dht, gossip=gossip, config=config, save_s=save_s) for _ in range(n)
+    ]
     for peer in peers:
         peer.bootstrap = [peers[0].machine, peers[n // 2].machine]
-    send_home([peer.machine for peer in peers], homes, stay=(0, n // 2))
+    put_behind_nat([peer.machine for peer in peers], homes, stay=(0, n // 2))
     if dht:
-        acquaint_dht([peer.dht for peer in peers])
+        fill_routing_tables([peer.dht for peer in peers])
     if gossip:
-        acquaint_gossip([peer.gossip for peer in peers])
-    connect_homes(world)
+        share_roster([peer.gossip for peer in peers])
+    connect_to_relays(world)
     return peers
 
 
-def acquaint_dht(nodes: Sequence[DhtNode]) -> None:
+def fill_routing_tables(nodes: Sequence[DhtNode]) -> None:
     """Fills routing tables as in a long-running swarm.
 
     Each k-bucket gets up to K random peers from its range. All tables share one object per contact,
@@ -238,7 +243,7 @@ def _contact(node: DhtNode) -> Contact:
     return Contact(node.peer_id, machine.addrs, True, machine.now, group)
 
 
-def acquaint_gossip(nodes: Sequence[GossipNode]) -> None:
+def share_roster(nodes: Sequence[GossipNode]) -> None:
     """Starts all nodes from one shared, complete roster."""
     member_records = []
     for node in nodes:

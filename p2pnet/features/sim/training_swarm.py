@@ -23,18 +23,18 @@ from p2pnet.features.sim import checker
 from p2pnet.features.sim.checker import Recording, Violation
 from p2pnet.features.sim.environment.event_loop import ProcessLoop, current
 from p2pnet.features.sim.environment.machine import Clock
-from p2pnet.features.sim.environment.nat import connect_homes, send_home
+from p2pnet.features.sim.environment.nat import connect_to_relays, put_behind_nat
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.job import Job, cancel, feed
 from p2pnet.features.sim.nodes.compute import Golden, stored
-from p2pnet.features.sim.nodes.dht_model import DhtRecords, HintedRecords, Hints, Records
+from p2pnet.features.sim.nodes.dht_model import DhtRecords, ModelDht, ModelRecords, Records
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
-from p2pnet.features.sim.nodes.membership_model import GossipView, Oracle, View
-from p2pnet.features.sim.nodes.pnode import Hashing, ShellNode
+from p2pnet.features.sim.nodes.membership_model import GossipView, MembershipOracle, View
+from p2pnet.features.sim.nodes.pnode import HashingCompute, SimulatedPNode
 from p2pnet.features.sim.nodes.rpc import Dialer, clocks_of
 from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.features.sim.sample_networks import chain, manifest_of
-from p2pnet.features.sim.swarm_builder import Peer, acquaint_gossip
+from p2pnet.features.sim.swarm_builder import Peer, share_roster
 from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.graph.compiler import from_json
 from p2pnet.log.history import History
@@ -69,7 +69,7 @@ def _golden_of(graph_json: bytes) -> Golden:
     return Golden(from_json(graph_json), stored)
 
 
-class Orchestra:
+class TrainingSwarm:
     """Simulated nodes and their training jobs.
 
     `nodes` is a count, or a list of peers whose real DHT and membership replace the models.
@@ -94,12 +94,12 @@ class Orchestra:
         self.note_watchers: list[NoteWatcher] = []
         self.decided_watchers: list[DecidedWatcher] = []
         self.crash_point: CrashPoint | None = None
-        self.oracle: Oracle | None = None
+        self.oracle: MembershipOracle | None = None
         self.jobs: dict[str, Job] = {}
-        self.nodes: list[ShellNode] = []
+        self.nodes: list[SimulatedPNode] = []
         self._job_of_feeder: dict[str, Job] = {}
         self.errors: list[str] = []  # uncaught errors of feeders
-        self._hints = Hints(world)
+        self._hints = ModelDht(world)
         self._replays = replays
         self._compute_s = compute_s
         self._submit_timeout_s = submit_timeout_s
@@ -110,7 +110,7 @@ class Orchestra:
             self._views = [GossipView(peer.gossip) for peer in nodes]
             return
         self._machines = [world.machine(clock=clock(number)) for number in range(nodes)]
-        send_home(
+        put_behind_nat(
             self._machines,
             homes,
             stay=(),
@@ -118,10 +118,10 @@ class Orchestra:
         )
         if gossip:
             gossips = [GossipNode(machine, config=GossipConfig()) for machine in self._machines]
-            acquaint_gossip(gossips)
+            share_roster(gossips)
             self._views = [GossipView(node) for node in gossips]
         else:
-            self.oracle = Oracle(world, self._machines, late_s=late_s, wrong=wrong)
+            self.oracle = MembershipOracle(world, self._machines, late_s=late_s, wrong=wrong)
             self._views = [self.oracle.views[machine.number] for machine in self._machines]
 
     @contextmanager
@@ -150,14 +150,14 @@ class Orchestra:
                 shell._carry_out = carry_out
 
     def _begin(self) -> None:
-        rng, nodes = self.world.rng_of("speeds"), dict[str, ShellNode]()
+        rng, nodes = self.world.rng_of("speeds"), dict[str, SimulatedPNode]()
         for machine, view in zip(self._machines, self._views, strict=True):
-            node = ShellNode(
+            node = SimulatedPNode(
                 machine,
                 self._records(machine.number, machine),
                 view,
                 nodes,
-                compute=lambda: Hashing(self._compute_s),
+                compute=lambda: HashingCompute(self._compute_s),
                 gflops=rng.uniform(*GFLOPS),
             )
             node.server.replays = self._replays
@@ -165,7 +165,7 @@ class Orchestra:
             if self._peers:
                 node.dialer.where = self._peers[machine.number].where
             self.nodes.append(node)
-        connect_homes(self.world)
+        connect_to_relays(self.world)
 
     def submit(
         self,
@@ -205,12 +205,12 @@ class Orchestra:
         """A machine's DHT access: through the node `number` if there is a real DHT."""
         if self._peers:
             return DhtRecords(self._peers[number].dht)
-        return HintedRecords(machine, self._hints)
+        return ModelRecords(machine, self._hints)
 
-    def conductors(self, job: Job) -> dict[Machine, ControllerState]:
+    def controllers(self, job: Job) -> dict[Machine, ControllerState]:
         """The controller state of each machine that believes it orchestrates the job."""
         found = {
-            node.machine: node.orchestrator.conducted(job.network_id)
+            node.machine: node.orchestrator.controller_state(job.network_id)
             for node in self.nodes
             if node.machine.alive
         }
@@ -224,9 +224,9 @@ class Orchestra:
 
     def cancel(self, job: Job) -> None:
         """Ends a network on behalf of its owner, through its orchestrator."""
-        conductors = list(self.conductors(job))
-        if conductors:
-            job.feeder.enter(lambda: job.feeder.create_task(cancel(job, conductors[-1].peer_id)))
+        controllers = list(self.controllers(job))
+        if controllers:
+            job.feeder.enter(lambda: job.feeder.create_task(cancel(job, controllers[-1].peer_id)))
 
     def violations(self) -> list[Violation]:
         """The safety violations of all jobs."""
@@ -303,7 +303,7 @@ class Orchestra:
                 if isinstance(effect, Deliver):
                     job = self._job_of_feeder[who]
                     job.results.append(effect.result)
-                    heard = checker.Heard(who, effect.result.step, effect.result.loss)
+                    heard = checker.StepReported(who, effect.result.step, effect.result.loss)
                     job.recording.note(heard)
         elif isinstance(core, Controller):
             if isinstance(event, m.Appended) and event.entry.public_key == machine.key.public_key:
@@ -313,7 +313,7 @@ class Orchestra:
                     self._noted(machine, core.network, effect)
                 elif isinstance(effect, m.SendToFeeder) and effect.event.HasField("committed"):
                     step = int(effect.event.committed.step)
-                    self.saw(core.network.network_id, checker.ToldCommitted("the feeder", step))
+                    self.saw(core.network.network_id, checker.CommitReported("the feeder", step))
 
     def _noted(self, machine: Machine, network: ControllerState, note: m.EmitEvent) -> None:
         job = self.jobs[network.network_id]

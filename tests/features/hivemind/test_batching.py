@@ -9,21 +9,23 @@ import pytest
 from p2pnet.features.hivemind.experts.batching import (
     BYTES_MAX,
     CALLS_MAX,
-    Asked,
+    BatchEnded,
     Batching,
-    Ended,
-    Gone,
+    BatchQueue,
+    CallAbandoned,
+    CallArrived,
     Refuse,
     Send,
-    Shard,
 )
 
-SHARD = Shard("mlp.0", False, samples_max=10)
-OTHER = Shard("mlp.0", True, samples_max=10, batches_max=1)
+SHARD = BatchQueue("mlp.0", False, samples_max=10)
+OTHER = BatchQueue("mlp.0", True, samples_max=10, batches_max=1)
 
 
-def asked(call: int, samples: int = 1, shard: Shard = SHARD, size_bytes: int = 4) -> Asked:
-    return Asked(call, shard, samples, size_bytes)
+def asked(
+    call: int, samples: int = 1, queue: BatchQueue = SHARD, size_bytes: int = 4
+) -> CallArrived:
+    return CallArrived(call, queue, samples, size_bytes)
 
 
 def test_a_call_goes_at_once_while_there_is_room() -> None:
@@ -31,8 +33,8 @@ def test_a_call_goes_at_once_while_there_is_room() -> None:
     assert batching.handle(asked(1)) == [Send(SHARD, (1,))]
     assert batching.handle(asked(2)) == [Send(SHARD, (2,))]
     assert batching.handle(asked(3)) == []
-    assert batching.handle(asked(4, shard=OTHER)) == [Send(OTHER, (4,))]
-    assert batching.handle(asked(5, shard=OTHER)) == []
+    assert batching.handle(asked(4, queue=OTHER)) == [Send(OTHER, (4,))]
+    assert batching.handle(asked(5, queue=OTHER)) == []
     batching.check()
 
 
@@ -40,9 +42,9 @@ def test_those_that_wait_go_together_in_the_order_in_which_they_came() -> None:
     batching = Batching()
     for call in range(6):
         batching.handle(asked(call))
-    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 3, 4, 5))]
-    assert batching.handle(Ended(SHARD)) == []
-    assert batching.handle(Ended(SHARD)) == []
+    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 3, 4, 5))]
+    assert batching.handle(BatchEnded(SHARD)) == []
+    assert batching.handle(BatchEnded(SHARD)) == []
     assert batching.handle(asked(6)) == [Send(SHARD, (6,))]
     batching.check()
 
@@ -51,17 +53,17 @@ def test_a_batch_has_as_many_samples_as_it_may_and_nobody_is_passed_over() -> No
     batching = Batching()
     for call, samples in enumerate([1, 1, 6, 4, 1, 9]):
         batching.handle(asked(call, samples))
-    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 3))]
-    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (4, 5))]
+    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 3))]
+    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (4, 5))]
 
 
 def test_who_does_not_wait_any_more_is_left_out() -> None:
     batching = Batching()
     for call in range(5):
         batching.handle(asked(call))
-    assert batching.handle(Gone(3)) == []
-    assert batching.handle(Gone(0)) == []  # it has gone already
-    assert batching.handle(Ended(SHARD)) == [Send(SHARD, (2, 4))]
+    assert batching.handle(CallAbandoned(3)) == []
+    assert batching.handle(CallAbandoned(0)) == []  # it has gone already
+    assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 4))]
     batching.check()
 
 
@@ -69,14 +71,14 @@ def test_so_many_calls_wait_and_no_more() -> None:
     batching = Batching()
     for call in range(CALLS_MAX + 2):
         assert not any(isinstance(one, Refuse) for one in batching.handle(asked(call)))
-    (refused,) = batching.handle(asked(-1, shard=Shard("other.0", False, 10, batches_max=0)))
+    (refused,) = batching.handle(asked(-1, queue=BatchQueue("other.0", False, 10, batches_max=0)))
     assert isinstance(refused, Refuse)
     assert refused.call == -1
     assert refused.reason == (
         "this gateway is busy: 256 calls of 1.0 KiB are waiting, the limit is 256 of 256.0 MiB. "
         "Try again in a moment"
     )
-    batching.handle(Ended(SHARD))
+    batching.handle(BatchEnded(SHARD))
     assert batching.handle(asked(-2)) == []
 
 
@@ -86,7 +88,7 @@ def test_so_many_bytes_wait_and_no_more() -> None:
         batching.handle(asked(call, size_bytes=BYTES_MAX))
     (refused,) = batching.handle(asked(3))
     assert isinstance(refused, Refuse)
-    assert batching.handle(Gone(2)) == []
+    assert batching.handle(CallAbandoned(2)) == []
     assert batching.handle(asked(4)) == []
     batching.check()
 
@@ -95,28 +97,28 @@ def test_so_many_bytes_wait_and_no_more() -> None:
 def test_every_call_is_sent_once_refused_or_gone(seed: int) -> None:
     rng = random.Random(seed)
     batching = Batching()
-    shards = [Shard("a.0", False, 8), Shard("b.0", True, 3, batches_max=1)]
+    shards = [BatchQueue("a.0", False, 8), BatchQueue("b.0", True, 3, batches_max=1)]
     under_way: list[Send] = []
-    waiting: dict[int, Asked] = {}
+    waiting: dict[int, CallArrived] = {}
 
-    def take(event: Asked | Gone | Ended) -> None:
+    def take(event: CallArrived | CallAbandoned | BatchEnded) -> None:
         for effect in batching.handle(event):
             assert isinstance(effect, Send)
             samples = [waiting.pop(call).samples for call in effect.calls]
-            assert sum(samples) <= effect.shard.samples_max or len(samples) == 1
+            assert sum(samples) <= effect.queue.samples_max or len(samples) == 1
             under_way.append(effect)
         batching.check()
 
     for call in range(300):
         match rng.randrange(3):
             case 0 if waiting:
-                take(Gone(waiting.pop(rng.choice(list(waiting))).call))
+                take(CallAbandoned(waiting.pop(rng.choice(list(waiting))).call))
             case 1 if under_way:
-                take(Ended(under_way.pop(rng.randrange(len(under_way))).shard))
+                take(BatchEnded(under_way.pop(rng.randrange(len(under_way))).queue))
             case _:
-                shard = rng.choice(shards)
-                waiting[call] = asked(call, rng.randint(1, shard.samples_max), shard)
+                queue = rng.choice(shards)
+                waiting[call] = asked(call, rng.randint(1, queue.samples_max), queue)
                 take(waiting[call])
     while under_way:
-        take(Ended(under_way.pop().shard))
+        take(BatchEnded(under_way.pop().queue))
     assert not waiting

@@ -11,8 +11,8 @@ from p2pnet.features.hivemind.swarm.dht_entries import (
     REFRESH_S,
     STORES_AT_ONCE,
     VALID_S,
+    DaemonRestarted,
     Directory,
-    Forgotten,
     Located,
     Place,
     Stored,
@@ -116,7 +116,7 @@ def test_standbys_are_told_too_and_a_standby_that_takes_over() -> None:
 def test_all_is_stored_again_when_it_may_be_lost() -> None:
     directory = Directory()
     located(directory, 100, place())
-    assert directory.handle(Forgotten(), 101) == []
+    assert directory.handle(DaemonRestarted(), 101) == []
     assert [one.key for one in directory.handle(Tick(), 101)] == [KEY]
 
 

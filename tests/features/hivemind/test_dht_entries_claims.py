@@ -15,11 +15,11 @@ from p2pnet.features.hivemind.swarm.dht_entries import (
     UIDS_AT_ONCE,
     UIDS_MAX,
     VALID_S,
-    Ask,
     Claims,
-    Forgotten,
+    DaemonRestarted,
     Found,
-    Heard,
+    Lookup,
+    LookupResult,
     Offered,
     StandBy,
     Store,
@@ -40,9 +40,9 @@ def offering(*uids: str) -> Claims:
 
 def renewed(claims: Claims, now: float, holder: str = "") -> bool:
     """Whether the claim on UID, which is due, is stored where the DHT has that holder."""
-    assert claims.handle(Tick(), now) == [Ask((UID,))]
+    assert claims.handle(Tick(), now) == [Lookup((UID,))]
     found = {UID: Found(holder, now + 1, {})} if holder else {}
-    effects = claims.handle(Heard((UID,), found), now)
+    effects = claims.handle(LookupResult((UID,), found), now)
     stored = [effect for effect in effects if isinstance(effect, Store)]
     assert stored in ([], [Store(tuple(expert_records(UID, B, now + VALID_S)))])
     claims.check()
@@ -78,17 +78,19 @@ def test_of_two_that_have_begun_at_once_the_lower_peer_id_keeps_it() -> None:
 def test_standing_by_is_said_once_for_all_that_another_one_has() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {UID: Found(A, 105, {}), "x.0": Found(A, 105, {}), "y.0": Found(C, 105, {})}
-    heard = Heard((UID, "x.0", "y.0"), found)
+    heard = LookupResult((UID, "x.0", "y.0"), found)
     assert claims.handle(heard, 100) == [StandBy((UID, "x.0"), A), StandBy(("y.0",), C)]
     assert claims.handle(heard, 103) == []
-    assert claims.handle(Heard((UID,), {UID: Found(C, 110, {})}), 106) == [StandBy((UID,), C)]
+    assert claims.handle(LookupResult((UID,), {UID: Found(C, 110, {})}), 106) == [
+        StandBy((UID,), C)
+    ]
 
 
 @pytest.mark.parametrize("garbage", [None, 7, "x", "é" * 46, ["x.0", A], b"\xff", {"a": 1}])
 def test_garbage_is_nobodys_claim_and_is_outlasted(garbage: object) -> None:
     claims = offering(UID)
     claims.handle(Tick(), 100)
-    (store,) = claims.handle(Heard((UID,), {UID: Found(garbage, 400, {})}), 100)
+    (store,) = claims.handle(LookupResult((UID,), {UID: Found(garbage, 400, {})}), 100)
     assert isinstance(store, Store)
     expected = expert_records(UID, B, 100 + VALID_S)
     assert store.items == (replace(expected[0], expires_unix_s=401), *expected[1:])
@@ -98,7 +100,7 @@ def test_garbage_is_nobodys_claim_and_is_outlasted(garbage: object) -> None:
 def test_sub_keys_under_a_uid_are_garbage_too() -> None:
     claims = offering(UID)
     found = {UID: Found(None, 400, {"a": Found(A, 300, {})})}
-    (store,) = claims.handle(Heard((UID,), found), 100)
+    (store,) = claims.handle(LookupResult((UID,), found), 100)
     assert isinstance(store, Store)
     assert store.items[0].expires_unix_s == 401
 
@@ -106,14 +108,14 @@ def test_sub_keys_under_a_uid_are_garbage_too() -> None:
 @pytest.mark.parametrize("expires", [105.0, 100 + OUTLAST_S_MAX, inf])
 def test_garbage_that_is_soon_gone_or_never_changes_nothing(expires: float) -> None:
     claims = offering(UID)
-    heard = Heard((UID,), {UID: Found("x", expires, {})})
+    heard = LookupResult((UID,), {UID: Found("x", expires, {})})
     assert claims.handle(heard, 100) == [Store(tuple(expert_records(UID, B, 100 + VALID_S)))]
 
 
 def test_garbage_under_one_uid_costs_no_other() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {"x.0": Found(A, 105, {}), UID: Found("x", 400, {})}
-    standing_by, store = claims.handle(Heard((UID, "x.0", "y.0"), found), 100)
+    standing_by, store = claims.handle(LookupResult((UID, "x.0", "y.0"), found), 100)
     assert standing_by == StandBy(("x.0",), A)
     assert isinstance(store, Store)
     assert [item.key for item in store.items] == [UID, "ffn.0.", "y.0", "y.0."]
@@ -141,14 +143,14 @@ def test_an_answer_for_what_is_not_offered_any_more_is_dropped() -> None:
     claims = offering(UID)
     claims.handle(Tick(), 100)
     claims.handle(Offered(()), 100)
-    assert claims.handle(Heard((UID,), {}), 100) == []
+    assert claims.handle(LookupResult((UID,), {}), 100) == []
     assert claims.deadline() is None
 
 
 def test_all_is_looked_at_again_when_it_may_be_lost() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
-    assert claims.handle(Forgotten(), 101) == []
+    assert claims.handle(DaemonRestarted(), 101) == []
     assert renewed(claims, 101)
 
 
@@ -156,7 +158,7 @@ def test_a_claim_is_kept_when_another_network_comes() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
     claims.handle(Offered((UID, "x.0")), 101)
-    assert claims.handle(Tick(), 101) == [Ask(("x.0",))]
+    assert claims.handle(Tick(), 101) == [Lookup(("x.0",))]
 
 
 def test_many_are_asked_for_a_few_at_a_time_and_less_often() -> None:
@@ -164,7 +166,7 @@ def test_many_are_asked_for_a_few_at_a_time_and_less_often() -> None:
     asked: list[str] = []
     while effects := claims.handle(Tick(), 100):
         (ask,) = effects
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, Lookup)
         assert len(ask.uids) <= UIDS_AT_ONCE
         asked += ask.uids
     assert len(asked) == len({*asked}) == UIDS_MAX

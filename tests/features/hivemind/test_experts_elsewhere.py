@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pnet.features.hivemind.experts.uids import asked_elsewhere
+from p2pnet.features.hivemind.experts.uids import external_uids
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 
@@ -26,5 +26,5 @@ def network(name: str, *uids: str) -> CompiledGraph:
 
 def test_what_networks_ask_of_hivemind_is_known_by_uid() -> None:
     mixed, plain = network("ffn", "ffn.0", "theirs.1.2"), network("plain")
-    assert asked_elsewhere([plain, mixed]) == {"ffn.0": "ffn", "theirs.1.2": "ffn"}
-    assert asked_elsewhere([plain]) == {}
+    assert external_uids([plain, mixed]) == {"ffn.0": "ffn", "theirs.1.2": "ffn"}
+    assert external_uids([plain]) == {}

@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from p2pnet.features.hivemind.experts.incoming_calls import Place, Room
+from p2pnet.features.hivemind.experts.incoming_calls import AdmissionControl, Reservation
 from p2pnet.features.hivemind.experts.uids import CallError
 
 
 def test_so_many_bytes_and_no_more() -> None:
-    room = Room(bytes_max=100)
+    room = AdmissionControl(bytes_max=100)
     for caller in ("a", "b"):
         room.enter(caller).hold(50)
     place = room.enter("c")
@@ -26,7 +26,7 @@ def test_so_many_bytes_and_no_more() -> None:
 
 
 def test_what_is_held_is_held_in_place_of_what_was_and_free_at_the_end() -> None:
-    room = Room(bytes_max=100)
+    room = AdmissionControl(bytes_max=100)
     place, other = room.enter("a"), room.enter("b")
     place.hold(50)
     place.hold(20)
@@ -39,7 +39,7 @@ def test_what_is_held_is_held_in_place_of_what_was_and_free_at_the_end() -> None
 
 
 def test_a_caller_with_several_calls_leaves_half_to_others() -> None:
-    room = Room(bytes_max=100, calls_max=4)
+    room = AdmissionControl(bytes_max=100, calls_max=4)
     room.enter("a").hold(40)
     with pytest.raises(CallError, match=r"\(40 B of them yours\)"):
         room.enter("a").hold(11)
@@ -50,7 +50,7 @@ def test_a_caller_with_several_calls_leaves_half_to_others() -> None:
 
 
 def test_the_only_call_of_a_caller_may_be_as_large_as_there_is_room() -> None:
-    room = Room(bytes_max=100)
+    room = AdmissionControl(bytes_max=100)
     place = room.enter("a")
     place.hold(10)
     place.hold(100)
@@ -60,7 +60,7 @@ def test_the_only_call_of_a_caller_may_be_as_large_as_there_is_room() -> None:
 
 
 def test_so_many_calls_and_no_more() -> None:
-    room = Room(calls_max=4)
+    room = AdmissionControl(calls_max=4)
     places = [room.enter(caller) for caller in "abcd"]
     with pytest.raises(CallError, match=r"4 large calls are open \(0 of them yours\)"):
         room.enter("e")
@@ -72,8 +72,8 @@ def test_so_many_calls_and_no_more() -> None:
 @pytest.mark.parametrize("seed", range(20), ids=lambda seed: f"seed{seed}")
 def test_all_that_is_held_adds_up(seed: int) -> None:
     rng = random.Random(seed)
-    room = Room(bytes_max=100, calls_max=10)
-    places: list[Place] = []
+    room = AdmissionControl(bytes_max=100, calls_max=10)
+    places: list[Reservation] = []
     for _ in range(300):
         try:
             match rng.randrange(3):

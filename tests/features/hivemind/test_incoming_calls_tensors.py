@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Intake, Packed
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Packed, TensorAssembler
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TensorSpec
@@ -49,10 +49,10 @@ def tokens(samples: int = 2) -> Message:
 
 
 def taken(*messages: Message, backward: bool = False) -> list[Packed]:
-    intake = Intake(EXPERT, backward=backward)
+    assembler = TensorAssembler(EXPERT, backward=backward)
     for message in messages:
-        intake.add(message)
-    return intake.done()
+        assembler.add(message)
+    return assembler.done()
 
 
 def test_a_call_in_one_message_for_each_tensor() -> None:
@@ -128,16 +128,16 @@ def test_a_codebook_that_is_as_long_as_it_says(floats: int) -> None:
 
 
 def test_what_a_call_takes_is_known_with_its_first_head() -> None:
-    intake = Intake(EXPERT, backward=False)
-    assert intake.size_bytes == 0
-    assert intake.room_bytes >= 8 * (16 + 16)  # samples_max of both
-    intake.add(x(buffer=bytes(30)))
-    assert intake.size_bytes == 2 * (16 + 16 + 12)  # and of what answers it
-    assert intake.room_bytes == 2 + 2 * 16
-    intake.add(Message(bytes(2)))
-    intake.add(tokens())
-    assert intake.room_bytes == 0
-    backward = Intake(EXPERT, backward=True)
+    assembler = TensorAssembler(EXPERT, backward=False)
+    assert assembler.size_bytes == 0
+    assert assembler.room_bytes >= 8 * (16 + 16)  # samples_max of both
+    assembler.add(x(buffer=bytes(30)))
+    assert assembler.size_bytes == 2 * (16 + 16 + 12)  # and of what answers it
+    assert assembler.room_bytes == 2 + 2 * 16
+    assembler.add(Message(bytes(2)))
+    assembler.add(tokens())
+    assert assembler.room_bytes == 0
+    backward = TensorAssembler(EXPERT, backward=True)
     backward.add(x())
     assert backward.size_bytes == 2 * (16 + 16 + 12 + 16 + 16)
 
@@ -146,18 +146,18 @@ def test_any_call_that_is_taken_finds_room() -> None:
     for compression in COMPRESSIONS.values():
         book = (256).to_bytes(8, "little") if compression > 2 else b""
         size_bytes = {0: 32, 1: 32, 2: 16}.get(compression, 16 // 2 + 8 + 1024)
-        intake = Intake(EXPERT, backward=False)
-        assert intake.room_bytes >= size_bytes
-        intake.add(x(buffer=book + bytes(size_bytes - len(book)), compression=compression))
-        intake.add(tokens())
-        intake.done()
+        assembler = TensorAssembler(EXPERT, backward=False)
+        assert assembler.room_bytes >= size_bytes
+        assembler.add(x(buffer=book + bytes(size_bytes - len(book)), compression=compression))
+        assembler.add(tokens())
+        assembler.done()
 
 
 def test_nothing_of_a_message_is_kept_but_its_bytes() -> None:
-    intake = Intake(EXPERT, backward=False)
+    assembler = TensorAssembler(EXPERT, backward=False)
     message = x(buffer=bytes(16))
     seen = weakref.ref(message)
-    intake.add(message)
+    assembler.add(message)
     del message
     assert seen() is None  # hivemind's hold the whole request, which may be much larger
 

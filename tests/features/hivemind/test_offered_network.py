@@ -11,7 +11,7 @@ import pytest
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import BatchError, P2PNetError, RefusedError, RemoteError, UsageError
-from p2pnet.features.hivemind.experts.batching_shell import Joiner
+from p2pnet.features.hivemind.experts.batching_shell import Batcher
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.uids import CallError
 from p2pnet.graph.spec import load_spec
@@ -70,7 +70,7 @@ def offered(*, grouped: bool = True) -> tuple[OfferedNetwork, Network]:
     }
     graph = load_spec(spec)
     info = NetworkInfo("00" * 16, "two", "", (), 1, "")
-    network = OfferedNetwork(cast(Session, None), info, graph, Joiner(), ())
+    network = OfferedNetwork(cast(Session, None), info, graph, Batcher(), ())
     fake = Network()
     network._trainer._network = cast(Any, fake)
     return network, fake

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from p2pnet.errors import MalformedError, RefusedError
-from p2pnet.features.hivemind.experts.remote_experts import Form, Schema, check, read_schema
+from p2pnet.features.hivemind.experts.remote_experts import Schema, TensorFormat, check, read_schema
 
 UID = "ffn.0"
 
@@ -30,7 +30,7 @@ def info(
 
 def test_a_schema() -> None:
     schema = read_schema(UID, info(gives=(Descriptor((None, 3, 5), compression=2),)))
-    assert schema == Schema(Form((8,), 0), Form((3, 5), 2))
+    assert schema == Schema(TensorFormat((8,), 0), TensorFormat((3, 5), 2))
     assert schema.asked(backward=True) == (schema.takes, schema.gives)
     assert schema.answered(backward=True) == schema.takes
     assert schema.answered(backward=False) == schema.gives
@@ -83,7 +83,7 @@ def test_what_never_ends_is_not_followed() -> None:
         read_schema(UID, info(gives=deep))
 
 
-SCHEMA = Schema(Form((8,), 0), Form((5,), 0))
+SCHEMA = Schema(TensorFormat((8,), 0), TensorFormat((5,), 0))
 
 
 def test_what_fits_is_asked() -> None:

@@ -10,12 +10,12 @@ from p2pnet.base.keys import LOG_ENTRY, KeyPair, sha256
 from p2pnet.features.sim.checker import (
     Accepted,
     Acknowledged,
+    CommitReported,
     Decided,
-    Heard,
     Observation,
     Recording,
     Saved,
-    ToldCommitted,
+    StepReported,
     check,
 )
 from p2pnet.v1 import common_pb2, log_pb2
@@ -81,8 +81,8 @@ def _good() -> tuple[_Log, list[Observation]]:
         Accepted("fc", 2, TWO.peer_id, OTHER.peer_id),  # said twice
         Saved(HOST.peer_id, "fc", 2, _state(2)),
         Saved(OTHER.peer_id, "fc", 4, _state(4)),
-        *(Heard("feeder", step, _loss(step)) for step in range(1, 5)),
-        ToldCommitted("feeder", 4),
+        *(StepReported("feeder", step, _loss(step)) for step in range(1, 5)),
+        CommitReported("feeder", 4),
     ]
 
 
@@ -156,7 +156,7 @@ def test_a_commit_that_was_acknowledged_and_is_lost() -> None:
     fork = _Log()
     fork.entries = list(log.entries)
     lost = fork.commit(TWO, 2, 6)
-    assert "nothing acknowledged is lost" in _rules(log, [*more, ToldCommitted("feeder", 6)])
+    assert "nothing acknowledged is lost" in _rules(log, [*more, CommitReported("feeder", 6)])
     log.claim(ONE, 3)
     found = _rules(log, [*more, Acknowledged(TWO.peer_id, lost)])
     assert "nothing acknowledged is lost" in found
@@ -192,12 +192,12 @@ def test_hosts_that_should_not_have_accepted(accepted: Accepted, rule: str) -> N
 )
 def test_results_that_come_twice_or_not_at_all(steps: tuple[int, ...], rule: str) -> None:
     log, _ = _good()
-    assert rule in _rules(log, [Heard("feeder", step, _loss(step)) for step in steps])
+    assert rule in _rules(log, [StepReported("feeder", step, _loss(step)) for step in steps])
 
 
 def test_the_result_of_another_step() -> None:
     log, _ = _good()
-    assert "the result of that step" in _rules(log, [Heard("feeder", 1, _loss(2))])
+    assert "the result of that step" in _rules(log, [StepReported("feeder", 1, _loss(2))])
 
 
 def test_a_violation_says_what_shows_it() -> None:

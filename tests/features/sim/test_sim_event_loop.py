@@ -87,4 +87,4 @@ def test_a_stream_that_broke_before_it_was_served_starts_no_task(is_open: bool) 
     if not is_open:
         end.reset("hung up")
     server.serve(caller.peer_id, ("Blob/Put", end, 1.0))
-    assert (end.heard is not None) == is_open
+    assert (end.on_message is not None) == is_open

@@ -13,7 +13,7 @@ from p2pnet.dht.routing_table import K
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenarios import SCENARIOS
-from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle
+from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import common_prefix_bits, name_key, peer_position
 from p2pnet.records.validators import open_record
@@ -21,7 +21,7 @@ from p2pnet.records.validators import open_record
 
 def _joining(world: World, count: int, *, save_s: float | None = None) -> list[Peer]:
     """Peers that join through the first one: run the world."""
-    peers = [settle(world, save_s=save_s) for _ in range(count)]
+    peers = [add_peer(world, save_s=save_s) for _ in range(count)]
     for peer in peers:
         peer.bootstrap = [peers[0].machine]
         peer.join()
@@ -78,7 +78,7 @@ def test_a_restart_with_its_disk_keeps_the_records_that_it_held() -> None:
 
 
 def test_an_old_network_has_the_tables_that_it_should() -> None:
-    peers = acquainted(World(6), 120, gossip=False)
+    peers = converged_swarm(World(6), 120, gossip=False)
     positions = [peer_position(peer.peer_id) for peer in peers]
     for peer, own in zip(peers, positions, strict=True):
         there = Counter(common_prefix_bits(own, p) for p in positions if p != own)
@@ -92,7 +92,7 @@ def test_an_old_network_has_the_tables_that_it_should() -> None:
 
 def test_an_old_network_sees_itself_and_looks_up_as_brute_force_does() -> None:
     world = World(7)
-    peers = acquainted(world, 60)
+    peers = converged_swarm(world, 60)
     assert _all_see(peers)
     target = peers[17].peer_id
     peers[17].machine.kill()

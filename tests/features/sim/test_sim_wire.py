@@ -194,7 +194,7 @@ def test_a_cut_in_one_direction_fails_at_the_timeout_and_can_be_mended(forth: bo
     pair.ask()
     assert pair.run(5.0) == [(pytest.approx(5.0), None, False)]
     assert pair.b.kinds().count("served") == (1 if forth else 2)
-    pair.world.links.mend(*ends)
+    pair.world.links.repair(*ends)
     pair.ask()
     assert pair.run()[0][2]
 

@@ -18,7 +18,7 @@ BATCHES_MAX = 2  # in flight, per queue
 
 
 @dataclass(frozen=True, slots=True)
-class Shard:
+class BatchQueue:
     """Identifies a queue of calls that can be batched: one direction of one expert."""
 
     expert: str
@@ -28,37 +28,37 @@ class Shard:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class CallArrived:
     """A call has arrived; `call` is its unique number."""
 
     call: int
-    shard: Shard
+    queue: BatchQueue
     samples: int
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class CallAbandoned:
     """The caller no longer waits for this call."""
 
     call: int
 
 
 @dataclass(frozen=True, slots=True)
-class Ended:
+class BatchEnded:
     """A batch has been answered or has failed."""
 
-    shard: Shard
+    queue: BatchQueue
 
 
-Event = Asked | Gone | Ended
+Event = CallArrived | CallAbandoned | BatchEnded
 
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send these calls as one batch, in this order; `Ended` must follow."""
+    """Send these calls as one batch, in this order; `BatchEnded` must follow."""
 
-    shard: Shard
+    queue: BatchQueue
     calls: tuple[int, ...]
 
 
@@ -76,31 +76,31 @@ Effect = Send | Refuse
 @dataclass(slots=True)
 class _State:
     in_flight: int = 0
-    waiting: deque[Asked] = field(default_factory=deque)
+    waiting: deque[CallArrived] = field(default_factory=deque)
 
 
 class Batching:
     """Decides which calls are sent together, and when."""
 
     def __init__(self) -> None:
-        self._queues: dict[Shard, _State] = {}  # only queues with calls
-        self._waiting: dict[int, Asked] = {}
+        self._queues: dict[BatchQueue, _State] = {}  # only queues with calls
+        self._waiting: dict[int, CallArrived] = {}
         self._waiting_bytes = 0
 
     def handle(self, event: Event) -> list[Effect]:
         """Handles one event, and returns the effects."""
         match event:
-            case Asked():
+            case CallArrived():
                 return self._enqueue(event)
-            case Gone():
+            case CallAbandoned():
                 request = self._waiting.get(event.call)
                 if request is not None:
-                    self._queues[request.shard].waiting.remove(request)
+                    self._queues[request.queue].waiting.remove(request)
                     self._dequeue(request)
                 return []
-            case Ended():
-                self._queues[event.shard].in_flight -= 1
-                return self._next(event.shard)
+            case BatchEnded():
+                self._queues[event.queue].in_flight -= 1
+                return self._next(event.queue)
 
     def check(self) -> None:
         """Raises AssertionError if an invariant does not hold."""
@@ -108,11 +108,11 @@ class Batching:
         assert sorted(request.call for request in waiting) == sorted(self._waiting)
         assert sum(request.size_bytes for request in waiting) == self._waiting_bytes <= BYTES_MAX
         assert len(waiting) <= CALLS_MAX
-        for shard, state in self._queues.items():
-            assert 0 < state.in_flight <= shard.batches_max
-            assert not state.waiting or state.in_flight == shard.batches_max
+        for queue, state in self._queues.items():
+            assert 0 < state.in_flight <= queue.batches_max
+            assert not state.waiting or state.in_flight == queue.batches_max
 
-    def _enqueue(self, request: Asked) -> list[Effect]:
+    def _enqueue(self, request: CallArrived) -> list[Effect]:
         size_bytes = self._waiting_bytes + request.size_bytes
         if len(self._waiting) >= CALLS_MAX or size_bytes > BYTES_MAX:
             waiting = f"{len(self._waiting)} calls of {format_size(self._waiting_bytes)}"
@@ -125,28 +125,28 @@ class Batching:
             ]
         self._waiting[request.call] = request
         self._waiting_bytes = size_bytes
-        self._queues.setdefault(request.shard, _State()).waiting.append(request)
-        return self._next(request.shard)
+        self._queues.setdefault(request.queue, _State()).waiting.append(request)
+        return self._next(request.queue)
 
-    def _next(self, shard: Shard) -> list[Effect]:
-        state = self._queues[shard]
+    def _next(self, queue: BatchQueue) -> list[Effect]:
+        state = self._queues[queue]
         sent: list[Effect] = []
-        while state.waiting and state.in_flight < shard.batches_max:
+        while state.waiting and state.in_flight < queue.batches_max:
             samples = 0
             calls: list[int] = []
             while state.waiting:
                 samples += state.waiting[0].samples
-                if calls and samples > shard.samples_max:
+                if calls and samples > queue.samples_max:
                     break
                 request = state.waiting.popleft()
                 self._dequeue(request)
                 calls.append(request.call)
             state.in_flight += 1
-            sent.append(Send(shard, tuple(calls)))
+            sent.append(Send(queue, tuple(calls)))
         if not state.in_flight:
-            del self._queues[shard]
+            del self._queues[queue]
         return sent
 
-    def _dequeue(self, request: Asked) -> None:
+    def _dequeue(self, request: CallArrived) -> None:
         del self._waiting[request.call]
         self._waiting_bytes -= request.size_bytes

@@ -12,14 +12,14 @@ import numpy as np
 from p2pnet.base.driver import TaskSet
 from p2pnet.errors import RefusedError
 from p2pnet.features.hivemind.experts.batching import (
-    Asked,
+    BatchEnded,
     Batching,
-    Ended,
+    BatchQueue,
+    CallAbandoned,
+    CallArrived,
     Event,
-    Gone,
     Refuse,
     Send,
-    Shard,
 )
 from p2pnet.features.hivemind.experts.uids import CallError
 from p2pnet.hops.tensors import Array
@@ -34,7 +34,7 @@ class _Call:
     answer: asyncio.Future[Sequence[Array]]
 
 
-class Joiner:
+class Batcher:
     """Batches concurrent calls. Use it only on its event loop."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Joiner:
         self._calls: dict[int, _Call] = {}
         self._tasks = TaskSet("calls of experts")
 
-    async def ask(self, shard: Shard, tensors: Sequence[Array], work: Work) -> Sequence[Array]:
+    async def ask(self, queue: BatchQueue, tensors: Sequence[Array], work: Work) -> Sequence[Array]:
         """Runs `work` on the tensors (samples first), perhaps together with other callers'.
 
         Raises:
@@ -54,11 +54,11 @@ class Joiner:
         self._calls[call] = _Call(tensors, work, answer)
         size_bytes = sum(tensor.nbytes for tensor in tensors)
         try:
-            self._feed(Asked(call, shard, len(tensors[0]), size_bytes))
+            self._feed(CallArrived(call, queue, len(tensors[0]), size_bytes))
             return await answer
         finally:
             self._calls.pop(call, None)
-            self._feed(Gone(call))
+            self._feed(CallAbandoned(call))
 
     async def close(self) -> None:
         """Cancels calls in progress."""
@@ -69,17 +69,17 @@ class Joiner:
             match effect:
                 case Send():
                     calls = [self._calls[call] for call in effect.calls]
-                    self._tasks.spawn(self._send(effect.shard, calls))
+                    self._tasks.spawn(self._send(effect.queue, calls))
                 case Refuse():
                     self._calls[effect.call].answer.set_exception(CallError(effect.reason))
 
-    async def _send(self, shard: Shard, calls: Sequence[_Call]) -> None:
+    async def _send(self, queue: BatchQueue, calls: Sequence[_Call]) -> None:
         try:
             await _answer_all(calls)
         finally:
             for call in calls:
                 call.answer.cancel()  # no effect if set; otherwise the gateway is shutting down
-            self._feed(Ended(shard))
+            self._feed(BatchEnded(queue))
 
 
 async def _answer_all(calls: Sequence[_Call]) -> None:

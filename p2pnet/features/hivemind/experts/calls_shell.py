@@ -111,7 +111,7 @@ async def _receive(
 logger = logging.getLogger(__name__)
 
 
-def unpacked(packed: Packed) -> Array:
+def unpack(packed: Packed) -> Array:
     """Decodes a validated tensor. An uncompressed one is returned as a view of its bytes.
 
     Raises:

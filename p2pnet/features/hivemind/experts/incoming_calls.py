@@ -51,7 +51,7 @@ class Packed:
     payload: bytearray
 
 
-class Intake:
+class TensorAssembler:
     """Reassembles and validates the tensors of one call. Raises only CallError."""
 
     def __init__(self, expert: Expert, *, backward: bool) -> None:
@@ -185,7 +185,7 @@ class _Usage:
     size_bytes: int = 0
 
 
-class Room:
+class AdmissionControl:
     """Admission control for streamed calls. One caller gets at most half of the capacity."""
 
     def __init__(self, bytes_max: int = BYTES_MAX, calls_max: int = CALLS_MAX) -> None:
@@ -194,7 +194,7 @@ class Room:
         self._all = _Usage()
         self._by_caller: dict[str, _Usage] = {}  # by caller, only those with open calls
 
-    def enter(self, caller: str) -> Place:
+    def enter(self, caller: str) -> Reservation:
         """Admits one more call of a caller; raises CallError if too many are open."""
         theirs = self._by_caller.get(caller) or _Usage()
         if self._all.calls >= self._calls_max or theirs.calls >= self._calls_max // 2:
@@ -206,7 +206,7 @@ class Room:
         self._by_caller[caller] = theirs
         theirs.calls += 1
         self._all.calls += 1
-        return Place(self, caller)
+        return Reservation(self, caller)
 
     def hold(self, caller: str, before_bytes: int, size_bytes: int) -> None:
         """Changes a call's reserved bytes; raises CallError, without changes, if it is too much."""
@@ -247,10 +247,10 @@ class Room:
         assert all(taken.calls > 0 for taken in self._by_caller.values())
 
 
-class Place:
+class Reservation:
     """The reservation of one call."""
 
-    def __init__(self, room: Room, caller: str) -> None:
+    def __init__(self, room: AdmissionControl, caller: str) -> None:
         self._room = room
         self._caller = caller
         self._size_bytes = 0

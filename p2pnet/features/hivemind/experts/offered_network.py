@@ -23,8 +23,8 @@ from p2pnet.client.open_network import limited
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PARTS_MAX
 from p2pnet.errors import BatchError, LocalError, P2PNetError, RefusedError, UnreachableError
-from p2pnet.features.hivemind.experts.batching import BATCHES_MAX, Shard
-from p2pnet.features.hivemind.experts.batching_shell import Joiner
+from p2pnet.features.hivemind.experts.batching import BATCHES_MAX, BatchQueue
+from p2pnet.features.hivemind.experts.batching_shell import Batcher
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot, experts_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import FORWARD, TRAIN
@@ -197,13 +197,13 @@ class OfferedNetwork:
         session: Session,
         info: NetworkInfo,
         graph: CompiledGraph,
-        joiner: Joiner,
+        batcher: Batcher,
         taken: Sequence[str],
     ) -> None:
         self.info = info
         self.graph = graph
         self.experts = experts_of(graph, taken)
-        self._joiner = joiner
+        self._batcher = batcher
         self._passes = Passes(session, info, graph)
         self._parts = PartCalls(session, info, graph)
         self._trainer = Trainer(session, info)
@@ -223,8 +223,8 @@ class OfferedNetwork:
                 lambda: self._parts.forward(expert.part, tensors, after_step=step)
             )
 
-        shard = Shard(expert.uid, False, expert.samples_max)
-        return await _in_words(self._joiner.ask(shard, inputs, whole if expert.whole else part))
+        queue = BatchQueue(expert.uid, False, expert.samples_max)
+        return await _in_words(self._batcher.ask(queue, inputs, whole if expert.whole else part))
 
     async def backward(self, expert: Expert, tensors: Sequence[Array]) -> Sequence[Array]:
         """The gradients of the inputs, zeros for integers; also trains if the owner allows it.
@@ -244,13 +244,13 @@ class OfferedNetwork:
         # Steps of one expert are sequential.
         batches_max = 1 if expert.backward == TRAIN else BATCHES_MAX
         name = f"{self.info.network_id}/{expert.part}"
-        shard = Shard(name, True, expert.samples_max, batches_max)
+        queue = BatchQueue(name, True, expert.samples_max, batches_max)
 
         async def work(joined: Sequence[Array]) -> Sequence[Array]:
             found = await self._gradients(expert, order, joined)
             return [_or_zeros(*pair) for pair in zip(found, joined[: len(order)], strict=True)]
 
-        found = await _in_words(self._joiner.ask(shard, ordered, work))
+        found = await _in_words(self._batcher.ask(queue, ordered, work))
         gradients = dict(zip(order, found, strict=True))
         return [gradients[name] for name in names]
 

@@ -12,20 +12,20 @@ from p2pnet.base.core import Tick, keep_latest
 from p2pnet.base.keys import short
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UnreachableError
-from p2pnet.features.hivemind.experts.batching_shell import Joiner
+from p2pnet.features.hivemind.experts.batching_shell import Batcher
 from p2pnet.features.hivemind.experts.discovery_shell import Finder
 from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.server_shell import ConnectionHandler, Experts
-from p2pnet.features.hivemind.experts.uids import Expert, asked_elsewhere
+from p2pnet.features.hivemind.experts.uids import Expert, external_uids
 from p2pnet.features.hivemind.supervision import CANCEL_S, close_all
 from p2pnet.features.hivemind.swarm import dht_entries
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
 from p2pnet.features.hivemind.swarm.dht_entries import (
-    Ask,
     Claims,
     Directory,
     Located,
+    Lookup,
     Offered,
     Place,
     StandBy,
@@ -61,7 +61,7 @@ class Offering:
         self._session = session
         self._daemon = daemon
         self._finder = Finder(session, networks)
-        self._joiner = Joiner()
+        self._batcher = Batcher()
         self._experts = Experts()
         self._handler = ConnectionHandler(self._experts, COMPRESSIONS[compression])
         self._offered: dict[str, OfferedNetwork] = {}  # by id
@@ -81,7 +81,7 @@ class Offering:
                 tasks.create_task(self._locate())
                 tasks.create_task(self._store())
         finally:
-            await asyncio.wait([asyncio.ensure_future(self._joiner.close())], timeout=CANCEL_S)
+            await asyncio.wait([asyncio.ensure_future(self._batcher.close())], timeout=CANCEL_S)
             closing = [(network.info.name, network.close()) for network in self._offered.values()]
             await close_all([*closing, *((name, task) for task, name in self._closing.items())])
 
@@ -125,7 +125,7 @@ class Offering:
     def _served(self) -> dict[str, tuple[OfferedNetwork, Expert]]:
         """The experts of all networks, by uid."""
         networks = self._offered.values()
-        elsewhere = asked_elsewhere(network.graph for network in networks)
+        elsewhere = external_uids(network.graph for network in networks)
         experts = {one.uid: (network, one) for network in networks for one in network.experts}
         for uid in elsewhere:
             if uid in experts and uid not in self._warned:
@@ -147,7 +147,7 @@ class Offering:
 
     def _begin(self, info: NetworkInfo, graph: CompiledGraph) -> None:
         taken = [expert.uid for one in self._offered.values() for expert in one.experts]
-        network = OfferedNetwork(self._session, info, graph, self._joiner, taken)
+        network = OfferedNetwork(self._session, info, graph, self._batcher, taken)
         self._offered[info.network_id] = network
         uids = ", ".join(expert.uid for expert in network.experts)
         logger.info("network %s is offered as %s", info.name, uids or "no expert")
@@ -202,8 +202,8 @@ class Offering:
             await self._daemon.up()
             if self._daemon.starts != starts:
                 starts = self._daemon.starts
-                self._directory.handle(dht_entries.Forgotten(), time.time())
-                self._claims.handle(dht_entries.Forgotten(), time.time())
+                self._directory.handle(dht_entries.DaemonRestarted(), time.time())
+                self._claims.handle(dht_entries.DaemonRestarted(), time.time())
             self._changed.clear()
             now = time.time()
             items = self._directory.handle(Tick(), now)
@@ -220,9 +220,9 @@ class Offering:
 
     async def _claim(self, effect: dht_entries.Effect) -> None:
         match effect:
-            case Ask():
+            case Lookup():
                 found = await self._daemon.get(effect.uids, latest=True)
-                heard = dht_entries.Heard(effect.uids, found)
+                heard = dht_entries.LookupResult(effect.uids, found)
                 for then in self._claims.handle(heard, time.time()):
                     await self._claim(then)
             case Store():

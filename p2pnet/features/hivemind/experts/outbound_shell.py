@@ -23,7 +23,13 @@ from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, P2PNetError, RefusedError, UnreachableError
 from p2pnet.features.hivemind.experts import calls_shell
 from p2pnet.features.hivemind.experts.calls_shell import ask_info, call_expert
-from p2pnet.features.hivemind.experts.remote_experts import DTYPE, Form, Schema, check, read_schema
+from p2pnet.features.hivemind.experts.remote_experts import (
+    DTYPE,
+    Schema,
+    TensorFormat,
+    check,
+    read_schema,
+)
 from p2pnet.features.hivemind.gateway_calls import CALL_BYTES_MAX
 from p2pnet.features.hivemind.swarm.daemon_shell import Daemon
 from p2pnet.features.hivemind.swarm.dht_entries import grid_holder, grid_record, holder
@@ -54,9 +60,9 @@ class _Remote:
     until: float
 
 
-async def run_outward(session: Session, daemon: Daemon) -> None:
+async def run_outbound(session: Session, daemon: Daemon) -> None:
     """Performs the node's calls until cancelled, reconnecting if the node goes away."""
-    outward, attaching = _Outward(session, daemon), control_pb2.NeighbourRequest(kind=HIVEMIND)
+    outward, attaching = _Outbound(session, daemon), control_pb2.NeighbourRequest(kind=HIVEMIND)
     backoff = Backoff(RETRY_S, RETRY_MAX_S)
     while True:
         await daemon.up()
@@ -78,7 +84,7 @@ async def run_outward(session: Session, daemon: Daemon) -> None:
         await asyncio.sleep(backoff.failed())
 
 
-class _Outward:
+class _Outbound:
     """Performs the calls of one node. Use it only on its event loop."""
 
     def __init__(self, session: Session, daemon: Daemon) -> None:
@@ -204,7 +210,7 @@ class _Outward:
 _PARSE_ERRORS = (ValueError, TypeError, KeyError, IndexError, AttributeError, RuntimeError)
 
 
-def _packed(arrays: Sequence[Array], forms: Sequence[Form]) -> list[Any]:
+def _packed(arrays: Sequence[Array], forms: Sequence[TensorFormat]) -> list[Any]:
     """Tensors in the compression that the expert's server asks for."""
     return [
         calls_shell.pack(array, form.compression) for array, form in zip(arrays, forms, strict=True)

@@ -20,7 +20,7 @@ COMPRESSION_MAX = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class TensorFormat:
     """A tensor of an expert: the shape of a sample, and the compression its server asks for."""
 
     shape: tuple[int, ...]
@@ -36,14 +36,14 @@ class Form:
 class Schema:
     """The input and the output of an expert."""
 
-    takes: Form
-    gives: Form
+    takes: TensorFormat
+    gives: TensorFormat
 
-    def asked(self, backward: bool) -> tuple[Form, ...]:
+    def asked(self, backward: bool) -> tuple[TensorFormat, ...]:
         """The tensors to send, in order."""
         return (self.takes, self.gives) if backward else (self.takes,)
 
-    def answered(self, backward: bool) -> Form:
+    def answered(self, backward: bool) -> TensorFormat:
         """The tensor that comes back."""
         return self.takes if backward else self.gives
 
@@ -96,7 +96,7 @@ def _flat(nested: object, depth: int) -> Iterator[Any]:
         yield nested
 
 
-def _form(uid: str, leaf: Any) -> Form:
+def _form(uid: str, leaf: Any) -> TensorFormat:
     """Parses a BatchTensorDescriptor, whose first dimension, the batch, is None."""
     size, compression = getattr(leaf, "size", None), getattr(leaf, "compression", None)
     dtype = str(getattr(leaf, "dtype", "")).removeprefix("torch.")
@@ -108,4 +108,4 @@ def _form(uid: str, leaf: Any) -> Form:
         raise RefusedError(f"the server of {uid} sent an invalid schema")
     if dtype != DTYPE:
         raise MalformedError(f"{uid} uses {dtype[:32]}, but HivemindExpert supports only {DTYPE}")
-    return Form(tuple(size[1:]), int(compression))
+    return TensorFormat(tuple(size[1:]), int(compression))

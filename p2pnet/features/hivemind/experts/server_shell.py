@@ -24,8 +24,14 @@ from hivemind.utils.streaming import split_for_streaming
 from hivemind.utils.tensor_descr import BatchTensorDescriptor
 
 from p2pnet.base.units import format_size
-from p2pnet.features.hivemind.experts.calls_shell import pack, unpacked
-from p2pnet.features.hivemind.experts.incoming_calls import NONE, Intake, Packed, Place, Room
+from p2pnet.features.hivemind.experts.calls_shell import pack, unpack
+from p2pnet.features.hivemind.experts.incoming_calls import (
+    NONE,
+    AdmissionControl,
+    Packed,
+    Reservation,
+    TensorAssembler,
+)
 from p2pnet.features.hivemind.experts.offered_network import OfferedNetwork
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
 from p2pnet.graph.draft import DTYPE, FORWARD
@@ -160,7 +166,7 @@ class ConnectionHandler:
     def __init__(self, experts: Experts, compression: int = NONE) -> None:
         self._experts = experts
         self._compression = compression
-        self._room = Room()
+        self._room = AdmissionControl()
 
     async def add_p2p_handlers(self, p2p: P2P) -> None:
         """Starts answering calls through this daemon. As in hivemind's `ServicerBase`."""
@@ -196,11 +202,11 @@ class ConnectionHandler:
     ) -> runtime_pb2.ExpertResponse:
         """Handles a unary call."""
         network, expert = self.find(request.uid, backward)
-        intake = Intake(expert, backward=backward)
+        assembler = TensorAssembler(expert, backward=backward)
         for tensor in request.tensors:
-            intake.add(tensor)
+            assembler.add(tensor)
         answer = runtime_pb2.ExpertResponse(
-            tensors=await self.answer(network, expert, intake, backward)
+            tensors=await self.answer(network, expert, assembler, backward)
         )
         size_bytes = answer.ByteSize()
         if size_bytes > ANSWER_BYTES_MAX:
@@ -221,11 +227,11 @@ class ConnectionHandler:
         return network, expert
 
     async def answer(
-        self, network: OfferedNetwork, expert: Expert, intake: Intake, backward: bool
+        self, network: OfferedNetwork, expert: Expert, assembler: TensorAssembler, backward: bool
     ) -> Sequence[runtime_pb2.Tensor]:
         """The expert's answer to a call; raises CallError."""
         try:
-            tensors = [await self._unpacked(packed) for packed in intake.done()]
+            tensors = [await self._unpacked(packed) for packed in assembler.done()]
             arrays: Sequence[Array]
             if backward:
                 arrays = await network.backward(expert, tensors)
@@ -242,8 +248,8 @@ class ConnectionHandler:
 
     async def _unpacked(self, packed: Packed) -> Array:
         if packed.compression == NONE:
-            return unpacked(packed)
-        return await asyncio.to_thread(unpacked, packed)
+            return unpack(packed)
+        return await asyncio.to_thread(unpack, packed)
 
     async def _packed(self, array: Array) -> runtime_pb2.Tensor:
         if self._compression == NONE:
@@ -261,24 +267,24 @@ class ConnectionHandler:
 class _Stream:
     """A streamed call; see `Incoming`."""
 
-    def __init__(self, handler: ConnectionHandler, place: Place, backward: bool) -> None:
+    def __init__(self, handler: ConnectionHandler, place: Reservation, backward: bool) -> None:
         self._handler = handler
         self._place = place
         self._backward = backward
         self._uid = ""
-        self._found: tuple[OfferedNetwork, Expert, Intake] | None = None
+        self._found: tuple[OfferedNetwork, Expert, TensorAssembler] | None = None
 
     def expect(self, size_bytes: int) -> None:
         """Refuses a message that exceeds the call's tensors or the gateway's memory."""
         held_bytes = 0
         if self._found is not None:
-            intake = self._found[2]
-            if size_bytes > intake.room_bytes + HEAD_BYTES_MAX:
+            assembler = self._found[2]
+            if size_bytes > assembler.room_bytes + HEAD_BYTES_MAX:
                 raise CallError(
                     f"a message has {format_size(size_bytes)}, but the tensors of this call to "
-                    f"{self._uid} need only {format_size(intake.room_bytes)} more"
+                    f"{self._uid} need only {format_size(assembler.room_bytes)} more"
                 )
-            held_bytes = intake.size_bytes
+            held_bytes = assembler.size_bytes
         self._place.hold(max(size_bytes, held_bytes))
 
     def receive(self, request: runtime_pb2.ExpertRequest) -> None:
@@ -286,13 +292,13 @@ class _Stream:
         if self._found is None:
             self._uid = request.uid
             network, expert = self._handler.find(request.uid, self._backward)
-            self._found = network, expert, Intake(expert, backward=self._backward)
+            self._found = network, expert, TensorAssembler(expert, backward=self._backward)
         if request.uid != self._uid:
             raise CallError(f"one call names two experts, {self._uid} and {request.uid[:200]}")
-        intake = self._found[2]
+        assembler = self._found[2]
         for tensor in request.tensors:
-            intake.add(tensor)
-        self._place.hold(intake.size_bytes)
+            assembler.add(tensor)
+        self._place.hold(assembler.size_bytes)
 
     async def answer(self) -> Iterable[runtime_pb2.ExpertResponse]:
         """The answer, split into messages that hivemind can send."""

@@ -155,7 +155,7 @@ def _backward(graph: CompiledGraph, *, trainable: bool, part: bool) -> tuple[str
     )
 
 
-def asked_elsewhere(graphs: Iterable[CompiledGraph]) -> dict[str, str]:
+def external_uids(graphs: Iterable[CompiledGraph]) -> dict[str, str]:
     """The uids of hivemind servers' experts that networks use, with the network's name.
 
     The gateway must not offer these: it would take callers away from those servers, and its

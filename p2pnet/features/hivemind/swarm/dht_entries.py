@@ -87,11 +87,11 @@ class Withdrawn:
 
 
 @dataclass(frozen=True, slots=True)
-class Forgotten:
+class DaemonRestarted:
     """The daemon has restarted, so stored records may be lost."""
 
 
-DirectoryEvent = Located | Withdrawn | Forgotten | Tick
+DirectoryEvent = Located | Withdrawn | DaemonRestarted | Tick
 
 
 @dataclass(slots=True)
@@ -126,7 +126,7 @@ class Directory:
                 self._locate(event.network, event.places, now)
             case Withdrawn():
                 self._items.pop(event.network, None)
-            case Forgotten():
+            case DaemonRestarted():
                 for item in self._all():
                     item.due = now
         return []
@@ -232,18 +232,18 @@ class Offered:
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class LookupResult:
     """The result of a `Lookup`."""
 
     asked: tuple[str, ...]
     found: Mapping[str, Found]
 
 
-ClaimsEvent = Offered | Heard | Forgotten | Tick
+ClaimsEvent = Offered | LookupResult | DaemonRestarted | Tick
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class Lookup:
     """Look up which peers offer these experts; `LookupResult` follows on success."""
 
     uids: tuple[str, ...]
@@ -264,7 +264,7 @@ class StandBy:
     holder: str
 
 
-Effect = Ask | Store | StandBy
+Effect = Lookup | Store | StandBy
 
 
 @dataclass(slots=True)
@@ -287,17 +287,17 @@ class Claims:
             case Offered():
                 uids = event.uids[:UIDS_MAX]
                 self._claims = {uid: self._claims.get(uid) or _Claim(now) for uid in uids}
-            case Forgotten():
+            case DaemonRestarted():
                 for claim in self._claims.values():
                     claim.due = now
-            case Heard():
+            case LookupResult():
                 return self._claims_found(event, now)
             case Tick():
                 due = [uid for uid, claim in self._claims.items() if claim.due <= now]
                 due.sort(key=lambda uid: self._claims[uid].due)  # stable
                 for uid in due[:UIDS_AT_ONCE]:
                     self._claims[uid].due = now + self._slower() * REFRESH_S
-                return [Ask(tuple(due[:UIDS_AT_ONCE]))] if due else []
+                return [Lookup(tuple(due[:UIDS_AT_ONCE]))] if due else []
         return []
 
     def deadline(self) -> float | None:
@@ -308,7 +308,7 @@ class Claims:
         """Raises AssertionError if an invariant does not hold."""
         assert len(self._claims) <= UIDS_MAX
 
-    def _claims_found(self, heard: Heard, now: float) -> list[Effect]:
+    def _claims_found(self, heard: LookupResult, now: float) -> list[Effect]:
         items: list[Stored] = []
         left: dict[str, list[str]] = {}  # newly lost uids, by their new holder
         for uid in heard.asked:

@@ -103,10 +103,10 @@ def _load() -> None:
 
 
 async def _find_until_sigterm(name: str, addrs: Sequence[str]) -> list[bytes]:
-    from p2pnet.features.hivemind.swarm.p2pd_shell import hush
+    from p2pnet.features.hivemind.swarm.p2pd_shell import redirect_logs
 
     loop = asyncio.get_running_loop()
-    hush(loop)
+    redirect_logs(loop)
     task = asyncio.current_task()
     assert task is not None
     loop.add_signal_handler(signal.SIGTERM, task.cancel)

@@ -263,7 +263,7 @@ class _Debug(logging.Handler):
             logger.debug("%s: %s", record.name, record.getMessage(), exc_info=record.exc_info)
 
 
-def hush(loop: asyncio.AbstractEventLoop) -> None:
+def redirect_logs(loop: asyncio.AbstractEventLoop) -> None:
     """Redirects hivemind's log output, for this process and event loop."""
     use_hivemind_log_handler("nowhere")
     logging.addLevelName(logging.WARNING, "WARNING")  # hivemind has renamed it

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 
-class Silence:
+class NoReply:
     """Returned by a program that never replies, so that the request times out."""
 
 
-class Later:
+class DeferredReply:
     """Returned by a program that replies asynchronously, by calling `answer`."""
 
     __slots__ = ("_result", "_send")

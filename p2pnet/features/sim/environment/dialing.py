@@ -27,7 +27,7 @@ class _Dial:
     """One connection attempt. Addresses are tried in turn, and the first to respond wins."""
 
     def __init__(self, request: Request, addrs: Sequence[str], now: float) -> None:
-        self.asker = request.asker
+        self.requester = request.requester
         self.boots = request.boots
         self.peer_id = request.peer_id
         self.addrs = tuple(addrs)
@@ -40,7 +40,7 @@ class _Dial:
         self.over = False
 
 
-class Dialler:
+class Connector:
     """Manages all pending dials of a simulation."""
 
     def __init__(self, wire: Wire) -> None:
@@ -51,9 +51,9 @@ class Dialler:
 
     def dial(self, request: Request, addrs: Sequence[str]) -> None:
         """Sends a request over a new connection, or fails it."""
-        asker, peer_id = request.asker, request.peer_id
-        pending = self._dials.get((asker.number, peer_id))
-        if pending is not None and pending.boots == asker.boots:
+        requester, peer_id = request.requester, request.peer_id
+        pending = self._dials.get((requester.number, peer_id))
+        if pending is not None and pending.boots == requester.boots:
             pending.waiting.append(request)
             if new := tuple(addr for addr in addrs if addr not in pending.addrs):
                 pending.addrs += new
@@ -63,25 +63,27 @@ class Dialler:
                 for turn in range(pending.turn + 1):
                     self._send_syn(pending, turn, _SYN_RETRY_S)
             return
-        known = asker.remembered.get(peer_id)
+        known = requester.remembered.get(peer_id)
         candidates = tuple(addrs) or (() if known is None else (known,))
-        if not candidates or peer_id == asker.peer_id or not self._make_room(asker):
+        if not candidates or peer_id == requester.peer_id or not self._make_room(requester):
             self._wire.soon(request, None)
             return
-        dial = self._dials[asker.number, peer_id] = _Dial(request, candidates, self._scheduler.now)
+        dial = self._dials[requester.number, peer_id] = _Dial(
+            request, candidates, self._scheduler.now
+        )
         if request.protocol in self._wire.repeated:
             dial.until = max(dial.until, self._scheduler.now + _CHANNEL_S)
         # Slightly earlier than the request's timeout, so that the dial ends first.
         lasts_s = (dial.until - self._scheduler.now) * 0.999
-        self._scheduler.after(lasts_s, asker.does, dial.boots, self._failed, dial)
+        self._scheduler.after(lasts_s, requester.dispatch, dial.boots, self._failed, dial)
         self._next_addr(dial, 0)
 
     def _make_room(self, machine: BaseMachine) -> bool:
-        if len(machine.lines) < CONNECTIONS_MAX:
+        if len(machine.connections) < CONNECTIONS_MAX:
             return True
-        idle = [line for line in machine.lines.values() if not line.asked]
+        idle = [connection for connection in machine.connections.values() if not connection.asked]
         if idle:
-            self._wire.close(min(idle, key=lambda line: line.used_at))
+            self._wire.close(min(idle, key=lambda connection: connection.used_at))
         return bool(idle)
 
     def _next_addr(self, dial: _Dial, turn: int) -> None:
@@ -91,7 +93,7 @@ class Dialler:
         dial.turn = turn
         if turn + 1 < len(dial.addrs):
             next_addr = (dial.boots, self._next_addr, dial, turn + 1)
-            self._scheduler.after(dial.share_s, dial.asker.does, *next_addr)
+            self._scheduler.after(dial.share_s, dial.requester.dispatch, *next_addr)
         self._send_syn(dial, turn, _SYN_RETRY_S)
 
     def _refused(self, dial: _Dial, turn: int) -> None:
@@ -102,83 +104,94 @@ class Dialler:
             self._next_addr(dial, turn + 1)
 
     def _send_syn(self, dial: _Dial, turn: int, again_s: float) -> None:
-        asker, scheduler = dial.asker, self._scheduler
-        if dial.over or dial.boots != asker.boots or not asker.alive:
+        requester, scheduler = dial.requester, self._scheduler
+        if dial.over or dial.boots != requester.boots or not requester.alive:
             return
-        door = self._wire.doors.get(dial.addrs[turn])
-        target = self._wire.by_addr.get(dial.addrs[turn]) if door is None else door.relay
+        port = self._wire.relay_ports.get(dial.addrs[turn])
+        target = self._wire.by_addr.get(dial.addrs[turn]) if port is None else port.relay
         if target is None:
             return  # no machine has this address, so the dial times out
-        out_s = self._links.carry_s(asker, target)
-        back_s = self._links.carry_s(target, asker)
+        out_s = self._links.sample_delay_s(requester, target)
+        back_s = self._links.sample_delay_s(target, requester)
         if out_s is None or back_s is None:
             scheduler.after(again_s, self._send_syn, dial, turn, 2 * again_s)
         else:
             scheduler.after(out_s, self._syn_arrived, dial, turn, target, back_s)
 
     def _syn_arrived(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
-        scheduler, asker = self._scheduler, dial.asker
+        scheduler, requester = self._scheduler, dial.requester
         if target.phase is Phase.DOWN:
-            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
+            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
         elif target.phase is Phase.VANISHED:
             return
         elif dial.addrs[turn] != target.addr:
-            target.does(target.boots, self._dial_back, dial, turn, target, back_s)
+            target.dispatch(target.boots, self._dial_back, dial, turn, target, back_s)
         else:
             # The kernel accepts on behalf of a paused process, which does the handshake later.
-            more_s = (_HANDSHAKE_TRIPS - 1) * 2 * self._links.base_s(asker, target)
+            more_s = (_HANDSHAKE_TRIPS - 1) * 2 * self._links.base_s(requester, target)
             scheduler.after(
-                more_s, target.does, target.boots, self._handshake, dial, turn, target, back_s
+                more_s, target.dispatch, target.boots, self._handshake, dial, turn, target, back_s
             )
 
     def _dial_back(self, dial: _Dial, turn: int, relay: BaseMachine, back_s: float) -> None:
         """The relay notifies the peer behind NAT, which dials back to accept the caller."""
-        scheduler, asker = self._scheduler, dial.asker
-        door = self._wire.doors.get(dial.addrs[turn])
-        if door is None or not door.open:
-            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
+        scheduler, requester = self._scheduler, dial.requester
+        port = self._wire.relay_ports.get(dial.addrs[turn])
+        if port is None or not port.open:
+            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
             return
-        home = door.home
-        inner_s, outer_s = self._links.base_s(relay, home), self._links.base_s(asker, relay)
+        home = port.home
+        inner_s, outer_s = self._links.base_s(relay, home), self._links.base_s(requester, relay)
         more_s = 3 * inner_s + (_HANDSHAKE_TRIPS - 1) * 2 * (inner_s + outer_s)
-        if home.alive and not self._links.parted(relay.number, home.number):
+        if home.alive and not self._links.is_cut(relay.number, home.number):
             back_s += inner_s
             scheduler.after(
-                more_s, home.does, home.boots, self._handshake, dial, turn, home, back_s
+                more_s, home.dispatch, home.boots, self._handshake, dial, turn, home, back_s
             )
 
     def _handshake(self, dial: _Dial, turn: int, target: BaseMachine, back_s: float) -> None:
-        scheduler, asker = self._scheduler, dial.asker
-        full = len(target.lines) >= INBOUND_CONNECTIONS_MAX
-        if target.peer_id != dial.peer_id or (full and asker.peer_id not in target.lines):
-            scheduler.after(back_s, asker.does, dial.boots, self._refused, dial, turn)
-        elif not self._links.parted(target.number, asker.number):
+        scheduler, requester = self._scheduler, dial.requester
+        full = len(target.connections) >= INBOUND_CONNECTIONS_MAX
+        if target.peer_id != dial.peer_id or (full and requester.peer_id not in target.connections):
+            scheduler.after(back_s, requester.dispatch, dial.boots, self._refused, dial, turn)
+        elif not self._links.is_cut(target.number, requester.number):
             scheduler.after(
-                back_s, asker.does, dial.boots, self._established, dial, turn, target, target.boots
+                back_s,
+                requester.dispatch,
+                dial.boots,
+                self._established,
+                dial,
+                turn,
+                target,
+                target.boots,
             )
 
     def _established(self, dial: _Dial, turn: int, target: BaseMachine, boots: int) -> None:
-        asker = dial.asker
+        requester = dial.requester
         if dial.over or not target.alive or target.boots != boots:
             return
         if not target.running:
-            target.does(boots, asker.does, dial.boots, self._established, dial, turn, target, boots)
+            target.dispatch(
+                boots, requester.dispatch, dial.boots, self._established, dial, turn, target, boots
+            )
             return
-        door = self._wire.doors.get(dial.addrs[turn])
+        port = self._wire.relay_ports.get(dial.addrs[turn])
         # the relay has closed the port in the meantime
-        if door is None and dial.addrs[turn] != target.addr:
+        if port is None and dial.addrs[turn] != target.addr:
             self._refused(dial, turn)
             return
-        asker.remembered[target.peer_id] = dial.addrs[turn]
-        line = asker.lines.get(target.peer_id)
-        new = line is None or target.lines.get(asker.peer_id) is not line.twin
+        requester.remembered[target.peer_id] = dial.addrs[turn]
+        connection = requester.connections.get(target.peer_id)
+        new = connection is None or target.connections.get(requester.peer_id) is not connection.twin
         if new:
-            self._wire.join(asker, target, dial.addrs[turn], None if door is None else door.relay)
-        line = asker.lines[target.peer_id]
+            self._wire.join(
+                requester, target, dial.addrs[turn], None if port is None else port.relay
+            )
+        connection = requester.connections[target.peer_id]
         self._finish(dial)
         for request in dial.waiting:
             if request.done is not None:
-                self._wire.send(request, line)
+                self._wire.send(request, connection)
 
     def _failed(self, dial: _Dial) -> None:
         if dial.over:
@@ -194,5 +207,5 @@ class Dialler:
 
     def _finish(self, dial: _Dial) -> None:
         dial.over = True
-        if self._dials.get((dial.asker.number, dial.peer_id)) is dial:
-            del self._dials[dial.asker.number, dial.peer_id]
+        if self._dials.get((dial.requester.number, dial.peer_id)) is dial:
+            del self._dials[dial.requester.number, dial.peer_id]

@@ -37,11 +37,11 @@ class Links:
     _cut: dict[tuple[int, int], None] = field(default_factory=dict)  # (from, to)
     _side: dict[int, int] = field(default_factory=dict)
 
-    def carry_s(self, sender: BaseMachine, receiver: BaseMachine) -> float | None:
+    def sample_delay_s(self, sender: BaseMachine, receiver: BaseMachine) -> float | None:
         """Draws the delay of one message. None means that it is dropped."""
         rng = self.rng
         a, b = sender.number, receiver.number
-        if (self._cut or self._side) and self.parted(a, b):
+        if (self._cut or self._side) and self.is_cut(a, b):
             return None
         loss = self._loss.get((a, b), self.loss) if self._loss else self.loss
         if loss and rng.random() < loss:
@@ -57,11 +57,11 @@ class Links:
         distance = math.hypot(ax - bx, ay - by) / _DIAGONAL  # 0 to 1
         return self.near_s + distance * (self.far_s - self.near_s)
 
-    def twice(self) -> bool:
+    def duplicates(self) -> bool:
         """Draws whether a message is delivered twice."""
         return self.duplication > 0.0 and self.rng.random() < self.duplication
 
-    def parted(self, sender: int, receiver: int) -> bool:
+    def is_cut(self, sender: int, receiver: int) -> bool:
         """Whether a cut or a partition blocks this direction. Takes machine numbers."""
         if (sender, receiver) in self._cut:
             return True
@@ -69,7 +69,7 @@ class Links:
         return bool(side) and side.get(sender, 0) != side.get(receiver, 0)
 
     @property
-    def any_snapshot(self) -> bool:
+    def any_cut(self) -> bool:
         """Whether any link is cut."""
         return bool(self._cut or self._side)
 
@@ -81,7 +81,7 @@ class Links:
         if both_ways:
             self._cut[receiver.number, sender.number] = None
 
-    def mend(self, sender: BaseMachine, receiver: BaseMachine) -> None:
+    def repair(self, sender: BaseMachine, receiver: BaseMachine) -> None:
         """Repairs the link in both directions."""
         self._cut.pop((sender.number, receiver.number), None)
         self._cut.pop((receiver.number, sender.number), None)
@@ -90,7 +90,7 @@ class Links:
         """Partitions the network. Machines in no group belong to the first."""
         self._side = {m.number: side for side, group in enumerate(groups) for m in group}
 
-    def worsen(self, sender: BaseMachine, receiver: BaseMachine, loss: float) -> None:
+    def set_loss(self, sender: BaseMachine, receiver: BaseMachine, loss: float) -> None:
         """Overrides the loss rate in one direction."""
         self._loss[sender.number, receiver.number] = loss
 

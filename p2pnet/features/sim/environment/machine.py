@@ -108,7 +108,7 @@ class BaseMachine:
         self.disk: dict[str, Any] = {}
         self.programs: dict[str, Program] = {}
         self.announces: tuple[str, ...] = ()  # further protocols that it advertises
-        self.lines: dict[str, Line] = {}  # by peer id
+        self.connections: dict[str, Line] = {}  # by peer id
         self.relayed: dict[Line, None] = {}  # connections that it relays for others
         self.remembered: dict[str, str] = {}  # the last working address of each peer
         self.sent_bytes = 0
@@ -153,7 +153,7 @@ class BaseMachine:
 
     # Actions
 
-    def does(self, boots: int, action: Callable[..., object], *arguments: Any) -> None:
+    def dispatch(self, boots: int, action: Callable[..., object], *arguments: Any) -> None:
         """Runs an action in process number `boots`, deferring it while the process is paused.
 
         Does nothing if that process has ended.
@@ -173,12 +173,12 @@ class BaseMachine:
         if self.phase is Phase.PAUSED and boots == self.boots:
             self._overdue.append((action, arguments))
         else:
-            self.does(boots, action, *arguments)
+            self.dispatch(boots, action, *arguments)
 
     def after(self, local_s: float, action: Callable[..., object], *arguments: Any) -> None:
         """Schedules an action by the local clock. It is dropped if the process ends first."""
         when = self._scheduler.now + self.clock.real(local_s)
-        self._scheduler.at(when, self.does, self.boots, action, *arguments)
+        self._scheduler.at(when, self.dispatch, self.boots, action, *arguments)
 
     # Faults
 
@@ -200,7 +200,7 @@ class BaseMachine:
             self._overdue, self._held = [], []
             boots = self.boots
             for action, arguments in held:
-                self.does(boots, action, *arguments)
+                self.dispatch(boots, action, *arguments)
 
     def starve(self, *, off_s: float, on_s: float, times: int) -> None:
         """Simulates CPU starvation by pausing the process repeatedly."""
@@ -213,7 +213,7 @@ class BaseMachine:
         self.phase = phase
         self._held.clear()
         self._overdue.clear()
-        self.lines.clear()
+        self.connections.clear()
         self.relayed.clear()
         self.remembered.clear()
         for action in tuple(self.on_end):
@@ -229,7 +229,7 @@ class Line:
     heard_at: float
     addr: str  # the peer's address, as observed by the owner
     relay: BaseMachine | None  # the relay that carries it, if any
-    rises: bool = False  # a direct connection is being attempted
+    upgrading: bool = False  # a direct connection is being attempted
     asked: dict[Request, None] = field(default_factory=dict)  # requests awaiting a reply
     relay_boots: int = field(init=False)
     used_at: float = field(init=False)
@@ -255,16 +255,16 @@ Done = Callable[[Any, BaseMachine | None], None]
 class Request:
     """A pending request. An empty `protocol` only establishes the connection."""
 
-    asker: BaseMachine
+    requester: BaseMachine
     peer_id: str
     protocol: str
     payload: Any
     until: float
     wants_reply: bool
     done: Done | None
-    line: Line | None = None
+    connection: Line | None = None
     again: bool = False  # already retried on a second connection
     boots: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.boots = self.asker.boots
+        self.boots = self.requester.boots

@@ -13,7 +13,7 @@ from functools import partial
 
 from p2pnet.errors import RefusedError
 from p2pnet.features.sim.environment.machine import BaseMachine, Nat, Program
-from p2pnet.features.sim.environment.wire import Door
+from p2pnet.features.sim.environment.wire import RelayPort
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, KEPT_S, RELAYS, SOON_S, refusal, to_ask
 
@@ -31,47 +31,47 @@ class Relay(Program):
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self._reserved: dict[str, Door] = {}
+        self._reserved: dict[str, RelayPort] = {}
         self._ports = _FIRST_PORT
         machine.install(self)
 
-    def reserve(self, peer_id: str) -> Door:
+    def reserve(self, peer_id: str) -> RelayPort:
         """Reserves or renews a peer's port. Raises RefusedError if the relay is full."""
-        door = self._reserved.get(peer_id)
+        port = self._reserved.get(peer_id)
         world = self._machine.world
-        if door is None:
+        if port is None:
             if reason := refusal(1, len(self._reserved), _RELAY_BYTES_PER_S):
                 raise RefusedError(reason)
             self._ports += 1
             addr = f"{self._machine.addr.rpartition('/')[0]}/{self._ports}"
-            door = Door(self._machine, world.by_id[peer_id], addr)
-            self._reserved[peer_id] = world.wire.doors[addr] = door
-            self._machine.after(KEPT_S, self._expire, door)
-        door.asked_at = self._machine.now
-        return door
+            port = RelayPort(self._machine, world.by_id[peer_id], addr)
+            self._reserved[peer_id] = world.wire.relay_ports[addr] = port
+            self._machine.after(KEPT_S, self._expire, port)
+        port.asked_at = self._machine.now
+        return port
 
-    def _expire(self, door: Door) -> None:
-        left_s = door.asked_at + KEPT_S - self._machine.now
-        if self._reserved.get(door.home.peer_id) is not door:
+    def _expire(self, port: RelayPort) -> None:
+        left_s = port.asked_at + KEPT_S - self._machine.now
+        if self._reserved.get(port.home.peer_id) is not port:
             return
         if left_s > 0:
-            self._machine.after(left_s, self._expire, door)
+            self._machine.after(left_s, self._expire, port)
         else:
-            self._end(door.home.peer_id)
+            self._end(port.home.peer_id)
 
     def _end(self, peer_id: str) -> None:
-        door = self._reserved.pop(peer_id, None)
-        if door is not None:
+        port = self._reserved.pop(peer_id, None)
+        if port is not None:
             world = self._machine.world
-            del world.wire.doors[door.addr]
-            world.wire.part(self._machine, door.home)
+            del world.wire.relay_ports[port.addr]
+            world.wire.part(self._machine, port.home)
 
     # As a `Program`
 
     def boot(self) -> None:
         """See `Program`."""
-        for door in self._reserved.values():
-            self._machine.world.wire.doors.pop(door.addr, None)
+        for port in self._reserved.values():
+            self._machine.world.wire.relay_ports.pop(port.addr, None)
         self._reserved.clear()
 
     def disconnected(self, peer_id: str) -> None:
@@ -83,7 +83,7 @@ class Relay(Program):
         return self.reserve(peer_id).addr
 
 
-class Home(Program):
+class NatClient(Program):
     """Maintains the relay reservations of a machine behind NAT.
 
     `known` returns candidate relays besides its connected peers.
@@ -95,7 +95,7 @@ class Home(Program):
         self, machine: Machine, *, hole_punching: bool, known: Callable[[], Iterable[str]] = tuple
     ) -> None:
         self.known = known
-        self.doors: dict[str, str] = {}  # forwarding address, by relay
+        self.relay_ports: dict[str, str] = {}  # forwarding address, by relay
         self._machine = machine
         self._turn = 0  # numbers the scheduled refreshes; only the latest one runs
         self._refreshing = False
@@ -103,7 +103,7 @@ class Home(Program):
         number = machine.number
         self._own = f"/ip4/192.168.{number >> 8 & 255}.{number & 255}/tcp/4001"
         del machine.world.wire.by_addr[machine.addr]  # its NAT blocks inbound connections
-        machine.nat = Nat(hole_punching, self.doors)
+        machine.nat = Nat(hole_punching, self.relay_ports)
         machine.install(self)
 
     def preassign(self, relays: Sequence[Machine]) -> None:
@@ -111,11 +111,11 @@ class Home(Program):
         for relay in relays:
             program = relay.programs[RELAY_PROTOCOL]
             assert isinstance(program, Relay)
-            self.doors[relay.peer_id] = program.reserve(self._machine.peer_id).addr
+            self.relay_ports[relay.peer_id] = program.reserve(self._machine.peer_id).addr
         self._announce()
 
     def _announce(self) -> None:
-        addrs = (*self.doors.values(), self._own)
+        addrs = (*self.relay_ports.values(), self._own)
         if addrs != self._machine.addrs:
             self._machine.addrs = addrs
             for action in self._machine.on_move:
@@ -129,29 +129,33 @@ class Home(Program):
         """Renews its reservations and replaces lost relays, like a real node."""
         if turn != self._turn:
             return
-        lines = self._machine.lines.values()
-        others = [line.peer.peer_id for line in lines if not line.came_through_relay]
-        if len(self.doors) < RELAYS:
+        connections = self._machine.connections.values()
+        others = [
+            connection.peer.peer_id
+            for connection in connections
+            if not connection.came_through_relay
+        ]
+        if len(self.relay_ports) < RELAYS:
             others = list(dict.fromkeys((*others, *self.known())))
         self._refreshing = True
-        self._ask(to_ask(tuple(self.doors), others, self._rng))
+        self._ask(to_ask(tuple(self.relay_ports), others, self._rng))
 
     def _ask(self, queue: list[str]) -> None:
-        while queue and queue[0] not in self.doors and len(self.doors) >= RELAYS:
+        while queue and queue[0] not in self.relay_ports and len(self.relay_ports) >= RELAYS:
             del queue[0]
         if not queue:
             self._announce()
             self._refreshing = False
-            self._refresh_in(ASK_EVERY_S if self.doors else SOON_S)
+            self._refresh_in(ASK_EVERY_S if self.relay_ports else SOON_S)
             return
         peer_id, *rest = queue
         world = self._machine.world
 
         def done(addr: str | None, who: BaseMachine | None) -> None:
             if addr is None:
-                self.doors.pop(peer_id, None)
+                self.relay_ports.pop(peer_id, None)
             else:
-                self.doors[peer_id] = addr
+                self.relay_ports[peer_id] = addr
             self._ask(rest)
 
         addrs = world.by_id[peer_id].addrs
@@ -163,7 +167,7 @@ class Home(Program):
 
     def boot(self) -> None:
         """See `Program`."""
-        self.doors.clear()
+        self.relay_ports.clear()
         self._announce()
         first = self._machine.boots == 1  # a long-running swarm's refreshes are spread out
         self._refreshing = False
@@ -171,11 +175,11 @@ class Home(Program):
 
     def disconnected(self, peer_id: str) -> None:
         """See `Program`."""
-        if peer_id in self.doors and not self._refreshing:
+        if peer_id in self.relay_ports and not self._refreshing:
             self._refresh_in(0.0)
 
 
-def send_home(
+def put_behind_nat(
     machines: Sequence[Machine],
     share: float,
     *,
@@ -198,13 +202,13 @@ def send_home(
     for machine in public:
         Relay(machine)
     for machine in hidden:
-        home = Home(
+        home = NatClient(
             machine, hole_punching=rng.random() < HOLE_PUNCH_RATE, known=partial(known, machine)
         )
         home.preassign(rng.sample(public, min(RELAYS, len(public))))
 
 
-def connect_homes(world: World) -> None:
+def connect_to_relays(world: World) -> None:
     """Connects every machine behind NAT to its relays."""
     for machine in world.machines:
         if machine.nat is not None:

@@ -28,7 +28,7 @@ class End:
         self.machine = machine
         self.boots = machine.boots
         self.open = True
-        self._heard: OnMessage | None = None
+        self._on_message: OnMessage | None = None
         self._early: list[Any] = []  # arrived before a handler was set
         self.ended: OnEnd = lambda reason: None
         self.twin: End = self
@@ -38,16 +38,16 @@ class End:
         machine.after(SILENCE_S, self._ping)
 
     @property
-    def heard(self) -> OnMessage | None:
+    def on_message(self) -> OnMessage | None:
         """The handler of incoming messages, which are buffered until it is set."""
-        return self._heard
+        return self._on_message
 
-    @heard.setter
-    def heard(self, heard: OnMessage) -> None:
-        self._heard = heard
+    @on_message.setter
+    def on_message(self, on_message: OnMessage) -> None:
+        self._on_message = on_message
         early, self._early = self._early, []
         for message in early:
-            heard(message)
+            on_message(message)
 
     def send(self, message: Any) -> None:
         """Sends a message, in order."""
@@ -74,7 +74,7 @@ class End:
         while self.open and self._waiting:
             if self._is_reset():
                 back_s = world.links.base_s(machine, remote.machine)
-                world.after(back_s, machine.does, self.boots, self.reset, "it was reset")
+                world.after(back_s, machine.dispatch, self.boots, self.reset, "it was reset")
                 return
             delay_s = self._delay_s()
             if delay_s is None:
@@ -82,11 +82,13 @@ class End:
                     self.reset("nothing comes through")
                 else:
                     again = world.now + repeat_s
-                    world.at(again, machine.does, self.boots, self._transmit, since, 2 * repeat_s)
+                    world.at(
+                        again, machine.dispatch, self.boots, self._transmit, since, 2 * repeat_s
+                    )
                 return
             message = self._waiting.popleft()
             self._free_at = max(world.now + delay_s, self._free_at)
-            world.at(self._free_at, remote.machine.does, remote.boots, remote._arrive, message)
+            world.at(self._free_at, remote.machine.dispatch, remote.boots, remote._arrive, message)
             since, repeat_s = world.now, _RETRANSMIT_S
 
     def _is_reset(self) -> bool:
@@ -97,27 +99,27 @@ class End:
         return any(machine.phase is Phase.DOWN or machine.boots != boots for machine, boots in ends)
 
     def _delay_s(self) -> float | None:
-        remote, carry_s = self.twin.machine, self.machine.world.links.carry_s
+        remote, sample_delay_s = self.twin.machine, self.machine.world.links.sample_delay_s
         if self._relay is None:
-            return None if remote.phase is Phase.VANISHED else carry_s(self.machine, remote)
+            return None if remote.phase is Phase.VANISHED else sample_delay_s(self.machine, remote)
         relay, _ = self._relay
         if Phase.VANISHED in (remote.phase, relay.phase):
             return None
-        first_s, second_s = carry_s(self.machine, relay), carry_s(relay, remote)
+        first_s, second_s = sample_delay_s(self.machine, relay), sample_delay_s(relay, remote)
         return None if first_s is None or second_s is None else first_s + second_s
 
-    def lead(self, line: Line) -> None:
+    def route_via(self, connection: Line) -> None:
         """Routes the stream through the relay of this connection, if it has one."""
-        if line.relay is not None:
-            self._relay = self.twin._relay = (line.relay, line.relay_boots)
+        if connection.relay is not None:
+            self._relay = self.twin._relay = (connection.relay, connection.relay_boots)
 
     def _arrive(self, message: Any) -> None:
         if not self.open or message is _PING:
             return
-        if self._heard is None:
+        if self._on_message is None:
             self._early.append(message)
         else:
-            self._heard(message)
+            self._on_message(message)
 
     def _ping(self) -> None:
         if self.open:
@@ -128,14 +130,14 @@ class End:
         world, remote = self.machine.world, self.twin
         if remote.machine.phase is Phase.VANISHED:
             return
-        parted = world.links.parted(self.machine.number, remote.machine.number)
-        delay_s = SILENCE_S if parted else world.links.base_s(self.machine, remote.machine)
+        is_cut = world.links.is_cut(self.machine.number, remote.machine.number)
+        delay_s = SILENCE_S if is_cut else world.links.base_s(self.machine, remote.machine)
         when = max(world.now + delay_s, self._free_at)
-        world.at(when, remote.machine.does, remote.boots, remote.reset, reason)
+        world.at(when, remote.machine.dispatch, remote.boots, remote.reset, reason)
 
 
-def pair(asker: Machine, server: Machine) -> tuple[End, End]:
+def pair(requester: Machine, server: Machine) -> tuple[End, End]:
     """The two ends of a new stream."""
-    one, other = End(asker), End(server)
+    one, other = End(requester), End(server)
     one.twin, other.twin = other, one
     return one, other

@@ -11,7 +11,7 @@ import hashlib
 import struct
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.features.sim.environment.dialing import Dialler
+from p2pnet.features.sim.environment.dialing import Connector
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.machine import BaseMachine, Clock, Phase, default_addr
 from p2pnet.features.sim.environment.scheduler import Scheduler
@@ -35,8 +35,8 @@ class Machine(BaseMachine):
 
     def seen_at(self, peer_id: str) -> str:
         """The observed address of a peer."""
-        line = self.lines.get(peer_id)
-        return self.world.by_id[peer_id].addr if line is None else line.addr
+        connection = self.connections.get(peer_id)
+        return self.world.by_id[peer_id].addr if connection is None else connection.addr
 
     def move(self, addr: str) -> None:
         """Changes its address. Call this while the machine is off."""
@@ -78,7 +78,7 @@ class World(Scheduler):
         self.links.rng = self.rng_of("links")
         self.machines: list[Machine] = []
         self.by_id: dict[str, Machine] = {}
-        self.wire = Wire(self, self.links, lambda wire: Dialler(wire).dial, count_bytes)
+        self.wire = Wire(self, self.links, lambda wire: Connector(wire).dial, count_bytes)
         self.events = 0  # the number of events passed to cores
         self._trace = hashlib.blake2b(digest_size=16)
 

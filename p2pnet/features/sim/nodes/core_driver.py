@@ -37,7 +37,7 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
     @abstractmethod
     def _carry_out(self, effect: EffectT) -> None: ...
 
-    def hand_in(self, event: EventT | Tick, code: int, digest: bytes) -> Sequence[EffectT]:
+    def handle_event(self, event: EventT | Tick, code: int, digest: bytes) -> Sequence[EffectT]:
         """Passes an event to the core and performs the resulting effects.
 
         `code` and `digest` identify the event in the trace.
@@ -76,6 +76,6 @@ class Driver(Program, ABC, Generic[EventT, EffectT]):
         # Converting between the clocks may lose a nanosecond.
         if due <= self.machine.now + 1e-6:
             self._now = max(self._now, due)
-            self.hand_in(Tick(), TICK, b"")
+            self.handle_event(Tick(), TICK, b"")
         else:
             self.schedule()

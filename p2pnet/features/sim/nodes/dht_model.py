@@ -77,7 +77,7 @@ class DhtRecords:
         return result
 
 
-class Hints:
+class ModelDht:
     """The DHT model: every machine has an eventually consistent copy of one map."""
 
     def __init__(self, world: World) -> None:
@@ -93,7 +93,7 @@ class Hints:
                 self._arrive(other, record, until)
                 continue
             lost = rng.random() < _LOSS
-            if not lost and not world.links.parted(machine.number, other.number):
+            if not lost and not world.links.is_cut(machine.number, other.number):
                 late_s = rng.uniform(0.0, _DELAY_S)
                 world.after(late_s, self._arrive, other, record, until)
 
@@ -110,10 +110,10 @@ class Hints:
             self._copies[at] = record, until
 
 
-class HintedRecords:
+class ModelRecords:
     """Records in the DHT model."""
 
-    def __init__(self, machine: Machine, hints: Hints) -> None:
+    def __init__(self, machine: Machine, hints: ModelDht) -> None:
         self._machine = machine
         self._hints = hints
         self._renewed: dict[bytes, None] = {}

@@ -100,19 +100,21 @@ class DhtNode(Driver[ev.Event, ev.Effect]):
         """Passes an event to the core and performs the resulting effects."""
         match event:
             case ev.RequestArrived(_, peer_id, message):
-                return self.hand_in(event, 12, peer_id.encode() + _digest(message))
+                return self.handle_event(event, 12, peer_id.encode() + _digest(message))
             case ev.ReplyArrived(rpc_id, message):
-                return self.hand_in(event, 13, b"%d " % rpc_id + _digest(message))
+                return self.handle_event(event, 13, b"%d " % rpc_id + _digest(message))
             case ev.RequestFailed(rpc_id):
-                return self.hand_in(event, 14, b"%d" % rpc_id)
+                return self.handle_event(event, 14, b"%d" % rpc_id)
             case ev.PeerSeen(peer_id) | ev.PeerMoved(peer_id) | ev.PeerGone(peer_id):
-                return self.hand_in(event, 15, type(event).__name__.encode() + peer_id.encode())
+                return self.handle_event(
+                    event, 15, type(event).__name__.encode() + peer_id.encode()
+                )
             case ev.Put(op_id, record):
-                return self.hand_in(event, 16, b"%d " % op_id + record.signed.signature)
+                return self.handle_event(event, 16, b"%d " % op_id + record.signed.signature)
             case ev.Keep(record, op_id):
-                return self.hand_in(event, 17, b"%d " % op_id + record.signed.signature)
+                return self.handle_event(event, 17, b"%d " % op_id + record.signed.signature)
             case _:
-                return self.hand_in(event, 18, repr(event).encode())
+                return self.handle_event(event, 18, repr(event).encode())
 
     def boot(self) -> None:
         """See `Program`."""

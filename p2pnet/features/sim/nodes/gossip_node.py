@@ -68,17 +68,17 @@ class GossipNode(Driver[ev.Event, ev.Effect]):
         """
         match event:
             case ev.Request(peer_id, message):
-                return self.hand_in(event, 2, peer_id.encode() + message)
+                return self.handle_event(event, 2, peer_id.encode() + message)
             case ev.Answered(rpc_id, message):
-                return self.hand_in(event, 3, b"%d " % rpc_id + message)
+                return self.handle_event(event, 3, b"%d " % rpc_id + message)
             case ev.Unanswered(rpc_id):
-                return self.hand_in(event, 4, b"%d" % rpc_id)
+                return self.handle_event(event, 4, b"%d" % rpc_id)
             case ev.PeerConnected(peer_id):
-                return self.hand_in(event, 5, peer_id.encode())
+                return self.handle_event(event, 5, peer_id.encode())
             case ev.PeerDisconnected(peer_id):
-                return self.hand_in(event, 6, peer_id.encode())
+                return self.handle_event(event, 6, peer_id.encode())
             case _:
-                return self.hand_in(event, 7, repr(event).encode())
+                return self.handle_event(event, 7, repr(event).encode())
 
     def boot(self) -> None:
         """See `Program`."""

@@ -29,7 +29,7 @@ class View(Protocol):
         """The live members, sorted, including this machine."""
 
 
-class Oracle:
+class MembershipOracle:
     """Updates every machine's view after a random delay in the range `late_s`.
 
     `wrong` is the rate, per machine and second, of temporary false positives.
@@ -49,7 +49,7 @@ class Oracle:
         self.wrong = wrong
         self.rng: random.Random = world.rng_of("views")
         peers = [machine.peer_id for machine in machines]
-        self.views = {machine.number: ToldView(machine, peers) for machine in machines}
+        self.views = {machine.number: OracleView(machine, peers) for machine in machines}
         self._last: dict[tuple[int, int], bool] = {}  # by (observer, subject); missing means True
         self._up = [True] * len(self.machines)
         self._any_cut = False
@@ -58,10 +58,10 @@ class Oracle:
     def _poll(self) -> None:
         links = self.world.links
         up_now = [machine.phase is Phase.UP for machine in self.machines]
-        parted = links.any_snapshot
-        if up_now != self._up or parted or self._any_cut:
+        is_cut = links.any_cut
+        if up_now != self._up or is_cut or self._any_cut:
             self._compare(up_now)
-        self._up, self._any_cut = up_now, parted
+        self._up, self._any_cut = up_now, is_cut
         if self.wrong:
             self._inject_false_positives()
         self.world.after(_POLL_S, self._poll)
@@ -72,7 +72,7 @@ class Oracle:
             if not observer.alive:
                 continue
             for other, up in zip(self.machines, up_now, strict=True):
-                seen = up and not links.parted(other.number, observer.number)
+                seen = up and not links.is_cut(other.number, observer.number)
                 at = observer.number, other.number
                 if other is not observer and last.get(at, True) is not seen:
                     last[at] = seen
@@ -92,7 +92,7 @@ class Oracle:
         self.views[at[0]].set(peer_id, self._last.get(at, True))
 
 
-class ToldView:
+class OracleView:
     """One machine's view in the model. It survives restarts, as if synced from a bootstrap peer."""
 
     def __init__(self, machine: Machine, alive: Iterable[str]) -> None:
@@ -114,7 +114,7 @@ class ToldView:
             del self._alive[peer_id]
         machine = self._machine
         for watcher in self.watchers:
-            machine.does(machine.boots, watcher, peer_id, alive)
+            machine.dispatch(machine.boots, watcher, peer_id, alive)
 
 
 class GossipView:

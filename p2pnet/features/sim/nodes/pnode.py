@@ -173,7 +173,7 @@ def contact_of(peer_id: str) -> PeerContact:
     return PeerContact(peer_id, (), b"")
 
 
-class KeepingNode(Process):
+class LogNode(Process):
     """A node that is only a log replica. `learned` is called with each decided entry."""
 
     def __init__(
@@ -197,7 +197,7 @@ class KeepingNode(Process):
             self._learned(self.machine.peer_id, entry)
 
 
-class ShellNode(Process):
+class SimulatedPNode(Process):
     """A PNode with all its roles.
 
     Args:
@@ -211,7 +211,7 @@ class ShellNode(Process):
         machine: Machine,
         records: Records,
         view: View,
-        nodes: dict[str, ShellNode],
+        nodes: dict[str, SimulatedPNode],
         *,
         compute: Callable[[], ComputeThread],
         disk: Disk | None = None,
@@ -332,13 +332,13 @@ class _Host(Host):
 
 
 class _Orchestrator(Orchestrator):
-    def conducted(self, network_id: str) -> ControllerState | None:
+    def controller_state(self, network_id: str) -> ControllerState | None:
         """The controller's state for a network, or None if it does not orchestrate it."""
         network = self._networks.get(network_id)
         return None if network is None else network.state
 
 
-class Hashing(ComputeThread):
+class HashingCompute(ComputeThread):
     """An executor that computes hashes instead of tensors, each in a fixed time."""
 
     make_runner = HashingRunner

@@ -19,7 +19,7 @@ from p2pnet.base import clock
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError
 from p2pnet.features.sim.environment import streams
-from p2pnet.features.sim.environment.connections import Later
+from p2pnet.features.sim.environment.connections import DeferredReply
 from p2pnet.features.sim.environment.event_loop import ProcessLoop, current, running
 from p2pnet.features.sim.environment.machine import WALL_MS, Program
 from p2pnet.features.sim.environment.streams import End
@@ -96,7 +96,7 @@ class Server(Program):
 
     # As a `Program`
 
-    def serve(self, peer_id: str, payload: Any) -> Later:
+    def serve(self, peer_id: str, payload: Any) -> DeferredReply:
         """See `Program`."""
         if self.replays and self._rng.random() < self.replays:
             late_s = self._rng.uniform(0.0, self.replay_s)
@@ -109,13 +109,13 @@ class Server(Program):
 
     # Request handling
 
-    def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> Later:
-        machine, later = self.machine, Later()
+    def _serve(self, peer_id: str, method: str, request: Any, timeout_s: float) -> DeferredReply:
+        machine, later = self.machine, DeferredReply()
         machine.world.note(machine.number, CALL, f"{method} {peer_id}".encode())
         if isinstance(request, End):
             # Skip duplicates and streams that the caller has abandoned: nothing would end their
             # task.
-            if request.heard is None and request.open:
+            if request.on_message is None and request.open:
                 self.loop.enter(self._stream, peer_id, method, request)
             later.answer(b"")
         elif isinstance(request, Packet):
@@ -125,7 +125,7 @@ class Server(Program):
             self.loop.enter(lambda: self.loop.create_task(answer))
         return later
 
-    async def _answer(self, who: Caller, method: str, raw: bytes, later: Later) -> None:
+    async def _answer(self, who: Caller, method: str, raw: bytes, later: DeferredReply) -> None:
         written: list[bytes] = []
 
         async def requests() -> AsyncIterator[bytes]:
@@ -166,7 +166,7 @@ class Server(Program):
 
         loop = self.loop
         task = loop.create_task(run())
-        end.heard = lambda raw: loop.enter(received.put_nowait, raw)
+        end.on_message = lambda raw: loop.enter(received.put_nowait, raw)
         end.ended = lambda why: loop.enter(task.cancel)
 
     def _method(self, name: str) -> Method:
@@ -174,7 +174,7 @@ class Server(Program):
             raise RemoteError(f"there is no method {name}")
         return self.methods[name]
 
-    def _hop(self, who: Caller, packet: Packet, later: Later) -> None:
+    def _hop(self, who: Caller, packet: Packet, later: DeferredReply) -> None:
         async def wait(found: Awaitable[Any]) -> None:
             try:
                 later.answer(Packet.of(*await found))
@@ -253,8 +253,8 @@ class Dialer:
         stream = MessageStream(loop, mine, reply_type)
         try:
             await self._ask(peer_id, method, theirs, min(timeout_s, _OPEN_TIMEOUT_S))
-            if (line := machine.lines.get(peer_id)) is not None:
-                mine.lead(line)
+            if (connection := machine.connections.get(peer_id)) is not None:
+                mine.route_via(connection)
             yield stream
         finally:
             if loop.alive:
@@ -304,7 +304,7 @@ class Dialer:
     def _ask_self(self, payload: Any, done: Callable[[Any], None]) -> None:
         machine = self._machine
         boots, later = machine.boots, machine.programs[PROTOCOL].serve(machine.peer_id, payload)
-        later.then(lambda what, good: machine.does(boots, done, what if good else None))
+        later.then(lambda what, good: machine.dispatch(boots, done, what if good else None))
 
     def _true_addrs(self, peer_id: str) -> Sequence[str]:
         other = self._machine.world.by_id.get(peer_id)
@@ -318,7 +318,7 @@ class MessageStream(Generic[M]):
         self._end = end
         self._reply_type = reply_type
         self._received: asyncio.Queue[bytes | P2PNetError | None] = asyncio.Queue()
-        end.heard = lambda raw: loop.enter(self._received.put_nowait, raw)
+        end.on_message = lambda raw: loop.enter(self._received.put_nowait, raw)
         end.ended = lambda why: loop.enter(self._received.put_nowait, _error_of(why))
 
     def reset(self) -> None:

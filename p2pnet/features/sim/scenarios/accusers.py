@@ -17,7 +17,7 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Roster, position
 from p2pnet.gossip.messages import Kinds, write_message
@@ -37,7 +37,7 @@ class _Collusion:
         self.world = World(seed, Links(loss=options["loss"]))
         self.rng: random.Random = self.world.rng_of("plot")
         config = GossipConfig(observers=int(options["observers"]), quorum=int(options["quorum"]))
-        self.honest = acquainted(self.world, nodes, dht=False, config=config)
+        self.honest = converged_swarm(self.world, nodes, dht=False, config=config)
         self.victims = self.rng.sample(self.honest, int(options["victims"]))
         others = [peer for peer in self.honest if peer not in self.victims]
         self.dead = self.rng.sample(others, _DEAD)

@@ -17,7 +17,7 @@ from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.safety import nearest
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
-from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import MemberChanged, State
 
 _DETECTED_S = 30.0  # every member must detect a failure within this time
@@ -33,7 +33,7 @@ class _Churn(Simulation):
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]), count_bytes=True)
         self.rng: random.Random = self.world.rng_of("churn")
-        self.peers = acquainted(self.world, nodes, homes=options["homes"])
+        self.peers = converged_swarm(self.world, nodes, homes=options["homes"])
         self.by_id = {peer.peer_id: peer for peer in self.peers}
         self.up_since = dict.fromkeys(self.by_id, -_SETTLED_S)
         self.dead_since: dict[str, float] = {}
@@ -124,10 +124,12 @@ class _Churn(Simulation):
         """Looks up a peer, or an unused id, for which the nearest peers must be returned."""
         world, rng = self.world, self.rng
         world.after(rng.expovariate(self.options["lookups_s"]), self._look_up)
-        asker = rng.choice(self.peers)
+        requester = rng.choice(self.peers)
         sought = rng.choice(self.peers) if rng.random() < 0.5 else None
         peer_id = rng.choice(self.unused_ids) if sought is None else sought.peer_id
-        if asker is sought or not all(self._settled(p) for p in (asker, sought) if p is not None):
+        if requester is sought or not all(
+            self._settled(p) for p in (requester, sought) if p is not None
+        ):
             return
         since = world.now
 
@@ -137,11 +139,11 @@ class _Churn(Simulation):
                 self.hops.append(result.hops)
                 self.requests.append(result.requests)
             if sought is None:
-                self._check_nearest(asker, peer_id, since, result)
+                self._check_nearest(requester, peer_id, since, result)
             elif self._settled(sought) and self.up_since[sought.peer_id] <= since:
                 self._check_found(sought, result)
 
-        asker.dht.start(lambda op: ev.FindNode(op, peer_id, _TIMEOUT_S), done)
+        requester.dht.start(lambda op: ev.FindNode(op, peer_id, _TIMEOUT_S), done)
 
     def _settled(self, peer: Peer) -> bool:
         lasts_s = self.world.now - self.up_since[peer.peer_id]
@@ -152,11 +154,13 @@ class _Churn(Simulation):
         target = result.target if isinstance(result, ev.Nodes) else None
         self.found += target is not None and sought.machine.addrs[0] in target.addrs
 
-    def _check_nearest(self, asker: Peer, peer_id: str, since: float, result: ev.Result) -> None:
+    def _check_nearest(
+        self, requester: Peer, peer_id: str, since: float, result: ev.Result
+    ) -> None:
         """Checks that a lookup returned all of the nearest peers that were up throughout."""
         self.searches += 1
         named = [p.peer_id for p in result.closest] if isinstance(result, ev.Nodes) else []
-        there = [p for p in self.peers if p is not asker and self._settled(p)]
+        there = [p for p in self.peers if p is not requester and self._settled(p)]
         stayed = [p.machine for p in there if self.up_since[p.peer_id] <= since - _SETTLED_S]
         true = nearest(stayed, peer_id_bytes(peer_id), _NEAREST)
         self.right += all(peer_id in named for peer_id in true)

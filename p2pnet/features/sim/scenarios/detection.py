@@ -13,7 +13,7 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.scenario import Report, Scenario, quantile
-from p2pnet.features.sim.swarm_builder import acquainted
+from p2pnet.features.sim.swarm_builder import converged_swarm
 from p2pnet.gossip.gossip_events import MemberChanged, State
 
 _SETTLE_S = 3.0
@@ -24,7 +24,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
     """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
-    peers = acquainted(world, nodes, dht=False, homes=options["homes"])
+    peers = converged_swarm(world, nodes, dht=False, homes=options["homes"])
     dead_since: dict[str, float] = {}
     vanished = world.rng.sample(peers, 2 * max(1, int(options["dead"]) // 2))
     killed = [vanished.pop() for _ in range(len(vanished) // 2)]

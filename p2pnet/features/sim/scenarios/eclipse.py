@@ -15,11 +15,11 @@ from functools import lru_cache
 from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
-from p2pnet.features.sim.byzantine_nodes import LyingRouter, nearest_of
+from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of
 from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
-from p2pnet.features.sim.swarm_builder import Peer, acquainted, settle
+from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import name_key, peer_position, position
@@ -40,12 +40,12 @@ class _Eclipse(Simulation):
         self.world = World(seed)
         self.rng = self.world.rng_of("eclipse")
         self.key = name_key(_NAME)
-        self.peers = acquainted(self.world, nodes, gossip=False)
+        self.peers = converged_swarm(self.world, nodes, gossip=False)
         self.near = nearest([p.machine for p in self.peers], self.key, _VISITS)
         self.by_id = {peer.peer_id: peer for peer in self.peers}
         self.author = self.rng.choice(self.peers)
         self.sequence = 0
-        self.sybils: list[LyingRouter] = []
+        self.sybils: list[MisroutingPeer] = []
 
     # The attacker
 
@@ -53,7 +53,7 @@ class _Eclipse(Simulation):
         machines = [self._sybil(number) for number in range(int(self.options["sybils"]))]
         crowd = [PeerInfo(machine.peer_id, (machine.addr,)) for machine in machines]
         names = lru_cache(maxsize=4096)(nearest_of(crowd))
-        self.sybils = [LyingRouter(machine, names) for machine in machines]
+        self.sybils = [MisroutingPeer(machine, names) for machine in machines]
         for sybil in self.sybils:
             for peer_id in self.near:
                 sybil.announce(self.by_id[peer_id].dht)
@@ -81,7 +81,7 @@ class _Eclipse(Simulation):
         self.author.dht.ask(lambda op: ev.Put(op, record, _TIMEOUT_S))
 
     def _join(self) -> Peer:
-        newcomer = settle(self.world, gossip=False)
+        newcomer = add_peer(self.world, gossip=False)
         others = [peer.machine for peer in self.peers]
         newcomer.bootstrap = [self.sybils[0].machine, self.sybils[1].machine]
         newcomer.bootstrap.append(self.rng.choice(others))
@@ -90,8 +90,8 @@ class _Eclipse(Simulation):
 
     # Results
 
-    def _readable(self, asker: Peer) -> bool:
-        result = asker.dht.ask(lambda op: ev.Get(op, self.key, _TIMEOUT_S))
+    def _readable(self, requester: Peer) -> bool:
+        result = requester.dht.ask(lambda op: ev.Get(op, self.key, _TIMEOUT_S))
         if not isinstance(result, ev.Records):
             return False
         return any(record.sequence == self.sequence for record in result.records)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario, share
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _CANCEL_S = 5.0
 _MINUTE_S = 60.0
 
 
-class _Jobs(Drill):
+class _Jobs(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         super().__init__(World(seed, Links(loss=options["loss"])), nodes, options)
         self.rng = self.world.rng_of("jobs")
@@ -81,7 +81,7 @@ class _Jobs(Drill):
         if job.done:
             self.end(job)
             self.swarm.cancel(job)
-            if not self.swarm.conductors(job):
+            if not self.swarm.controllers(job):
                 return
         self.world.after(_CANCEL_S, self._cancel, job)
 

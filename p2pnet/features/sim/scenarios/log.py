@@ -14,7 +14,7 @@ from p2pnet.base.keys import sha256
 from p2pnet.errors import P2PNetError, RemoteError
 from p2pnet.features.sim.checker import Acknowledged, Decided, Recording, check
 from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.faults import Faults, any_clock, any_world
+from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.sample_networks import manifest_of
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.log.history import History
@@ -23,7 +23,7 @@ from p2pnet.records.manifest import network_id_of
 from p2pnet.v1 import common_pb2, log_pb2
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.nodes.pnode import KeepingNode
+    from p2pnet.features.sim.nodes.pnode import LogNode
 
 _LOG_REPLICAS = 3
 _PAUSE_S = 0.3  # mean time between a writer's attempts
@@ -37,7 +37,7 @@ _CALM_S = 60.0
 class _Writer:
     """Repeatedly reads the log and appends a claim or commit. A restart loses its memory."""
 
-    def __init__(self, storm: _Storm, node: KeepingNode) -> None:
+    def __init__(self, storm: _Storm, node: LogNode) -> None:
         self._storm = storm
         self._node = node
         self._rng: random.Random = node.machine.world.rng_of("writer", node.machine.number)
@@ -95,12 +95,12 @@ class _Writer:
 class _Storm:
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
-        self.world, self.rng = world, _ = any_world(seed, "storm")
+        self.world, self.rng = world, _ = random_world(seed, "storm")
         world.links.loss = self.rng.uniform(0.0, 0.3)
         self.tried = self.acknowledged = 0
         self.storming = True
         self.machines = [
-            world.machine(clock=any_clock(self.rng, wrong=self.rng.random() < 0.5))
+            world.machine(clock=random_clock(self.rng, wrong=self.rng.random() < 0.5))
             for _ in range(nodes)
         ]
         self.log_replicas = tuple(sorted(m.peer_id for m in self.machines[:_LOG_REPLICAS]))
@@ -108,17 +108,17 @@ class _Storm:
         self.network_id = network_id_of(self.manifest)
         self.recording = Recording(self.network_id)
         self.writers: list[_Writer] = []
-        self.nodes: list[KeepingNode] = []
+        self.nodes: list[LogNode] = []
         # A replica that loses its disk must rejoin under a new identity: Paxos needs stable
         # storage.
         self.faults = Faults(world, self.machines, world.rng_of("faults"), keep_disks=True)
 
     def _begin(self) -> None:
         """Starts the log replicas, and a writer on some of them."""
-        from p2pnet.features.sim.nodes.pnode import KeepingNode
+        from p2pnet.features.sim.nodes.pnode import LogNode
 
         for machine in self.machines:
-            node = KeepingNode(machine, self.learned)
+            node = LogNode(machine, self.learned)
             self.nodes.append(node)
             node.server.replays = self.options["replays"]
             if len(self.writers) < self.options["writers"]:
@@ -162,7 +162,7 @@ class _Storm:
             else:  # a replica's promises and accepted entries must survive a restart
                 self.rng.choice(self._current_replicas()).restart()
         self.storming = False
-        self.faults.cease()
+        self.faults.stop_all()
         for machine in self.machines:
             if not machine.alive:
                 machine.restart()

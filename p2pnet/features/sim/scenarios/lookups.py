@@ -15,12 +15,12 @@ from p2pnet.base.keys import peer_id_bytes, peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.wire import PEERS_MAX
-from p2pnet.features.sim.byzantine_nodes import LyingRouter, SilentPeer, nearest_of
+from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, SilentPeer, nearest_of
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.safety import nearest
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
-from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, position
 
@@ -61,7 +61,7 @@ class _Lookups(Simulation):
         self.options = options
         self.world = World(seed, Links(loss=options["loss"]))
         self.rng = self.world.rng_of("lookups")
-        self.peers = acquainted(self.world, nodes, gossip=False, homes=options["homes"])
+        self.peers = converged_swarm(self.world, nodes, gossip=False, homes=options["homes"])
         shares = [options[kind] for kind in ("silent", "accomplices", "inventors")]
         byzantine = self.rng.sample(self.peers, round(sum(shares) * nodes))
         self.honest = [peer for peer in self.peers if peer not in byzantine]
@@ -83,26 +83,26 @@ class _Lookups(Simulation):
             if number < silent:
                 SilentPeer(peer.machine)
             elif number < silent + friends:
-                LyingRouter(peer.machine, among_themselves)
+                MisroutingPeer(peer.machine, among_themselves)
             else:
-                LyingRouter(peer.machine, invented)
+                MisroutingPeer(peer.machine, invented)
 
     def _look_up(self) -> None:
-        asker = self.rng.choice(self.honest)
+        requester = self.rng.choice(self.honest)
         unused_id = peer_id_from_bytes(_ED25519_ID_PREFIX + self.rng.randbytes(32))
         since = self.world.now
 
         def done(result: ev.Result) -> None:
             self.took_s.append(self.world.now - since)
-            self._check(asker, unused_id, result)
+            self._check(requester, unused_id, result)
 
-        asker.dht.start(lambda op: ev.FindNode(op, unused_id, _TIMEOUT_S), done)
+        requester.dht.start(lambda op: ev.FindNode(op, unused_id, _TIMEOUT_S), done)
 
-    def _check(self, asker: Peer, unused_id: str, result: ev.Result) -> None:
+    def _check(self, requester: Peer, unused_id: str, result: ev.Result) -> None:
         self.lookups += 1
         if not isinstance(result, ev.Nodes):
             return
-        others = [peer.machine for peer in self.honest if peer is not asker]
+        others = [peer.machine for peer in self.honest if peer is not requester]
         true = nearest(others, peer_id_bytes(unused_id), REPLICAS)
         named = [peer.peer_id for peer in result.closest]
         self.right += all(peer_id in named for peer_id in true)

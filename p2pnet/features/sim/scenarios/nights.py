@@ -16,10 +16,10 @@ from p2pnet.base.keys import sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.sample_networks import OWNER
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.records.keyspace import dataset_key, network_key
 from p2pnet.v1 import records_pb2
@@ -37,11 +37,11 @@ _LOOK_S = 0.25
 _CALL_TIMEOUT_S = 5.0
 
 
-class _Blackout(Drill):
+class _Blackout(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         world = World(seed, Links(loss=0.01))
         self.rng = world.rng_of("nights")
-        self.peers = acquainted(world, nodes, save_s=_SAVE_S)
+        self.peers = converged_swarm(world, nodes, save_s=_SAVE_S)
         for peer in self.peers:
             peer.bootstrap = []  # a plain `join` has no bootstrap peers
         super().__init__(world, self.peers, options)
@@ -145,7 +145,7 @@ class _Blackout(Drill):
         for peer in running:
             if (live := peer.gossip.live()) != here:
                 return f"{peer.machine} sees {len(live)} of {len(here)} members"
-        if not self.swarm.conductors(self.job):
+        if not self.swarm.controllers(self.job):
             return "nobody orchestrates the network"
         keys = {
             "network": network_key(self.job.network_id),

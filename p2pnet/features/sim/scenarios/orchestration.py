@@ -13,30 +13,30 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.checker import Decided
-from p2pnet.features.sim.faults import Faults, any_clock, any_world
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.faults import Faults, random_clock, random_world
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.byzantine_orchestrator import Villain
+    from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
     from p2pnet.features.sim.job import Job
-    from p2pnet.features.sim.nodes.pnode import ShellNode
+    from p2pnet.features.sim.nodes.pnode import SimulatedPNode
 
 _NODES_MIN = 5
 _PAUSE_S = 0.7  # between two faults, on average
 
 
-class _Storm(Drill):
+class _Storm(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        world, rng = any_world(seed, "orchestration")
+        world, rng = random_world(seed, "orchestration")
         self.rng = rng
         wrong = rng.random() < 0.5
         super().__init__(
             world,
             min(rng.randint(_NODES_MIN, nodes) for _ in range(2)),
             options,
-            clock=lambda number: any_clock(rng, wrong=wrong),
+            clock=lambda number: random_clock(rng, wrong=wrong),
             gossip=rng.random() < options["gossip"],
             wrong=rng.choice((0.0, 0.0, 0.01)),
             replays=rng.choice((0.0, 0.1, 0.5)),
@@ -44,17 +44,19 @@ class _Storm(Drill):
         # Losing the disk would lose the key too, which makes the machine a different peer.
         machines = list(world.machines)
         self.faults = Faults(world, machines, world.rng_of("faults"), keep_disks=True)
-        self.byzantine: Villain | None = None
+        self.byzantine: ByzantineOrchestrator | None = None
 
-    def _corrupt(self, node: ShellNode) -> Villain:
-        from p2pnet.features.sim.byzantine_orchestrator import Villain
+    def _corrupt(self, node: SimulatedPNode) -> ByzantineOrchestrator:
+        from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
 
         job, who = self.job, node.machine.peer_id
 
         def saw(entry: common_pb2.Signed) -> None:
             self.swarm.saw(job.network_id, Decided(who, entry))
 
-        return Villain(node, job.manifest, job.graph, self.world.rng_of("villain"), saw)
+        return ByzantineOrchestrator(
+            node, job.manifest, job.graph, self.world.rng_of("villain"), saw
+        )
 
     def _submit(self) -> Job:
         rng = self.rng
@@ -69,7 +71,7 @@ class _Storm(Drill):
             shards=shards,
         )
 
-    def _drain(self, node: ShellNode) -> None:
+    def _drain(self, node: SimulatedPNode) -> None:
         """Drains a node, which then restarts."""
         self.say(f"{node.machine.number} drains")
         node.leave()
@@ -88,7 +90,7 @@ class _Storm(Drill):
                 self._drain(self.rng.choice(self.swarm.nodes))
             elif self.byzantine is not None and self.byzantine.able:
                 self.say(f"Byzantine orchestrator: {self.byzantine.strike()}")
-        self.faults.cease()
+        self.faults.stop_all()
         for node in self.swarm.nodes:
             if not node.machine.alive:
                 node.machine.restart()

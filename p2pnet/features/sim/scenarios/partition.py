@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ _LIMIT_S = 300.0
 _HALVES, _ALONE, _RING, _ASYMMETRIC, _PAIR = range(5)
 
 
-class _Partition(Drill):
+class _Partition(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         super().__init__(World(seed, Links(loss=0.01)), nodes, options)
         self.rng = self.world.rng_of("partition")
@@ -57,7 +57,7 @@ class _Partition(Drill):
 
     def _has_one_leader(self) -> bool:
         """Whether the job is done, or has exactly one orchestrator that is ready."""
-        found = list(self.swarm.conductors(self.job).values())
+        found = list(self.swarm.controllers(self.job).values())
         return self.job.done or (len(found) == 1 and found[0].ready)
 
     def _partition(self, kind: int) -> list[Sequence[Machine]]:
@@ -65,7 +65,7 @@ class _Partition(Drill):
         if kind == _PAIR:
             return self._cut_one_pair()
         feeder = self.job.feeder.machine
-        first = list(self.swarm.conductors(self.job))[:1]
+        first = list(self.swarm.controllers(self.job))[:1]
         shuffled = self.rng.sample(machines, len(machines))
         half = len(machines) // 2
         match kind:
@@ -92,7 +92,7 @@ class _Partition(Drill):
         return [one, other]
 
     def _cut_one_pair(self) -> list[Sequence[Machine]]:
-        placement = next(iter(self.swarm.conductors(self.job).values())).placement
+        placement = next(iter(self.swarm.controllers(self.job).values())).placement
         hosts = [self.world.by_id[placement[vnode]] for vnode in self.job.graph.vnodes()]
         pairs = [(a, b) for a, b in pairwise(hosts) if a is not b]
         if pairs:

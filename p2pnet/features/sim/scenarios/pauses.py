@@ -13,7 +13,7 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.features.sim.swarm_builder import Peer, acquainted
+from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import Accused, Effect, Event, GossipConfig, MemberChanged, State
 
 _SETTLE_S = 2.0
@@ -28,7 +28,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
         quorum=int(options["quorum"]),
         refutation_s=options["refutation_s"],
     )
-    peers = acquainted(world, nodes, dht=False, config=config)
+    peers = converged_swarm(world, nodes, dht=False, config=config)
     rng = world.rng_of("pauses")
     pausing = rng.sample(peers, max(1, round(options["pausing"] * nodes)))
     healthy = {peer.peer_id for peer in peers} - {peer.peer_id for peer in pausing}

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from p2pnet.features.sim.faults import any_clock, any_world
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.faults import random_clock, random_world
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
@@ -21,16 +21,16 @@ _LIMIT_S = 120.0
 _MOVES_MAX = 2  # per VNode
 
 
-class _Race(Drill):
+class _Race(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
-        world, rng = any_world(seed, "race")
+        world, rng = random_world(seed, "race")
         self.rng = rng
         wrong = rng.random() < 0.5
         super().__init__(
             world,
             nodes,
             options,
-            clock=lambda number: any_clock(rng, wrong=wrong),
+            clock=lambda number: random_clock(rng, wrong=wrong),
             late_s=(0.2, 3.0),
             submit_timeout_s=2.0,
         )
@@ -46,7 +46,7 @@ class _Race(Drill):
         if rng.random() < 0.5:  # cut the link between the two, in one or both directions
             one, other = machines[:2]
             self.world.links.cut(one, other, both_ways=rng.random() < 0.5)
-            self.world.after(rng.uniform(0.5, 6.0), self.world.links.mend, one, other)
+            self.world.after(rng.uniform(0.5, 6.0), self.world.links.repair, one, other)
         if not self.submitted_twice:
             self.world.run_for(rng.uniform(0.5, 4.0))
             assert self.swarm.oracle is not None
@@ -61,7 +61,7 @@ class _Race(Drill):
         self.world.run(
             lambda: self.job.done or self.world.now > began_s + _LEASES_S, _LIMIT_S, every_s=0.2
         )
-        busy = [state.term for state in self.swarm.conductors(self.job).values() if state.ready]
+        busy = [state.term for state in self.swarm.controllers(self.job).values() if state.ready]
         winners = busy.count(max(busy, default=0))
         report.expect(
             winners <= 1 and (self.job.done or bool(busy)),

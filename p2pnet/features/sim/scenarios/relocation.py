@@ -10,14 +10,14 @@ from collections.abc import Mapping
 
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 
 _BEGIN_S = 5.0
 _BETWEEN_KILLS_S = 30.0
 
 
-class _Relocation(Drill):
+class _Relocation(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         super().__init__(World(seed, Links(loss=options["loss"])), nodes, options)
         self.rng = self.world.rng_of("relocation")

@@ -9,7 +9,7 @@ from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.scenario import Report, Scenario, quantile
-from p2pnet.features.sim.swarm_builder import acquainted
+from p2pnet.features.sim.swarm_builder import converged_swarm
 from p2pnet.gossip.gossip_events import Describe, Description, MemberChanged
 from p2pnet.gossip.statements import Capabilities
 
@@ -21,7 +21,7 @@ def run(report: Report, options: Mapping[str, float]) -> None:
     """Runs the scenario."""
     nodes = report.nodes
     world = World(report.seed, Links(loss=options["loss"]))
-    peers = acquainted(world, nodes, dht=False)
+    peers = converged_swarm(world, nodes, dht=False)
     author = world.rng.choice(peers)
     knows_after_s: dict[str, float] = {}
     updated_at = 0.0

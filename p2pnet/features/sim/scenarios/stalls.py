@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING
 from p2pnet.features.sim.environment.links import Links
 from p2pnet.features.sim.environment.machine import Clock
 from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 
 if TYPE_CHECKING:
-    from p2pnet.features.sim.nodes.pnode import ShellNode
+    from p2pnet.features.sim.nodes.pnode import SimulatedPNode
 
 _BEGIN_S = 3.0
 _LIMIT_S = 400.0
 _POLL_S = 0.1
 
 
-class _Stalls(Drill):
+class _Stalls(TrainingSimulation):
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         share = options["repeats"]
         links = Links(loss=0.01, duplication=share, reordering=share)
@@ -61,10 +61,10 @@ class _Stalls(Drill):
             report.figures["woken and dropped after s, at most"] = max(self.dropped_s)
             report.figures["woken that had to drop"] = len(self.dropped_s)
 
-    def _stop(self) -> list[ShellNode]:
+    def _stop(self) -> list[SimulatedPNode]:
         nodes = self.swarm.nodes
         stalled = self.rng.sample(nodes, round(len(nodes) * self.options["share"]))
-        first = next(iter(self.swarm.conductors(self.job)), None)
+        first = next(iter(self.swarm.controllers(self.job)), None)
         if stalled and first is not None and self.rng.random() < 0.7:
             stalled[0] = next(node for node in nodes if node.machine is first)
         for node in stalled:
@@ -76,7 +76,7 @@ class _Stalls(Drill):
         node, offset_s = self.rng.choice(self.swarm.nodes), self.options["offset_s"]
         node.machine.clock.offset_s = self.rng.uniform(-offset_s, offset_s)
 
-    def _watch(self, woken: list[ShellNode]) -> None:
+    def _watch(self, woken: list[SimulatedPNode]) -> None:
         """Measures how long resumed nodes keep VNodes that the newest claim has reassigned."""
         since = self.world.now
         waiting = dict.fromkeys(node for node in woken if self._has_lost(node))
@@ -91,7 +91,7 @@ class _Stalls(Drill):
 
         poll()
 
-    def _has_lost(self, node: ShellNode) -> bool:
+    def _has_lost(self, node: SimulatedPNode) -> bool:
         newest = self.swarm.newest(self.job)
         assert newest is not None
         return any(

@@ -16,7 +16,7 @@ from p2pnet.dht.lookup import QUORUM
 from p2pnet.features.sim.byzantine_nodes import ForgingHolder, ForgingMember
 from p2pnet.features.sim.environment.machine import Phase
 from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.faults import Faults, any_clock, any_world
+from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.safety import (
     Ledger,
     MembershipSafety,
@@ -26,7 +26,7 @@ from p2pnet.features.sim.safety import (
     network_record,
 )
 from p2pnet.features.sim.scenario import Report, Scenario
-from p2pnet.features.sim.swarm_builder import Peer, settle
+from p2pnet.features.sim.swarm_builder import Peer, add_peer
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import name_key
 from p2pnet.records.record import OpenRecord
@@ -48,11 +48,11 @@ _FRESH_S = 3.0  # a record this recent may still be propagating
 class _Swarm:
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:
         self.options = options
-        self.world, self.rng = world, rng = any_world(seed, "swarm")
+        self.world, self.rng = world, rng = random_world(seed, "swarm")
         wrong = rng.random() < 0.5
         # Prefer small swarms, since the cost of a run is quadratic in their size.
         self.peers = [
-            settle(world, clock=any_clock(rng, wrong=wrong), save_s=_SAVE_S)
+            add_peer(world, clock=random_clock(rng, wrong=wrong), save_s=_SAVE_S)
             for _ in range(min(rng.randint(min(_NODES_USUAL, nodes), nodes) for _ in range(3)))
         ]
         if rng.random() < 0.5:
@@ -89,7 +89,7 @@ class _Swarm:
 
     def calm(self) -> None:
         """Ends all faults. Each dead peer either restarts or stays down permanently."""
-        self.faults.cease()
+        self.faults.stop_all()
         for peer in self.peers:
             first = peer.machine.number < _BOOTSTRAP
             if not peer.machine.alive and (first or self.rng.random() < 0.5):
@@ -224,24 +224,24 @@ class _Swarm:
         return ""
 
     def _record_problem(self) -> str:
-        asker = self.rng.choice(self._running())
+        requester = self.rng.choice(self._running())
         for name in _NAMES:
             key, since = name_key(name), self.world.now - _FRESH_S
             due = self.records.before(key)
-            result = self._ask(asker, partial(ev.Get, key=key, timeout_s=_TIMEOUT_S))
+            result = self._ask(requester, partial(ev.Get, key=key, timeout_s=_TIMEOUT_S))
             if not isinstance(result, ev.Records):
-                return f"{asker.machine} can read nothing"
+                return f"{requester.machine} can read nothing"
             self.records.after(key, due, result, whole=True)
             found, others = result.records, len(self._running()) - 1
             if found and result.answers < min(QUORUM, others):
-                return f"a read of {asker.machine} reached {result.answers} of {others} holders"
+                return f"a read of {requester.machine} reached {result.answers} of {others} holders"
             newest = {record.author: record.rank for record in found}
             for peer in self._running():
                 if (peer.machine.number, name) not in self.kept:
                     continue
                 wanted = self.ledger.latest(key, peer.peer_id, since)
                 if wanted is not None and newest.get(peer.peer_id, (-1, -1, b"")) < wanted.rank:
-                    return f"{asker.machine} does not find the newest record of {peer.machine}"
+                    return f"{requester.machine} does not find the newest record of {peer.machine}"
         return ""
 
     def _ask(self, peer: Peer, make: Callable[[int], ev.Event]) -> ev.Result:

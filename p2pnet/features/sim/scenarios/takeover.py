@@ -11,7 +11,7 @@ from functools import partial
 from itertools import product
 
 from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import Drill
+from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.orchestrator import controller_events as m
 
@@ -21,7 +21,7 @@ _TAKEOVER_S = 10.0  # the time allowed for a takeover after the lease expires
 _LIMIT_S = 120.0
 
 
-class _Crash(Drill):
+class _Crash(TrainingSimulation):
     """One run, in which the orchestrator crashes before or after its effect number `point`."""
 
     def __init__(self, nodes: int, seed: int, options: Mapping[str, float]) -> None:

@@ -18,7 +18,7 @@ from calling import LINEAR, UID, WIDTH, descend, samples
 from digits import one_thread
 from swarm import START_S, Node
 from torch import nn
-from world import ASK_S, Gateway, Stock, StockError, World, loaded, packed, unpacked, until_heard
+from world import ASK_S, Gateway, Stock, StockError, World, loaded, packed, unpack, until_heard
 
 from p2pnet.hops.tensors import Array
 
@@ -114,7 +114,7 @@ def at_once(client: Stock, do: str, uid: str, calls: Sequence[Sequence[Array]]) 
             arguments["gradients"] = [packed(gradient) for gradient in gradients]
         begun.append(client.begin(do, **arguments))
     wait(begun, ASK_S)
-    return [one.exception() or unpacked(one.result()["outputs"]) for one in begun]
+    return [one.exception() or unpack(one.result()["outputs"]) for one in begun]
 
 
 def close(found: Array, expected: torch.Tensor | Array) -> None:

@@ -28,7 +28,7 @@ FLOOD_S = 300.0  # 120 MiB, one value after the other: a deadline that only a bu
 
 
 @dataclass(frozen=True)
-class Asked:
+class CallArrived:
     """A gateway in the swarm of a hivemind peer, and a client there."""
 
     gateway: Gateway
@@ -36,14 +36,14 @@ class Asked:
 
 
 @pytest.fixture(scope="module")
-def asked(world: World) -> Asked:
+def asked(world: World) -> CallArrived:
     node = world.node()
     node.client.submit(LINEAR)
     one = world.stock()  # hivemind's own peer, which holds whatever it is given
     gateway = world.gateway(node, "--initial-peers", one.addrs[0])
     client = world.stock(one.addrs)
     client.until_found(UID, GOOD)
-    return Asked(gateway, client)
+    return CallArrived(gateway, client)
 
 
 def test_what_needs_hivemind_and_no_other_peer(world: World) -> None:
@@ -53,7 +53,7 @@ def test_what_needs_hivemind_and_no_other_peer(world: World) -> None:
     assert done.out.count("check_") >= 10
 
 
-def test_bad_callers_are_refused_in_words(asked: Asked) -> None:
+def test_bad_callers_are_refused_in_words(asked: CallArrived) -> None:
     gateway, client = asked.gateway, asked.client
     (good,) = client.forward(UID, samples(3))
 
@@ -83,7 +83,7 @@ def refused(client: Stock, x: object) -> str:
     return said
 
 
-def test_garbage_and_floods_of_strangers(asked: Asked) -> None:
+def test_garbage_and_floods_of_strangers(asked: CallArrived) -> None:
     gateway, client = asked.gateway, asked.client
     (expected,) = client.forward(UID, samples(2))
 

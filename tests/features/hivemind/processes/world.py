@@ -194,7 +194,7 @@ class Stock:
     def forward(self, uid: str, *inputs: Array, timeout_s: float = ASK_S) -> list[Array]:
         """RemoteExpert's outputs."""
         given = [packed(array) for array in inputs]
-        return unpacked(self.ask("forward", timeout_s, uid=uid, inputs=given)["outputs"])
+        return unpack(self.ask("forward", timeout_s, uid=uid, inputs=given)["outputs"])
 
     def backward(
         self,
@@ -211,12 +211,12 @@ class Stock:
             inputs=[packed(array) for array in inputs],
             gradients=[packed(array) for array in gradients],
         )
-        return unpacked(done["outputs"]), unpacked(done["gradients"])
+        return unpack(done["outputs"]), unpack(done["gradients"])
 
     def weights(self, uid: str) -> dict[str, Array]:
         """Of an expert that it serves."""
         found = self.ask("weights", uid=uid)["weights"]
-        return {name: unpacked([raw])[0] for name, raw in found.items()}
+        return {name: unpack([raw])[0] for name, raw in found.items()}
 
     def end(self) -> None:
         """Kills it and all of its processes, and takes its sockets away, which it does not."""
@@ -422,7 +422,7 @@ def packed(array: Array) -> str:
     return base64.b64encode(file.getvalue()).decode()
 
 
-def unpacked(raws: Sequence[str | None]) -> list[Any]:
+def unpack(raws: Sequence[str | None]) -> list[Any]:
     """Arrays as an answer has them; None stays."""
     return [
         None if raw is None else np.load(io.BytesIO(base64.b64decode(raw)), allow_pickle=False)
