@@ -193,7 +193,7 @@ class DatasetService:
 
     async def _delete(self, dataset: OpenDataset) -> None:
         name = dataset.dataset_id
-        await asyncio.to_thread((self._directory / name).unlink, missing_ok=True)
+        await asyncio.to_thread(self._unlink, name)
         del self._kept[name]
         self._unsure.pop(name, None)
         self._asked_at.pop(name, None)
@@ -203,6 +203,9 @@ class DatasetService:
 
     def _write(self, name: str, signed: common_pb2.Signed) -> None:
         write_private(self._directory / name, signed.SerializeToString(deterministic=True))
+
+    def _unlink(self, name: str) -> None:
+        (self._directory / name).unlink(missing_ok=True)
 
     # Looking after it
 
