@@ -52,7 +52,7 @@ class ByzantineOrchestrator:
         """Whether its machine is running."""
         return self._node.machine.running
 
-    def strike(self) -> str:
+    def inject(self) -> str:
         """Reads the log, then performs one random attack. Returns the attack's name."""
         what = self._rng.choice((self._host_undecided, self._commit_stale, self._claim_ahead))
         self._node.begin(self._strike(what))

@@ -79,7 +79,7 @@ class Faults:
         self._kinds = rng.sample(kinds, rng.randint(2, len(kinds)))
         self.log: list[tuple[float, str]] = []
 
-    def strike(self) -> None:
+    def inject(self) -> None:
         """Injects one fault of a kind that this seed has selected."""
         what = self._rng.choice(self._kinds)()
         self.log.append((self._world.now, what))

@@ -23,7 +23,7 @@ from p2pnet.errors import P2PNetError, ResourceError, UsageError
 from p2pnet.features.hivemind.datadir import Home
 from p2pnet.features.hivemind.swarm import daemon_errors, swarm_shell
 from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
-from p2pnet.features.hivemind.swarm.dht_storage import Held
+from p2pnet.features.hivemind.swarm.dht_storage import BoundedStorage
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon, make_identity
 from p2pnet.features.hivemind.swarm.swarm_shell import Link, unreachable
 
@@ -69,7 +69,8 @@ class Daemon:
         self._listen: tuple[str, ...] = ()
         self._handlers: dict[str, Any] = {}  # by class name, which is in their protocol ids
         self._link: Link | None = None
-        self._held: Held | None = None  # our part of the DHT, kept while the daemon is down
+        # our part of the DHT, kept while the daemon is down
+        self._held: BoundedStorage | None = None
         self._up = asyncio.Event()
         self._why_down = "hivemind's daemon has not started yet"
         self._starts = 0

@@ -41,7 +41,7 @@ class Readable(RecordValidatorBase):  # type: ignore[misc]  # hivemind has no ty
         return record.value if _is_readable(record.value) else GARBAGE
 
 
-class Held(DHTLocalStorage):  # type: ignore[misc]
+class BoundedStorage(DHTLocalStorage):  # type: ignore[misc]
     """hivemind's storage, limited in bytes and to readable values.
 
     When it is full, it refuses other peers' values but still accepts this peer's own.

@@ -23,7 +23,7 @@ from p2pnet.features.hivemind.swarm.dht_entries import Found, Stored
 from p2pnet.features.hivemind.swarm.dht_storage import (
     CACHED_BYTES_MAX,
     HELD_BYTES_MAX,
-    Held,
+    BoundedStorage,
     Readable,
 )
 from p2pnet.features.hivemind.swarm.p2pd_shell import DaemonError, GoDaemon
@@ -146,7 +146,7 @@ def check_peers(addrs: Sequence[str]) -> None:
             ) from None
 
 
-async def join(daemon: GoDaemon, peers: Sequence[str], held: Held | None) -> DHTNode:
+async def join(daemon: GoDaemon, peers: Sequence[str], held: BoundedStorage | None) -> DHTNode:
     """Makes the daemon a peer of the DHT of these peers, or of a new DHT.
 
     Args:
@@ -175,9 +175,9 @@ async def join(daemon: GoDaemon, peers: Sequence[str], held: Held | None) -> DHT
     except (RuntimeError, ValidationError) as error:
         addrs = [str(addr) for addr in await daemon.p2p.get_visible_maddrs()]
         raise DaemonError(daemon_errors.not_joined(str(error), addrs)) from error
-    storage = Held(HELD_BYTES_MAX) if held is None else held
+    storage = BoundedStorage(HELD_BYTES_MAX) if held is None else held
     storage.copy_from(node.protocol.storage)  # what peers have already sent
-    node.protocol.storage, node.protocol.cache = storage, Held(CACHED_BYTES_MAX)
+    node.protocol.storage, node.protocol.cache = storage, BoundedStorage(CACHED_BYTES_MAX)
     return node
 
 

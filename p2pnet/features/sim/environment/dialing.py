@@ -182,7 +182,10 @@ class Connector:
             return
         requester.remembered[target.peer_id] = dial.addrs[turn]
         connection = requester.connections.get(target.peer_id)
-        new = connection is None or target.connections.get(requester.peer_id) is not connection.twin
+        new = (
+            connection is None
+            or target.connections.get(requester.peer_id) is not connection.other_end
+        )
         if new:
             self._wire.join(
                 requester, target, dial.addrs[turn], None if port is None else port.relay

@@ -108,8 +108,8 @@ class BaseMachine:
         self.disk: dict[str, Any] = {}
         self.programs: dict[str, Program] = {}
         self.announces: tuple[str, ...] = ()  # further protocols that it advertises
-        self.connections: dict[str, Line] = {}  # by peer id
-        self.relayed: dict[Line, None] = {}  # connections that it relays for others
+        self.connections: dict[str, Connection] = {}  # by peer id
+        self.relayed: dict[Connection, None] = {}  # connections that it relays for others
         self.remembered: dict[str, str] = {}  # the last working address of each peer
         self.sent_bytes = 0
         self._held: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
@@ -221,7 +221,7 @@ class BaseMachine:
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Line:
+class Connection:
     """One machine's end of a connection."""
 
     owner: BaseMachine
@@ -233,12 +233,12 @@ class Line:
     asked: dict[Request, None] = field(default_factory=dict)  # requests awaiting a reply
     relay_boots: int = field(init=False)
     used_at: float = field(init=False)
-    twin: Line = field(init=False)
+    other_end: Connection = field(init=False)
 
     def __post_init__(self) -> None:
         self.relay_boots = 0 if self.relay is None else self.relay.boots
         self.used_at = self.heard_at
-        self.twin = self  # until the other end is created
+        self.other_end = self  # until the other end is created
 
     @property
     def came_through_relay(self) -> bool:
@@ -262,7 +262,7 @@ class Request:
     until: float
     wants_reply: bool
     done: Done | None
-    connection: Line | None = None
+    connection: Connection | None = None
     again: bool = False  # already retried on a second connection
     boots: int = field(init=False)
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from p2pnet.features.sim.environment.machine import Line, Phase
+from p2pnet.features.sim.environment.machine import Connection, Phase
 from p2pnet.features.sim.environment.world import Machine
 
 _RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout; it doubles
@@ -31,7 +31,7 @@ class End:
         self._on_message: OnMessage | None = None
         self._early: list[Any] = []  # arrived before a handler was set
         self.ended: OnEnd = lambda reason: None
-        self.twin: End = self
+        self.other_end: End = self
         self._waiting: deque[Any] = deque()  # the first is in flight
         self._free_at = 0.0  # arrival time of the last delivered message
         self._relay: tuple[Machine, int] | None = None  # the relay and its process number
@@ -70,7 +70,7 @@ class End:
             self._send_close(reason)
 
     def _transmit(self, since: float, repeat_s: float) -> None:
-        world, machine, remote = self.machine.world, self.machine, self.twin
+        world, machine, remote = self.machine.world, self.machine, self.other_end
         while self.open and self._waiting:
             if self._is_reset():
                 back_s = world.links.base_s(machine, remote.machine)
@@ -93,13 +93,13 @@ class End:
 
     def _is_reset(self) -> bool:
         """Whether the process at the other end, or that of a relay, has ended."""
-        ends = [(self.twin.machine, self.twin.boots)]
+        ends = [(self.other_end.machine, self.other_end.boots)]
         if self._relay is not None:
             ends.append(self._relay)
         return any(machine.phase is Phase.DOWN or machine.boots != boots for machine, boots in ends)
 
     def _delay_s(self) -> float | None:
-        remote, sample_delay_s = self.twin.machine, self.machine.world.links.sample_delay_s
+        remote, sample_delay_s = self.other_end.machine, self.machine.world.links.sample_delay_s
         if self._relay is None:
             return None if remote.phase is Phase.VANISHED else sample_delay_s(self.machine, remote)
         relay, _ = self._relay
@@ -108,10 +108,10 @@ class End:
         first_s, second_s = sample_delay_s(self.machine, relay), sample_delay_s(relay, remote)
         return None if first_s is None or second_s is None else first_s + second_s
 
-    def route_via(self, connection: Line) -> None:
+    def route_via(self, connection: Connection) -> None:
         """Routes the stream through the relay of this connection, if it has one."""
         if connection.relay is not None:
-            self._relay = self.twin._relay = (connection.relay, connection.relay_boots)
+            self._relay = self.other_end._relay = (connection.relay, connection.relay_boots)
 
     def _arrive(self, message: Any) -> None:
         if not self.open or message is _PING:
@@ -127,7 +127,7 @@ class End:
             self.machine.after(SILENCE_S, self._ping)
 
     def _send_close(self, reason: Any) -> None:
-        world, remote = self.machine.world, self.twin
+        world, remote = self.machine.world, self.other_end
         if remote.machine.phase is Phase.VANISHED:
             return
         is_cut = world.links.is_cut(self.machine.number, remote.machine.number)
@@ -139,5 +139,5 @@ class End:
 def pair(requester: Machine, server: Machine) -> tuple[End, End]:
     """The two ends of a new stream."""
     one, other = End(requester), End(server)
-    one.twin, other.twin = other, one
+    one.other_end, other.other_end = other, one
     return one, other

@@ -14,7 +14,14 @@ from typing import Any
 from p2pnet.errors import RemoteError
 from p2pnet.features.sim.environment.connections import DeferredReply, NoReply
 from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import HERE, BaseMachine, Done, Line, Phase, Request
+from p2pnet.features.sim.environment.machine import (
+    HERE,
+    BaseMachine,
+    Connection,
+    Done,
+    Phase,
+    Request,
+)
 from p2pnet.features.sim.environment.scheduler import Scheduler
 
 _UPGRADE_S = 1.0  # time to upgrade a relayed connection to a direct one
@@ -116,7 +123,7 @@ class Wire:
         for connection in list(relay.relayed):
             if home is None or connection.peer is home:
                 del relay.relayed[connection]
-                for end in (connection, connection.twin):
+                for end in (connection, connection.other_end):
                     self._deliver_close(relay, end)
 
     def link(self, machine: BaseMachine, other: BaseMachine) -> None:
@@ -137,25 +144,25 @@ class Wire:
             stale = machine.connections.get(peer.peer_id)
             if stale is not None:  # half-open: the other end has closed unnoticed
                 self.end(stale)
-        near = Line(requester, target, now, addr, relay)
-        far = Line(target, requester, now, requester.addr if relay is None else HERE, relay)
+        near = Connection(requester, target, now, addr, relay)
+        far = Connection(target, requester, now, requester.addr if relay is None else HERE, relay)
         if relay is not None:
             relay.relayed[near] = None
-        near.twin, far.twin = far, near
+        near.other_end, far.other_end = far, near
         requester.connections[target.peer_id] = near
         target.connections[requester.peer_id] = far
         for program in requester.programs.values():
             program.connected(target.peer_id, near.addr)
         target.dispatch(target.boots, self._accepted, far)
 
-    def _accepted(self, connection: Line) -> None:
+    def _accepted(self, connection: Connection) -> None:
         if connection.owner.connections.get(connection.peer.peer_id) is connection:
             for program in connection.owner.programs.values():
                 program.connected(connection.peer.peer_id, connection.addr)
 
     # On a connection
 
-    def send(self, request: Request, connection: Line) -> None:
+    def send(self, request: Request, connection: Connection) -> None:
         """Sends a request over a connection."""
         scheduler = self.scheduler
         request.connection = connection
@@ -169,7 +176,7 @@ class Wire:
             and not connection.upgrading
             and request.protocol in self.repeated
         ):
-            connection.upgrading = connection.twin.upgrading = True
+            connection.upgrading = connection.other_end.upgrading = True
             scheduler.after(_UPGRADE_S, self._upgrade, connection)
         self._count(request.requester, request.protocol, request.payload)
         for _ in range(2 if self.links.duplicates() else 1):
@@ -177,7 +184,9 @@ class Wire:
         if not request.wants_reply:
             self.soon(request, connection)
 
-    def _transmit(self, connection: Line, action: Callable[..., None], *arguments: Any) -> bool:
+    def _transmit(
+        self, connection: Connection, action: Callable[..., None], *arguments: Any
+    ) -> bool:
         """Schedules an action for a message's arrival. Returns False if the message is lost."""
         scheduler, relay = self.scheduler, connection.relay
         sample_delay_s = self.links.sample_delay_s
@@ -198,17 +207,17 @@ class Wire:
         scheduler.after(there_s, forward)
         return True
 
-    def _upgrade(self, connection: Line) -> None:
+    def _upgrade(self, connection: Connection) -> None:
         """Upgrades a relayed connection to a direct one, if the NATs allow it."""
         one, other = connection.owner.nat, connection.peer.nat
         up = connection.owner.connections.get(connection.peer.peer_id) is connection
         if up and (one is None or other is None or (one.hole_punching and other.hole_punching)):
-            for end in (connection, connection.twin):
+            for end in (connection, connection.other_end):
                 if end.relay is not None:
                     end.relay.relayed.pop(end, None)
                 end.relay = None
 
-    def _transmit_request(self, request: Request, connection: Line, repeat_s: float) -> None:
+    def _transmit_request(self, request: Request, connection: Connection, repeat_s: float) -> None:
         scheduler = self.scheduler
         if self._transmit(connection, self._arrive, request, connection):
             return
@@ -216,7 +225,7 @@ class Wire:
             when = scheduler.now + repeat_s
             scheduler.at(when, self._transmit_request, request, connection, 2 * repeat_s)
 
-    def _arrive(self, request: Request, connection: Line) -> None:
+    def _arrive(self, request: Request, connection: Connection) -> None:
         server = connection.peer
         phase = server.phase
         if phase is Phase.UP:
@@ -226,12 +235,12 @@ class Wire:
         elif phase is Phase.DOWN:
             self._reset(request, connection)
 
-    def _serve(self, request: Request, connection: Line) -> None:
+    def _serve(self, request: Request, connection: Connection) -> None:
         scheduler, server, requester = self.scheduler, connection.peer, connection.owner
-        if server.connections.get(requester.peer_id) is not connection.twin:
+        if server.connections.get(requester.peer_id) is not connection.other_end:
             self._reset(request, connection)
             return
-        connection.twin.heard_at = connection.twin.used_at = scheduler.now
+        connection.other_end.heard_at = connection.other_end.used_at = scheduler.now
         program = server.programs.get(request.protocol)
         ok = program is not None
         reply: Any = None
@@ -248,16 +257,16 @@ class Wire:
             self._answer(request, connection, reply, ok)
 
     def _answer_later(
-        self, request: Request, connection: Line, boots: int, reply: Any, ok: bool
+        self, request: Request, connection: Connection, boots: int, reply: Any, ok: bool
     ) -> None:
         server = connection.peer
         if (
             server.boots == boots
-            and server.connections.get(connection.owner.peer_id) is connection.twin
+            and server.connections.get(connection.owner.peer_id) is connection.other_end
         ):
             self._answer(request, connection, reply, ok)
 
-    def _answer(self, request: Request, connection: Line, reply: Any, ok: bool) -> None:
+    def _answer(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
         server = connection.peer
         if ok:
             self._count(server, request.protocol, reply)
@@ -265,22 +274,22 @@ class Wire:
             self._transmit_reply(request, connection, reply, ok, _RETRANSMIT_S)
 
     def _transmit_reply(
-        self, request: Request, connection: Line, reply: Any, ok: bool, repeat_s: float
+        self, request: Request, connection: Connection, reply: Any, ok: bool, repeat_s: float
     ) -> None:
         scheduler, requester = self.scheduler, connection.owner
         replied = (request.boots, self._replied, request, connection, reply, ok)
-        if self._transmit(connection.twin, requester.dispatch, *replied):
+        if self._transmit(connection.other_end, requester.dispatch, *replied):
             return
         if request.protocol in self.repeated and request.done is not None:
             when = scheduler.now + repeat_s
             scheduler.at(when, self._transmit_reply, request, connection, reply, ok, 2 * repeat_s)
 
-    def _replied(self, request: Request, connection: Line, reply: Any, ok: bool) -> None:
+    def _replied(self, request: Request, connection: Connection, reply: Any, ok: bool) -> None:
         connection.heard_at = self.scheduler.now
         if request.requester.connections.get(request.peer_id) is connection:
             self.finish(request, reply, connection if ok else None)
 
-    def finish(self, request: Request, reply: Any, connection: Line | None) -> None:
+    def finish(self, request: Request, reply: Any, connection: Connection | None) -> None:
         """Completes a request. `connection` is None if it failed."""
         if request.connection is not None:
             request.connection.asked.pop(request, None)
@@ -302,27 +311,27 @@ class Wire:
 
     # Closing connections
 
-    def _reset(self, request: Request, connection: Line) -> None:
+    def _reset(self, request: Request, connection: Connection) -> None:
         """Resets a connection that the other end does not know."""
         self._transmit(
-            connection.twin,
+            connection.other_end,
             request.requester.dispatch,
             request.boots,
             self._closed_by_peer,
             connection,
         )
 
-    def _send_close(self, connection: Line) -> None:
+    def _send_close(self, connection: Connection) -> None:
         # TCP retransmits the close until it arrives; only a cut link prevents that.
         relay = connection.relay
         if relay is None:
-            self._deliver_close(connection.owner, connection.twin)
+            self._deliver_close(connection.owner, connection.other_end)
         elif relay.alive:
             relay.relayed.pop(connection, None)
-            relay.relayed.pop(connection.twin, None)
-            self._deliver_close(relay, connection.twin)
+            relay.relayed.pop(connection.other_end, None)
+            self._deliver_close(relay, connection.other_end)
 
-    def _deliver_close(self, closer: BaseMachine, connection: Line) -> None:
+    def _deliver_close(self, closer: BaseMachine, connection: Connection) -> None:
         """Notifies a connection's owner that it was closed."""
         links, owner = self.links, connection.owner
         if not links.is_cut(closer.number, owner.number):
@@ -331,16 +340,16 @@ class Wire:
                 delay_s, owner.dispatch, owner.boots, self._closed_by_peer, connection
             )
 
-    def _closed_by_peer(self, connection: Line) -> None:
+    def _closed_by_peer(self, connection: Connection) -> None:
         if connection.owner.connections.get(connection.peer.peer_id) is connection:
             self.end(connection)
 
-    def close(self, connection: Line) -> None:
+    def close(self, connection: Connection) -> None:
         """Closes a connection and notifies the other end."""
         self._send_close(connection)
         self.end(connection)
 
-    def end(self, connection: Line) -> None:
+    def end(self, connection: Connection) -> None:
         """Closes this end of a connection. Pending requests are retried once on another."""
         del connection.owner.connections[connection.peer.peer_id]
         if connection.relay is not None:
@@ -362,7 +371,7 @@ class Wire:
                 else:
                     self._dial(request, ())
 
-    def soon(self, request: Request, connection: Line | None) -> None:
+    def soon(self, request: Request, connection: Connection | None) -> None:
         """Completes a request asynchronously, never within the call that made it."""
         scheduler, requester = self.scheduler, request.requester
         scheduler.at(

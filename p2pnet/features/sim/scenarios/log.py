@@ -158,7 +158,7 @@ class _Storm:
             self.world.run_for(self.rng.expovariate(1.0 / _STORM_PAUSE_S))
             what = self.rng.random()
             if what < _FAULTS:
-                self.faults.strike()
+                self.faults.inject()
             else:  # a replica's promises and accepted entries must survive a restart
                 self.rng.choice(self._current_replicas()).restart()
         self.storming = False

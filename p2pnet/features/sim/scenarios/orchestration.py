@@ -85,11 +85,11 @@ class _Storm(TrainingSimulation):
         while self.world.now < end:
             self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
             if self.rng.random() < self.options["faults"]:
-                self.faults.strike()
+                self.faults.inject()
             elif self.rng.random() < self.options["drains"]:
                 self._drain(self.rng.choice(self.swarm.nodes))
             elif self.byzantine is not None and self.byzantine.able:
-                self.say(f"Byzantine orchestrator: {self.byzantine.strike()}")
+                self.say(f"Byzantine orchestrator: {self.byzantine.inject()}")
         self.faults.stop_all()
         for node in self.swarm.nodes:
             if not node.machine.alive:

@@ -80,7 +80,7 @@ class _Swarm:
         while self.world.now < end:
             self.world.run_for(self.rng.expovariate(1.0 / _PAUSE_S))
             if self.rng.random() < self.options["faults"]:
-                self.faults.strike()
+                self.faults.inject()
             else:
                 running = [peer for peer in self.peers if peer.machine.running]
                 if running:

@@ -28,7 +28,7 @@ from p2pnet.features.hivemind.swarm.dht_storage import (
     SUBKEY_BYTES_MAX,
     TTL_S_MAX,
     VALUE_BYTES_MAX,
-    Held,
+    BoundedStorage,
     Readable,
 )
 from p2pnet.graph.spec import load_spec
@@ -52,7 +52,7 @@ def key(number: int) -> DHTID:
 
 
 def check_garbage_is_refused_and_good_values_are_held() -> None:
-    held = Held(ROOM)
+    held = BoundedStorage(ROOM)
     for bad in (GARBAGE, b"", pack("x" * VALUE_BYTES_MAX), 7, None):
         assert not held.store(key(1), bad, SOON), bad
         assert not held.store_subkey(key(2), "a", bad, SOON), bad
@@ -63,7 +63,7 @@ def check_garbage_is_refused_and_good_values_are_held() -> None:
 
 
 def check_no_expiry_is_too_late_or_no_number() -> None:
-    held = Held(ROOM)
+    held = BoundedStorage(ROOM)
     for bad in (math.inf, math.nan, -math.inf, get_dht_time() + TTL_S_MAX + 60, 0.0):
         assert not held.store(key(1), pack(1), bad), bad
         assert not held.store_subkey(key(1), "a", pack(1), bad), bad
@@ -74,7 +74,7 @@ def check_a_sub_key_that_is_none_is_refused() -> None:
     nested: Any = ()
     for _ in range(600):
         nested = (nested,)
-    held = Held(ROOM)
+    held = BoundedStorage(ROOM)
     for bad in ([], {}, ({},), nested, "k" * (SUBKEY_BYTES_MAX + 1), object()):
         assert not held.store_subkey(key(1), bad, pack(1), SOON)
     assert held.store_subkey(key(1), b"k" * 400, pack(1), SOON)  # as with an RSA key in it
@@ -84,7 +84,7 @@ def check_a_sub_key_that_is_none_is_refused() -> None:
 def check_sub_keys_are_as_hiveminds() -> None:
     """The same stores give the same, in whatever order."""
     rng = random.Random(7)
-    mine, theirs = Held(1 << 30), DHTLocalStorage()
+    mine, theirs = BoundedStorage(1 << 30), DHTLocalStorage()
     for _ in range(2000):
         where, what, until = key(rng.randrange(4)), pack(rng.random()), SOON + rng.randrange(50)
         if rng.random() < 0.4:
@@ -106,7 +106,7 @@ def shown(held: Any) -> Any:
 
 def check_a_flood_finds_an_end_and_ours_has_room() -> None:
     clock = Clock()
-    held = Held(ROOM, clock)
+    held = BoundedStorage(ROOM, clock)
     value = pack("x" * 14)
     taken = [held.store(key(number), value, SOON) for number in range(200)]
     assert taken == [True] * 100 + [False] * 100
@@ -119,12 +119,12 @@ def check_a_flood_finds_an_end_and_ours_has_room() -> None:
 
 def check_sub_keys_and_what_is_replaced_count_too() -> None:
     clock = Clock()
-    held = Held(ROOM, clock)
+    held = BoundedStorage(ROOM, clock)
     value = pack("x" * 14)
     taken = [held.store_subkey(key(1), f"{number}", value, SOON) for number in range(200)]
     assert taken[:98] == [True] * 98
     assert not any(taken[100:])
-    held = Held(ROOM, clock)
+    held = BoundedStorage(ROOM, clock)
     for number in range(1000):  # one value, again and again
         assert held.store(key(1), value, SOON + number)
         assert len(held.expiration_heap) <= 101, "what was replaced stays"
@@ -133,7 +133,7 @@ def check_sub_keys_and_what_is_replaced_count_too() -> None:
 
 def check_what_has_expired_makes_room() -> None:
     clock = Clock()
-    held = Held(ROOM, clock)
+    held = BoundedStorage(ROOM, clock)
     while held.store(key(len(held)), pack("x" * 14), SOON - 100):
         pass
     with mock.patch("hivemind.utils.timed_storage.get_dht_time", return_value=SOON - 50):
@@ -144,7 +144,7 @@ def check_what_has_expired_makes_room() -> None:
 
 
 def check_what_a_search_adds_is_not_held() -> None:
-    held = Held(ROOM)
+    held = BoundedStorage(ROOM)
     held.store_subkey(key(1), "a", pack(1), SOON)
     held.get(key(1)).value.store("b", GARBAGE, SOON)
     assert list(held.get(key(1)).value.data) == ["a"]
@@ -160,7 +160,7 @@ def check_what_another_held_is_taken_over() -> None:
     old.store(key(1), pack(1), SOON)
     old.store(key(2), GARBAGE, SOON)
     old.store_subkey(key(3), "a", pack(1), SOON)
-    held = Held(ROOM)
+    held = BoundedStorage(ROOM)
     held.copy_from(old)
     assert [number for number in (1, 2, 3) if held.get(key(number))] == [1, 3]
 
