@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 # no calls, so that it need not. gRPC reads this when it is imported.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 __all__ = ["AsyncClient", "AsyncNetwork", "Client", "Network", "__version__"]
 
 if TYPE_CHECKING:
