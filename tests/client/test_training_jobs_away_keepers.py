@@ -88,7 +88,7 @@ async def test_a_cancelled_network_is_not_known(tmp_path: Path) -> None:
 async def test_a_liar_neither_hides_a_network_nor_holds_anybody_up(
     tmp_path: Path, lie: str
 ) -> None:
-    class FaultyRunner(MemorySession):
+    class FaultySession(MemorySession):
         """Its first keeper lies."""
 
         async def call(self, peer_id: str, request: Any, *, timeout_s: float) -> Any:
@@ -110,7 +110,7 @@ async def test_a_liar_neither_hides_a_network_nor_holds_anybody_up(
         _, away = await a_morning(swarm, MemorySession(swarm), back=2)
         liar = next(it for it in swarm.nodes if it not in away)
         began = swarm.loop.time()
-        session = FaultyRunner(swarm)
+        session = FaultySession(swarm)
         status = await session.status(await session.find("small"))
         assert (status.state, status.committed_step) == ("waiting", 4)
         assert swarm.loop.time() - began < 30

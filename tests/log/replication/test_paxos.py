@@ -535,7 +535,7 @@ def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
     rounds: list[int] = []
     huge = log_pb2.Ballot(round=log_replica_module.ROUND_MAX - 1, proposer=B.peer_id)
 
-    class FaultyRunner(LogReplica):
+    class FaultyReplica(LogReplica):
         def handle(self, event: Event, now: float) -> list[Any]:
             assert isinstance(event, Prepare | Accept | Learn)
             if isinstance(event, Prepare):
@@ -544,7 +544,7 @@ def test_one_keeper_that_lies_about_rounds_does_not_end_them(liar: str) -> None:
             return [Reply(log_pb2.AcceptReply(ballot=huge))]
 
     log_replicas = {name: log_replica_of(name) for name in (K1, K2, K3)} | {
-        liar: FaultyRunner(PAIRS[liar])
+        liar: FaultyReplica(PAIRS[liar])
     }
     proposer = Proposer(
         A.peer_id, History(NETWORK), first_claim(A), rng=random.Random(1), proofs={}
