@@ -24,8 +24,11 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "layer type": {"language": "p2pnet.features.language.layers.layer_types:LAYERS"},
     # How a host runs the sessions of a sequence model.
     "decoder": {"language": "p2pnet.features.language.inference.decoder:LanguageDecoder"},
-    # How a network is trained, if not step by step.
-    "training strategy": {},
+    # How an orchestrator trains a network.
+    "training strategy": {
+        "synchronous": "p2pnet.orchestrator.training.synchronous:SynchronousTraining",
+        "diloco": "p2pnet.features.diloco.coordinator:DilocoTraining",
+    },
     "client training strategy": {"rounds": "p2pnet.features.diloco.client_strategy:RoundsStrategy"},
     # What an audit replays, by training strategy.
     "replayer": {
@@ -34,7 +37,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     },
     "auditor": {"replay": "p2pnet.features.verification.audit:ReplayAuditor"},
     # How hosts' results are verified.
-    "verifier": {},
+    "verifier": {"recompute": "p2pnet.features.verification.verifier_shell:NodeVerifier"},
     # The host's side of training in rounds, of verification, and of layers that other systems run.
     "round worker": {"diloco": "p2pnet.features.diloco.worker:Trainer"},
     "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},

@@ -36,7 +36,7 @@ from p2pnet.net.multiaddr import named, parse
 from p2pnet.net.network import PeerInfo
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.node.peers import view_of
-from p2pnet.orchestrator.placement.planner import plan_json
+from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.records.keyspace import cid_of, name_key, network_key, vnode_key
 from p2pnet.records.manifest import check_network_id
 from p2pnet.records.record import OpenRecord

@@ -23,8 +23,6 @@ from collections.abc import Mapping
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import KeyPair, short
-from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.hops.refusals import BAD_REQUEST, CLOSED, DRAINING, FAILED, STALE_TERM
@@ -38,7 +36,8 @@ from p2pnet.orchestrator.migrations import Migrations
 from p2pnet.orchestrator.recovery import Recovery
 from p2pnet.orchestrator.requests import PendingRequests
 from p2pnet.orchestrator.training.feeder_state import refused
-from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.orchestrator.training.strategy import strategy_for
+from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 IMPROVE_S = 30.0
@@ -51,7 +50,7 @@ class Controller:
         history: the network's log as far as it is known; may be empty. Only the conductor
             changes it.
         states: the initial states, for a new network; otherwise the log's genesis has them.
-        checks: required if the network is checked.
+        verifier: required if the network is checked.
 
     Attributes:
         network: the state that all parts share; read-only for others.
@@ -66,7 +65,7 @@ class Controller:
         *,
         states: Mapping[str, common_pb2.BlobRef] | None = None,
         step: int = 0,
-        checks: StepVerification | RoundVerification | None = None,
+        verifier: Verifier | None = None,
     ) -> None:
         network = ControllerState(
             key,
@@ -82,10 +81,10 @@ class Controller:
         self.network = network
         self._log = LogAccess(network)
         self._heartbeats = Heartbeats(network)
-        self._training = Training(network, checks)
-        self._recovery = Recovery(network, self._training, self._placed, self._over)
+        self.training = strategy_for(graph)(network, verifier)
+        self._recovery = Recovery(network, self.training, self._placed, self._over)
         self._requests = PendingRequests(network)
-        self._migrations = Migrations(network, self._training, self._requests, self._recovery)
+        self._migrations = Migrations(network, self.training, self._requests, self._recovery)
         self._begin: m.Begin | None = None
         self._improve_at = 0.0
         self._holder_back = False  # whether a member that has states has returned
@@ -110,13 +109,13 @@ class Controller:
         times = [self._recovery.resume_at, self._requests.deadline()]
         if self.network.ready:
             times += [self._heartbeats.at, self._improve_at, self._migrations.deadline()]
-            times.append(self._training.deadline())
+            times.append(self.training.deadline())
         return min((at for at in times if at is not None), default=None)
 
     def check(self) -> None:
         """See `p2pnet.base.core.Core`."""
         network = self.network
-        self._training.check()
+        self.training.check()
         if network.ready:
             assert sorted(network.placement) == sorted(network.graph.vnodes())
             for hosts in network.assignment.copies.values():
@@ -146,7 +145,7 @@ class Controller:
 
     def status(self) -> orchestrator_pb2.StatusReply:
         """The network's full status."""
-        network, training, health = self.network, self._training, self._heartbeats.health
+        network, training, health = self.network, self.training, self._heartbeats.health
         return orchestrator_pb2.StatusReply(
             network_id=network.network_id,
             name=network.graph.name,
@@ -167,7 +166,7 @@ class Controller:
             access=network.history.access,
             job=training.job_status(),
             waits_for=network.waits_for,
-            round=None if training.rounds is None else training.rounds.status(),
+            round=training.round_status(),
         )
 
     # Events
@@ -206,7 +205,7 @@ class Controller:
             case Tick():
                 self._tick()
             case _:
-                self._training.handle(event)
+                self.training.handle(event)
 
     def _host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         network, host = self.network, event.asked.host
@@ -227,7 +226,7 @@ class Controller:
             case vnode_pb2.RetainRequest():
                 pass  # a hint: quotas hold without it
             case _:
-                self._training.host_replied(event)
+                self.training.host_replied(event)
 
     def _look_for_claims(self, failed: m.HostFailed | None) -> None:
         """Reads the log if a host knows another claim than ours."""
@@ -256,14 +255,14 @@ class Controller:
                 self._log.read()
             else:
                 self._recovery.plan()
-        for part in (self._training, self._heartbeats, self._migrations):
+        for part in (self.training, self._heartbeats, self._migrations):
             if network.ready:
                 part.tick()
         if network.ready and now >= self._improve_at:
             self._improve_at = now + IMPROVE_S
             if self._holder_back:
                 self._holder_back = False
-                self._training.commits.retain_again()
+                self.training.commits.retain_again()
             if not network.uncommitted:
                 self._migrations.improve()
 
@@ -274,9 +273,9 @@ class Controller:
         self._migrations.begin_term()
         self._heartbeats.begin_term()
         network.note("placed", epoch=network.term, placement=dict(network.placement))
-        self._training.begin_term()
+        self.training.begin_term()
         if self._recovery.pending.terms != network.history.terms:  # they came in the meantime
-            self._training.terms_changed()
+            network.feeder.dirty = True  # hosts get them with a new term, before the next run
         for host in self._recovery.pending.without:
             self._recovery.trouble("it has not agreed to its copies", host)
         if network.ready:
@@ -349,7 +348,9 @@ class Controller:
             if written.what is Entry.STATEMENT and written.ours:
                 self._requests.stated()
                 if history.terms != terms:
-                    self._training.terms_changed()
+                    network.feeder.dirty = (
+                        True  # hosts get them with a new term, before the next run
+                    )
             if history.access != access:
                 self._end_refused_training()
             if written.what is Entry.VERDICT and written.ours:
@@ -364,7 +365,7 @@ class Controller:
         network = self.network
         if why := network.dataset_refusal:
             network.send_to_feeder(refused(BAD_REQUEST, why))
-            if network.feeder.here or self._training.has_uncommitted_work:
+            if network.feeder.here or self.training.has_uncommitted_work:
                 self._recovery.trouble("its charter lists other datasets now")
 
     def _not_appended(self, reason: str) -> None:
@@ -374,7 +375,7 @@ class Controller:
         if what is Entry.STATEMENT:
             self._requests.stated(FAILED, f"the log cannot be written: {reason}")
         if what is Entry.COMMIT:
-            self._training.commits.not_committed(reason)
+            self.training.commits.not_committed(reason)
         if self.network.phase is Phase.CLAIMING:
             self._recovery.wait(reason)
 
@@ -393,7 +394,7 @@ class Controller:
             return None
         # Commit a stored cut before a claim, too: then its steps are not repeated.
         goes_back = network.returns or network.history.revert_to
-        if not goes_back and (commit := self._training.commits.entry()):
+        if not goes_back and (commit := self.training.commits.entry()):
             return Entry.COMMIT, commit
         if network.phase is Phase.CLAIMING:
             claim = self._recovery.claim()
@@ -404,7 +405,7 @@ class Controller:
     def _committed(self, before: Mapping[str, common_pb2.BlobRef]) -> None:
         self._recovery.committed()
         self.network.verdicts_changed()
-        self._training.committed(before)
+        self.training.committed(before)
         if self.network.ready:
             self._migrations.go_on()
         if self.network.ready:
@@ -424,7 +425,7 @@ class Controller:
     def _serve_requests(self) -> None:
         """Serves pending requests as far as possible now."""
         requests = self._requests
-        requests.serve_snapshots(self._training)
+        requests.serve_snapshots(self.training)
         leaving = requests.serve_leaves()
         if requests.leaves and not leaving:  # it only keeps the log
             self._migrations.replace_log_replicas(patient=False)
@@ -432,8 +433,8 @@ class Controller:
         if leaving:
             self._migrations.empty(leaving)
         if requests.resigns and not leaving and not self._migrations.busy:
-            self._training.last_snapshot()
-            if requests.resigns and not self._training.has_uncommitted_work:
+            self.training.last_snapshot()
+            if requests.resigns and not self.training.has_uncommitted_work:
                 self._resign()
 
     def _resign(self) -> None:
@@ -457,7 +458,7 @@ class Controller:
         network.phase, network.why = Phase.OVER, reason
         self._recovery.stop()
         self._log.forget()
-        self._training.end(STALE_TERM if code == DRAINING else code, reason)
+        self.training.end(STALE_TERM if code == DRAINING else code, reason)
         self._requests.refuse_all(code, reason)
         if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
             term = network.history.term if code == CLOSED else network.term

@@ -207,9 +207,8 @@ class StatementRequested(Request):
 
 Event = (
     Begin | LogRead | LogReadFailed | Appended | NotAppended | Planned | HostReplied | HostFailed
-    | ReportArrived | MemberGone | MemberJoined | FeederConnected | FeederDisconnected | FeederCommand | Request
-    | JobBlocked
-    | Tick
+    | ReportArrived | MemberGone | MemberJoined | FeederConnected | FeederDisconnected
+    | FeederCommand | Request | JobBlocked | Tick
 )  # fmt: skip
 
 
@@ -313,5 +312,6 @@ class Stopped:
 
 
 Effect = (
-    ReadLog | Append | MakePlan | CallHost | Publish | StoreJournal | SendToFeeder | Answer | EmitEvent | Stopped
+    ReadLog | Append | MakePlan | CallHost | Publish | StoreJournal | SendToFeeder | Answer
+    | EmitEvent | Stopped
 )  # fmt: skip

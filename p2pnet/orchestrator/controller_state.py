@@ -255,10 +255,6 @@ class ControllerState:
                 row.lanes.extend(mine)
         return rows
 
-    def claimed_locations(self) -> list[pnode_pb2.Location]:
-        """The same as of the claim, from which all know who computes what."""
-        return locations(self.term, self.assignment.copies)
-
     @property
     def placement(self) -> Mapping[str, str]:
         """VNode -> the host that stands for it."""
@@ -320,7 +316,7 @@ class ControllerState:
         """Others may have lied, or been pardoned: those get nothing, or again something."""
         until = quarantine_ends((*self.history.verdicts, *self.verdicts))
         step = self.committed_step
-        self.hosts.quarantine_ends = {host: None for host in until if step < until[host]}
+        self.hosts.condemned = {host: None for host in until if step < until[host]}
 
     def release(self, host: str, term: int) -> m.CallHost:
         """Has a former host drop its VNodes of all epochs up to this one."""

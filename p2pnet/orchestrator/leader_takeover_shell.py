@@ -1,4 +1,4 @@
-"""The shell of `LeaderTakeover`: watches networks that this node keeps or hosts; takes them over."""
+"""The shell of `LeaderTakeover`: watches networks whose logs or VNodes are on this node."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from p2pnet.orchestrator.controller_state import ControllerState, by_host
 from p2pnet.orchestrator.placement.replicas import count
 from p2pnet.orchestrator.recovery import Recovery
 from p2pnet.orchestrator.requests import PendingRequests
-from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.v1 import pnode_pb2
 
 TRIES = 3
@@ -90,7 +90,7 @@ class Migrations:
     def __init__(
         self,
         network: ControllerState,
-        training: Training,
+        training: TrainingStrategy,
         requests: PendingRequests,
         recovery: Recovery,
     ) -> None:
@@ -205,8 +205,8 @@ class Migrations:
             self._log_replicas_at = (
                 at if self._log_replicas_at is None else min(at, self._log_replicas_at)
             )
-        elif self._training.feeding:
-            self._training.snapshot_soon()
+        elif network.feeder.feeds:
+            self._training.request_snapshot()
         elif self._move is None and self._claims_left:
             reason = "more peers can keep its log"
             if lost:

@@ -134,7 +134,7 @@ class NetworkCalls:
             return
         try:
             network = self._find(first.begin.network_id)
-            allowed = self._check_feeder(network.state, first.begin, caller)
+            allowed = self._check_feeder(network, first.begin, caller)
         except RefusedError as error:
             yield pb.TrainEvent(refused=refusal_for(error))
             return
@@ -157,12 +157,12 @@ class NetworkCalls:
             listener.cancel()
             await asyncio.gather(listener, return_exceptions=True)
 
-    def _check_feeder(self, state: ControllerState, begin: pb.TrainBegin, caller: Caller) -> str:
+    def _check_feeder(self, network: ControllerShell, begin: pb.TrainBegin, caller: Caller) -> str:
         """Returns the peer id under which the caller may feed now; otherwise raises RefusedError.
 
         Jobs are fed only by this node.
         """
-        name = state.graph.name
+        state, name = network.state, network.state.graph.name
         if begin.for_job:
             if state.job is None or self._swarm.keypair.peer_id not in caller.peer_ids:
                 raise RefusedError(f"no job trains {name}", code=NO_ACCESS)
@@ -175,11 +175,7 @@ class NetworkCalls:
                 code=BUSY,
             )
         allowed = state.permissions.authorize(caller, FEED)
-        if state.graph.rounds:
-            why = (
-                f"{name} trains in rounds, in which nobody feeds it step by step: name its data, "
-                f"as with `p2pnet train {name} --data REF`"
-            )
+        if why := network.core.training.why_no_feeder():
             raise RefusedError(why, code=NO_ACCESS)
         return allowed
 

@@ -18,11 +18,6 @@ from p2pnet.base.core import keep_latest
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import sha256, short
 from p2pnet.errors import P2PNetError, RefusedError
-from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.verification.registered_hosts import RegisteredHosts
-from p2pnet.features.verification.reputation import Arbiter, Reputation
-from p2pnet.features.verification.reputation_file import PersistentReputation
-from p2pnet.features.verification.step_verification import StepVerification
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.peers import Peers
@@ -48,15 +43,19 @@ from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.leader_takeover import KnownNetwork, closed_by_owner, of_manifest
 from p2pnet.orchestrator.leader_takeover_shell import LeaderTakeoverShell
 from p2pnet.orchestrator.network_calls import NetworkCalls
+from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.records.manifest import grants, network_id_of, open_manifest
 from p2pnet.records.service import Serves, anything
 from p2pnet.storage.referenced_states import clean
 from p2pnet.v1 import common_pb2, records_pb2
 from p2pnet.v1 import orchestrator_pb2 as pb
+from p2pnet.wiring import Slot
 
 logger = logging.getLogger(__name__)
 
 secret_random = SystemRandom().random  # nobody else can know what it returns
+
+VERIFIERS: Slot[Callable[..., Verifier]] = Slot("verifier")
 
 NETWORKS_MAX = 256
 JOBS_EVERY_S = 0.2
@@ -92,9 +91,8 @@ class Orchestrator:
         self._state_url = state_url
         self._serves = serves
         self._draw = draw  # which steps are checked
-        self._kept_records = None if records is None else PersistentReputation(records)
-        self._records = self._kept_records or Reputation()
-        self._registered = RegisteredHosts(swarm, self._authorities)
+        self._reputation_path = records
+        self._verifier: Verifier | None = None  # created for the first verified network
         self._networks: dict[str, ControllerShell] = {}
         self._logs = LogCache(swarm, LOGS_MAX)  # opened for takeovers, finished or not
         self._former: dict[str, m.Stopped] = {}
@@ -117,9 +115,6 @@ class Orchestrator:
     def start(self) -> None:
         """Begins to watch the networks that this node does not orchestrate."""
         self._takeover.start()
-        self._tasks.spawn(self._registered.run())
-        if self._kept_records is not None:
-            self._tasks.spawn(self._kept_records.run())
         if self._state_url:
             self._tasks.spawn(self._clean())
 
@@ -151,8 +146,8 @@ class Orchestrator:
         await self._takeover.close()
         await self._tasks.close()
         await asyncio.gather(*(network.stop() for network in list(self._networks.values())))
-        if self._kept_records is not None:
-            await self._kept_records.save()
+        if self._verifier is not None:
+            await self._verifier.close()
 
     async def resign(self) -> list[str]:
         """Hands every network to its next orchestrator; returns names of those that failed."""
@@ -292,19 +287,11 @@ class Orchestrator:
         network_id = history.network_id
         assert network_id not in self._networks
         self._check_may_take(network_id, charter)
-        log = self._logs.take(network_id, signed)
+        key, verifier = self._swarm.keypair, self._verifier_for(graph)
         network = ControllerShell(
             self._swarm,
-            Controller(
-                self._swarm.keypair,
-                history,
-                signed,
-                graph,
-                states=states,
-                step=step,
-                checks=self._checks(graph),
-            ),
-            log,
+            Controller(key, history, signed, graph, states=states, step=step, verifier=verifier),
+            self._logs.take(network_id, signed),
             Publisher(self._swarm, network_id, graph.name, signed, charter.state_url, LEASE_S),
             PlannerShell(self._swarm, graph, network_id, charter.limits),
             self._over,
@@ -313,29 +300,18 @@ class Orchestrator:
         self._former.pop(network_id, None)
         return network
 
-    def _checks(self, graph: CompiledGraph) -> StepVerification | RoundVerification | None:
-        if graph.checked == graph.round_check == OFF:
+    def _verifier_for(self, graph: CompiledGraph) -> Verifier | None:
+        """None if the network is not verified. Raises UsageError if the feature is missing."""
+        if graph.check_mode == OFF:
             return None
-        authorities = graph.trusted.split()
-        known = self._registered
-        judge = Arbiter(
-            self._records,
-            lambda host: known.knows(host, authorities),
-            self._swarm.keypair.peer_id,
-            self._ip_group,
-        )
-        if graph.rounds:
-            return RoundVerification(graph.round_check, judge, self._draw)
-        return StepVerification(graph, judge, self._draw)
-
-    def _ip_group(self, host: str) -> str:
-        groups = (it.ip_group for it in self._swarm.members() if it.peer_id == host)
-        return next(groups, "") or host
-
-    def _authorities(self) -> Iterable[str]:
-        """The authorities that vouch for hosts of the networks here."""
-        for network in self._networks.values():
-            yield from network.state.graph.trusted.split()
+        if self._verifier is None:
+            self._verifier = VERIFIERS["recompute"](
+                self._swarm,
+                self._draw,
+                self._reputation_path,
+                lambda: [network.state.graph for network in self._networks.values()],
+            )
+        return self._verifier
 
     def _over(self, network: ControllerShell, over: m.Stopped) -> None:
         state = network.state

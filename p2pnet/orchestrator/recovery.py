@@ -17,7 +17,7 @@ from p2pnet.log.new_entries import new_claim
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.allocation import PendingAllocation
 from p2pnet.orchestrator.controller_state import ControllerState, Phase
-from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
 WAIT_S = 5.0  # before trying again without enough hosts or log keepers
@@ -44,7 +44,7 @@ class Recovery:
     def __init__(
         self,
         network: ControllerState,
-        training: Training,
+        training: TrainingStrategy,
         ready: Callable[[], None],
         over: Callable[[common_pb2.RefusalCode, str], None],
     ) -> None:
@@ -183,7 +183,8 @@ class Recovery:
         if purpose not in self._plans:
             self._plans[purpose] = None
             barred = network.hosts.barred(network.now)
-            disputed = self._training.disputed
+            verifier = self._training.commits.verifier
+            disputed = verifier is not None and verifier.disputed
             network.out.append(
                 m.MakePlan(
                     purpose,

@@ -17,7 +17,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.log_access import Entry
 from p2pnet.orchestrator.training.feeder_state import why_busy
-from p2pnet.orchestrator.training.synchronous import Training
+from p2pnet.orchestrator.training.strategy import TrainingStrategy
 from p2pnet.records.access import TRAIN
 from p2pnet.v1 import common_pb2
 
@@ -75,17 +75,17 @@ class PendingRequests:
                 why = f"{network.graph.name} is {network.state}: {network.detail}"
                 self._answer(asked, BUSY, why)
 
-    def serve_snapshots(self, training: Training) -> None:
+    def serve_snapshots(self, training: TrainingStrategy) -> None:
         """Makes the requested cuts, or confirms finished ones. The network is ready."""
         network, committed = self._network, self._network.history.commit is not None
         for asked in self._all(m.SnapshotRequested):
-            if training.feeding and not committed:
+            if network.feeder.feeds and not committed:
                 why = (
                     f"{network.graph.name} has no cut yet: ask again when it has trained for "
                     f"{network.graph.cut_every} steps"
                 )
                 self._answer(asked, BUSY, why)
-            elif committed and (training.feeding or not training.has_uncommitted_work):
+            elif committed and (network.feeder.feeds or not training.has_uncommitted_work):
                 self._answer(asked)
             else:
                 training.snapshot_now()

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from p2pnet.features.verification.attempts import Statement
-from p2pnet.features.verification.reputation import Arbiter, Reputation
+from p2pnet.features.verification.arbiter import Arbiter
+from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.step_verification import (
     Approve,
     Disputed,
@@ -27,6 +27,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.graph.spec import load_spec
+from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
 Stated = dict[str, dict[str, bytes]]  # by host and name
@@ -112,8 +113,8 @@ class CheckedNetwork:
         self.out = Outcome()
         self._rng = random.Random(seed)
         self._judges = judges
-        judge = Arbiter(Reputation(), me=ME)
-        self._checks = make(self.graph, judge, random.Random(seed + 1).random)
+        arbiter = Arbiter(self.graph.checked, Reputation(), random.Random(seed + 1).random, ME)
+        self._checks = make(self.graph, arbiter)
         self._barred: dict[str, int] = {}  # until which computed step
         self._committed = 0
         self._state = {vnode: mix("new", vnode) for vnode in self.graph.vnodes()}

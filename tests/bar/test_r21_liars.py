@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from statistics import median, quantiles
 from typing import TYPE_CHECKING
 
@@ -20,10 +21,12 @@ import pytest
 from checked_hosts import SNAPSHOT_EVERY, Behaviour, CheckedNetwork, Outcome
 
 from p2pnet.features.verification import step_verification
-from p2pnet.features.verification.attempts import Statement, TensorOrder
-from p2pnet.features.verification.reputation import Arbiter, Reputation
+from p2pnet.features.verification.arbiter import Arbiter
+from p2pnet.features.verification.attempts import TensorOrder
+from p2pnet.features.verification.reputation import Reputation
 from p2pnet.features.verification.step_verification import Approve, StepVerification
 from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.orchestrator.training.journal import Statement
 
 if TYPE_CHECKING:
     from scale import Scale
@@ -164,17 +167,17 @@ class Foreseeable(Reputation):
 
 
 def test_r22_mutant_whose_checks_can_be_foreseen_finds_nobody() -> None:
-    def make(graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> StepVerification:
-        return StepVerification(graph, Arbiter(Foreseeable()), lambda: 1 - 1e-9)
+    def make(graph: CompiledGraph, arbiter: Arbiter) -> StepVerification:
+        return StepVerification(graph, Arbiter(arbiter.mode, Foreseeable(), lambda: 1 - 1e-9))
 
     with pytest.raises(AssertionError):
         judge_some(played("auto", 2 * SHORT, now_and_then, make))
 
 
 def test_registered_hosts_cost_little() -> None:
-    def make(graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> StepVerification:
+    def make(graph: CompiledGraph, arbiter: Arbiter) -> StepVerification:
         return StepVerification(
-            graph, Arbiter(Reputation(), lambda host: host.startswith("honest")), draw
+            graph, replace(arbiter, me="", registered=lambda host: host.startswith("honest"))
         )
 
     def hosts(rng: random.Random) -> dict[str, Behaviour]:

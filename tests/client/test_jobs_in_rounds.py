@@ -162,7 +162,7 @@ async def test_nobody_feeds_it_step_by_step(tmp_path: Path) -> None:
     async with FedSwarm(tmp_path, "a") as swarm:
         network = await submitted(swarm, **ROUNDS)
         x, y = data()
-        with pytest.raises(RefusedError, match="trains in rounds, in which nobody feeds it"):
+        with pytest.raises(RefusedError, match="cannot be fed step by step"):
             await network.train_step(x[:4], y[:4])
 
 

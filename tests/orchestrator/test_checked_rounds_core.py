@@ -15,7 +15,8 @@ from p2pnet.features.diloco.verified_rounds import (
     RoundVerification,
     SignedUpdate,
 )
-from p2pnet.features.verification.reputation import Arbiter, Reputation
+from p2pnet.features.verification.arbiter import Arbiter
+from p2pnet.features.verification.reputation import Reputation
 from p2pnet.graph.draft import ALL, SOME
 from p2pnet.v1 import common_pb2
 
@@ -29,12 +30,12 @@ def made(peer: str, digest: bytes) -> SignedUpdate:
 
 
 def checks() -> RoundVerification:
-    return RoundVerification(SOME, Arbiter(Reputation(), me=ME), lambda: 0.0)
+    return RoundVerification(Arbiter(SOME, Reputation(), lambda: 0.0, me=ME))
 
 
 def verifiers(author: str, peers: dict[str, str], busy: int = 0) -> Counter[str]:
     """Who is drawn for an update in 1,000 rounds, after `busy` updates of honest peers."""
-    core = RoundVerification(ALL, Arbiter(Reputation(), me=ME), random.Random(0).random)
+    core = RoundVerification(Arbiter(ALL, Reputation(), random.Random(0).random, me=ME))
     drawn = Counter[str]()
     for after in range(1000):
         for peer in [*list(peers)[:busy], author]:
@@ -61,7 +62,7 @@ def test_a_minority_that_cannot_compare_does_not_verify_the_majority() -> None:
 
 def test_an_update_that_cannot_be_compared_counts_only_if_it_is_reproduced() -> None:
     records = Reputation()
-    core = RoundVerification(SOME, Arbiter(records, me=ME), lambda: 0.0)
+    core = RoundVerification(Arbiter(SOME, records, lambda: 0.0, me=ME))
     for after, result, why, rate in ((0, b"1", "", 2**-0.5), (1, b"2", NOT_REPRODUCED, 1.0)):
         core.made(made("z", b"1"), after, 10, PEERS)
         assert core.repeated(core.cases[0], made("a", result), PEERS) == Finding("z", after, why)

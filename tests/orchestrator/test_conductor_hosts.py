@@ -17,7 +17,7 @@ from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import RemoteError
 from p2pnet.orchestrator.allocation import check_accepted
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
-from p2pnet.orchestrator.controller_shell import Planner
+from p2pnet.orchestrator.controller_shell import PlannerShell
 from p2pnet.orchestrator.controller_state import by_host
 from p2pnet.orchestrator.host_health import EXCLUSION_MAX_S, EXCLUSION_S, HostHealth
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2
@@ -161,7 +161,9 @@ async def plan(
     exclude: tuple[str, ...] = (),
     hosts_min: int = 3,
 ) -> Planned:
-    planner = Planner(swarm["a"], small_graph(), NETWORK, records_pb2.Limits(hosts_min=hosts_min))
+    planner = PlannerShell(
+        swarm["a"], small_graph(), NETWORK, records_pb2.Limits(hosts_min=hosts_min)
+    )
     return await planner.plan(MakePlan(Purpose.PLACE, {}, exclude, probe))
 
 

@@ -15,6 +15,7 @@ from small_network import submit, train
 from p2pnet.features.verification import reputation_file
 from p2pnet.features.verification.reputation import CONTRADICTED_MAX
 from p2pnet.features.verification.reputation_file import SAVE_EVERY_S, PersistentReputation
+from p2pnet.features.verification.verifier_shell import NodeVerifier
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
@@ -27,7 +28,9 @@ async def test_a_restarted_orchestrator_goes_on_with_the_records(tmp_path: Path)
         network = await submit(session, node.peer_id, check="all")
         hosts = {it.host for it in (await session.status(network)).locations}
         await train(session, network, 6)
-        rates = {host: node.orchestrator._records.rate(host) for host in hosts}
+        verifier = node.orchestrator._verifier
+        assert isinstance(verifier, NodeVerifier)
+        rates = {host: verifier.reputation.rate(host) for host in hosts}
         assert max(rates.values()) < 1
         await node.run(node.orchestrator.close())
         again = PersistentReputation(node.directory / "hosts")

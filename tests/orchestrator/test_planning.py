@@ -16,7 +16,8 @@ from p2pnet.graph.memory import KERNEL_BYTES
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.placer import place
-from p2pnet.orchestrator.placement.planner import host_view, plan_json
+from p2pnet.orchestrator.placement.planner import host_view
+from p2pnet.orchestrator.placement.report import plan_json
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GIB = 1 << 30

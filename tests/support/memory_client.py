@@ -11,7 +11,7 @@ from memory_wire import LATENCY_S, keypair_of
 
 from p2pnet.features.sim.job import ClientSession
 from p2pnet.graph.compiler import from_json
-from p2pnet.orchestrator.placement.planner import plan_json
+from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.records.keyspace import vnode_key
 from p2pnet.v1 import control_pb2, records_pb2
 

@@ -11,23 +11,26 @@ from __future__ import annotations
 import hashlib
 import logging
 import math
-from collections.abc import Callable
+from dataclasses import replace
 from typing import cast
 
 from p2pnet.base.core import Tick
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
 from p2pnet.features.diloco import rounds
+from p2pnet.features.diloco.forecast import forecast
 from p2pnet.features.diloco.participants import Participant, Participants
 from p2pnet.features.diloco.verified_rounds import Finding, RoundVerification, SignedUpdate
+from p2pnet.features.verification.verifier_shell import NodeVerifier
 from p2pnet.hops.refusals import BAD_REQUEST, BUSY
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
-from p2pnet.orchestrator.training.commits import Commits
 from p2pnet.orchestrator.training.feeder_state import refused
 from p2pnet.orchestrator.training.snapshots import States
-from p2pnet.orchestrator.training.step_ledger import Decide
+from p2pnet.orchestrator.training.step_ledger import Decide, Saved
+from p2pnet.orchestrator.training.strategy import TrainingStrategy
+from p2pnet.orchestrator.training.verifier import Verifier
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2
 
 logger = logging.getLogger(__name__)
@@ -43,23 +46,18 @@ LOAD_TIMEOUT_S = 10.0
 SAID_MAX = 3  # peers, in a sentence
 
 
-class DilocoTraining:
-    """The rounds of a ready network, one after another.
+class DilocoTraining(TrainingStrategy):
+    """Trains a network in rounds, one after another; every round is committed."""
 
-    `decided` is told the result of each; `checks`: None if nobody is checked.
-    """
+    forecast = staticmethod(forecast)
 
-    def __init__(
-        self,
-        network: ControllerState,
-        commits: Commits,
-        decided: Callable[[Decide], None],
-        checks: RoundVerification | None,
-    ) -> None:
-        self._network = network
-        self._commits = commits
-        self._decided = decided
-        self._checks = checks
+    def __init__(self, network: ControllerState, verifier: Verifier | None) -> None:
+        super().__init__(network, verifier)
+        self._step = network.committed_step
+        self._verification = None
+        if verifier is not None:
+            assert isinstance(verifier, NodeVerifier)
+            self._verification = RoundVerification(verifier.arbiter(network.graph))
         self._participants = Participants(network)
         self._round: rounds.Round | None = None
         self._base = b""
@@ -72,15 +70,48 @@ class DilocoTraining:
         self._waits_until = self._began = 0.0
 
     @property
+    def step(self) -> int:
+        """The last step of the last finished round."""
+        return self._step
+
+    def request_snapshot(self, *, last: bool = False) -> None:
+        """Does nothing: every round is stored anyway."""
+
+    def why_no_feeder(self) -> str:
+        """Workers read the dataset themselves."""
+        name = self._network.graph.name
+        return (
+            f"{name} trains in rounds (DiLoCo), so it cannot be fed step by step: name its "
+            f"dataset, as in `p2pnet train {name} --data REF`"
+        )
+
+    def _reset(self) -> None:
+        self._step = self._network.committed_step
+
+    def _start_run(self) -> None:
+        network = self._network
+        if network.history.commit is None:
+            self.snapshot_now()  # a round starts from a commit
+            return
+        super()._start_run()
+        if self._feeder.feeds and network.job is not None:
+            self._metrics.began(network.job, network.now)
+
+    def _data_ends(self, last_step: int) -> None:
+        if self._feeder.feeds and self._network.committed_step >= last_step:
+            self._finishing = self._network.committed_step
+            self._finish()
+
+    @property
     def _wanted(self) -> bool:
         """Whether the feeder wants more steps than are committed, or on their way into the log."""
         network, feeder = self._network, self._network.feeder
-        if self._commits.busy:
+        if self.commits.busy:
             return False
         upto = feeder.last_step if feeder.feeds and network.job is not None else None
         return network.ready and upto is not None and network.committed_step < upto
 
-    def status(self) -> orchestrator_pb2.RoundStatus | None:
+    def round_status(self) -> orchestrator_pb2.RoundStatus | None:
         """The present round, or the last one; None: there was none."""
         if self._round is None:
             return None
@@ -103,7 +134,7 @@ class DilocoTraining:
     def detail(self) -> str:
         """How far the present round is, for people; "" if there is none."""
         if not self._wanted:
-            return ""
+            return super().detail
         if self._round is None or not self._is_under_way:
             if self._given_up:
                 return f"the last round had no result: {self._given_up}"
@@ -125,11 +156,12 @@ class DilocoTraining:
 
     def deadline(self) -> float | None:
         """When `tick` must be called next, while the network is ready."""
-        now = self._network.now
+        now, retry_at = self._network.now, self.commits.retry_at
+        times = [] if retry_at is None else [retry_at]
         if not self._wanted:
-            times = [self._participants.by_peer[peer].at for peer in self._still_repeat()]
+            times += [self._participants.by_peer[peer].at for peer in self._still_repeat()]
             return min(times, default=None)
-        times = [it.at for it in self._participants.by_peer.values() if not it.asked]
+        times += [it.at for it in self._participants.by_peer.values() if not it.asked]
         if any(peer not in self._participants.by_peer for peer in self._network.hosts.alive):
             times.append(now)
         if self._is_under_way:
@@ -137,12 +169,16 @@ class DilocoTraining:
             times.append(self._round.deadline() or math.inf)
         elif self._gather_until is not None:
             times.append(max(self._gather_until, self._waits_until))
-        if self._checks is not None:
-            times.append(self._checks.deadline())
+        if self._verification is not None:
+            times.append(self._verification.deadline())
         return min(times, default=None)
 
     def tick(self) -> None:
         """Does what is due; the network is ready."""
+        self.commits.tick()
+        self._advance()
+
+    def _advance(self) -> None:
         if not self._wanted:
             for peer in self._still_repeat():
                 if self._network.now >= self._participants.by_peer[peer].at:
@@ -164,7 +200,7 @@ class DilocoTraining:
                 elif not network.hosts.may_host(peer, now):  # it is not asked, so it has no vote
                     self._tell(rounds.Failed(peer, "is leaving, or is excluded"))
             self._tell(Tick())
-        if self._commits.busy:
+        if self.commits.busy:
             return  # it is over, and will be committed
         if not self._is_under_way:
             self._begin()
@@ -172,9 +208,9 @@ class DilocoTraining:
             peer for peer in self._participants.by_peer if peer not in network.hosts.alive
         ]:
             del self._participants.by_peer[peer]
-        if self._checks is not None:
+        if self._verification is not None:
             since = min((int(it.step) for it in network.history.commits.commits), default=0)
-            for found in self._checks.without(self._participants.verifiers(), now, since):
+            for found in self._verification.without(self._participants.verifiers(), now, since):
                 self._checked(found)
         count = sum(it.ready or it.asked for it in self._participants.by_peer.values())
         for peer in network.hosts.alive:
@@ -189,6 +225,10 @@ class DilocoTraining:
 
     def host_replied(self, event: m.HostReplied | m.HostFailed) -> None:
         """A peer says how far it is, or why it takes no part."""
+        if isinstance(event.asked.request, vnode_pb2.SaveRequest):
+            if isinstance(self.commits.host_replied(event), Saved):
+                self._network.flush_log()
+            return
         if isinstance(event.asked.request, vnode_pb2.LoadRequest):
             is_now = event.asked.request.epoch == self._network.term
             if isinstance(event, m.HostFailed) and is_now:  # it begins anew from the commit
@@ -210,7 +250,7 @@ class DilocoTraining:
                     self._tell(rounds.Failed(host, event.reason))
                 if error := self._participants.final_error():
                     self._network.send_to_feeder(refused(BAD_REQUEST, error))
-            self.tick()
+            self._advance()
             return
         reply: pnode_pb2.RoundReply = event.reply
         it.heard_at, it.ready, it.why = now, reply.ready or it.ready, ""
@@ -226,7 +266,7 @@ class DilocoTraining:
             it.at = now  # it was asked about the round before
         elif reply.ready:
             it.at = now + IDLE_EVERY_S
-        self.tick()
+        self._advance()
 
     @property
     def _is_under_way(self) -> bool:
@@ -257,7 +297,7 @@ class DilocoTraining:
             peer for peer, trainer in self._participants.present().items() if trainer.invited
         ]
         idle = [peer for peer in willing if peer not in shares]
-        verified = self._checks is not None
+        verified = self._verification is not None
         self._round = rounds.Round(shares, now, network.key.peer_id, idle, verified)
         self._began = now
         for peer in self._round.peers:
@@ -291,8 +331,8 @@ class DilocoTraining:
             part, takes_part = self._round.parts.get(peer), peer in self._round.peers
         over = takes_part and bool(self._units)
         case = None
-        if self._checks is not None and (part is None or part.update or part.why):
-            case = self._checks.asked(peer, network.now)
+        if self._verification is not None and (part is None or part.update or part.why):
+            case = self._verification.asked(peer, network.now)
         request = pnode_pb2.RoundRequest(
             manifest=network.manifest,
             keepers=network.history.log_replicas,
@@ -337,7 +377,7 @@ class DilocoTraining:
                 host, count, reply.seconds, network.now - self._began
             )
             made = SignedUpdate(host, unit.update.digest, unit.fingerprint, reply.unit)
-            waits = self._checks is not None and self._checks.made(
+            waits = self._verification is not None and self._verification.made(
                 made, self._after, seconds, self._participants.verifiers()
             )
             self._tell(rounds.Finished(host, count, waits))
@@ -348,22 +388,24 @@ class DilocoTraining:
 
     def _repeats(self, peer: str) -> bool:
         """Whether a peer repeats what another has trained, or will."""
-        return self._checks is not None and any(it.by == peer for it in self._checks.cases)
+        return self._verification is not None and any(
+            it.by == peer for it in self._verification.cases
+        )
 
     def _still_repeat(self) -> list[str]:
         """Who may be asked for what it repeats, although no more steps are wanted."""
         network = self._network
-        if self._checks is None or not network.ready or self._commits.busy:
+        if self._verification is None or not network.ready or self.commits.busy:
             return []
-        busy = {it.by for it in self._checks.cases if network.now < it.until}
+        busy = {it.by for it in self._verification.cases if network.now < it.until}
         here = busy & self._participants.by_peer.keys() & set(network.hosts.alive)
         return [peer for peer in sorted(here) if not self._participants.by_peer[peer].asked]
 
     def _has_repeated(
         self, host: str, asked: pnode_pb2.RoundRequest, reply: pnode_pb2.RoundReply
     ) -> None:
-        assert self._checks is not None
-        case = next((it for it in self._checks.cases if it.made.signed == asked.repeat), None)
+        assert self._verification is not None
+        case = next((it for it in self._verification.cases if it.made.signed == asked.repeat), None)
         if case is None or case.by != host:
             return
         first = pnode_pb2.Unit.FromString(asked.repeat.payload)
@@ -377,7 +419,7 @@ class DilocoTraining:
             return
         made = SignedUpdate(peer, unit.update.digest, unit.fingerprint, reply.repeated)
         if peer == host:
-            self._checked(self._checks.repeated(case, made, self._participants.verifiers()))
+            self._checked(self._verification.repeated(case, made, self._participants.verifiers()))
 
     def _checked(self, found: Finding) -> None:
         """Others have repeated what a peer has trained, in this round or the one before."""
@@ -388,9 +430,9 @@ class DilocoTraining:
             is_now = self._is_under_way and (found.after == self._after or peer in found.liars)
             if is_now and self._round is not None and peer in self._round.parts:
                 self._tell(rounds.Verified(peer, why))
-        if self._is_under_way and self._round is not None and self._checks is not None:
+        if self._is_under_way and self._round is not None and self._verification is not None:
             for peer, part in self._round.parts.items():
-                if part.unsure and not self._checks.awaits(peer, self._after):
+                if part.unsure and not self._verification.awaits(peer, self._after):
                     self._tell(rounds.Verified(peer))
         for peer, units in found.liars.items():
             if peer not in network.hosts.condemned:
@@ -435,10 +477,13 @@ class DilocoTraining:
             sum(unit.correct for unit in units) // self._steps,
             sum(unit.answers for unit in units) // self._steps,
         )
+        for step in range(network.committed_step + 1, result.step):
+            self._record(replace(result, step=step))
+        self._step = result.step
         self._decided(result)
-        self._commits.stored(result, {**network.states, **new}, self._units)
+        self.commits.stored(result, {**network.states, **new}, self._units)
 
-    def committed(self) -> None:
+    def _after_commit(self) -> None:
         """Has the network's own hosts answer with the states after a round."""
         network = self._network
         first = {vnode: hosts[:1] for vnode, hosts in network.assignment.left.items()}
@@ -450,6 +495,8 @@ class DilocoTraining:
                 states={vnode: network.states[vnode] for vnode in vnodes},
             )
             network.out.append(m.CallHost(host, request, LOAD_TIMEOUT_S))
+        if self._feeder.last_step is not None:
+            self._data_ends(self._feeder.last_step)
 
     def _over(self, why: str) -> None:
         """Notes how a round has ended."""

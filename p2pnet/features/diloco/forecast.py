@@ -32,7 +32,7 @@ def forecast(
         for host in hosts
         if host.memory_free_bytes >= needed or host.peer_id == me
     }
-    if not (graph.rounds and took_s):
+    if not took_s:
         return None
     here_s = took_s.get(me, min(took_s.values()))
     off = step_s / here_s if step_s else 1.0  # the same everywhere, as far as anybody knows

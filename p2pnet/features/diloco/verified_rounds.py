@@ -14,12 +14,12 @@ peer's own claim, so it never narrows the draw to a minority.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from p2pnet.features.verification.reputation import Arbiter
+from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.graph.attestations import may_compare
-from p2pnet.graph.draft import ALL, UNITS_REPEATED_MIN
+from p2pnet.graph.draft import UNITS_REPEATED_MIN
 from p2pnet.v1 import common_pb2
 
 PATIENCE, GRACE_S = 8.0, 60.0  # for who repeats a unit: times what that took its peer, and more
@@ -64,9 +64,10 @@ class Case:
         """Whether a verifier has answered, and the case is still open."""
         return self.doubted or len(self.said) > 1
 
-    def agrees(self, peer: str) -> bool:
-        """Whether a peer says that the update is right."""
-        return self.said[peer].digest == self.made.digest
+    @property
+    def agreement(self) -> dict[str, bool]:
+        """For each peer that has a result: whether it matches the update."""
+        return {peer: result.digest == self.made.digest for peer, result in self.said.items()}
 
     def can_refute(self, fingerprint: str) -> bool:
         """Whether an honest peer with this fingerprint is sure to reproduce an honest update."""
@@ -97,11 +98,9 @@ class RoundVerification:
         cases: those that are open.
     """
 
-    def __init__(self, check: str, judge: Arbiter, draw: Callable[[], float]) -> None:
+    def __init__(self, arbiter: Arbiter) -> None:
         self.cases: list[Case] = []
-        self._checks_all = check == ALL
-        self._judge = judge
-        self._draw = draw
+        self._arbiter = arbiter
 
     def made(
         self, made: SignedUpdate, after: int, takes_s: float, peers: Mapping[str, str]
@@ -110,15 +109,12 @@ class RoundVerification:
 
         `peers`: who could repeat it, and how they round.
         """
-        judge = self._judge
-        if made.peer == judge.me:
+        if made.peer == self._arbiter.me:
             return False
-        if self.awaits(made.peer, after) and not self._checks_all:
+        if self.awaits(made.peer, after) and not self._arbiter.verifies_all:
             return True  # it may have lied, which this node finds out now
-        rate = 1.0 if self._checks_all else judge.rate(made.peer)
-        if not judge.registered(made.peer):
-            rate = max(rate, UNITS_REPEATED_MIN)
-        if self._draw() >= rate:
+        rate = self._arbiter.rate([made.peer], UNITS_REPEATED_MIN)
+        if self._arbiter.draw() >= rate:
             return False
         self.cases.append(Case(made, after, takes_s, self._drawn(made, peers)))
         return rate >= 1
@@ -144,10 +140,10 @@ class RoundVerification:
 
     def repeated(self, case: Case, made: SignedUpdate, peers: Mapping[str, str]) -> Finding:
         """A peer has made the same update, or another one. `peers`: as for `made`."""
-        first, me = case.made, self._judge.me
+        first, me = case.made, self._arbiter.me
         if made.digest == first.digest or case.can_refute(made.fingerprint):
             case.said[made.peer] = made
-            is_settled = self._is_true(case) is not None
+            is_settled = self._arbiter.is_confirmed(case.agreement) is not None
         else:
             case.doubted, is_settled = True, False
         if is_settled or made.peer == me or me not in peers or not case.can_refute(peers[me]):
@@ -167,9 +163,9 @@ class RoundVerification:
             others = {peer: kind for peer, kind in peers.items() if peer != case.by}
             if case.after < since:
                 case.by = ""
-            elif case.by in peers and self._judge.me in peers:
+            elif case.by in peers and self._arbiter.me in peers:
                 # No second draw: the deadline follows from the speed that the author claims.
-                case.by = self._judge.me
+                case.by = self._arbiter.me
             else:
                 case.by = self._drawn(case.made, others)
             case.until = math.inf
@@ -189,35 +185,30 @@ class RoundVerification:
             pool = comparable
         if not pool:
             return ""
-        choices = [pool[int(self._draw() * len(pool))] for _ in range(2)]
+        choices = [self._arbiter.pick(pool) for _ in range(2)]
         return min(choices, key=lambda peer: sum(case.by == peer for case in self.cases))
-
-    def _is_true(self, case: Case) -> bool | None:
-        """Whether an update is right, if all agree, or somebody is sure to be honest; else None."""
-        said, judge = case.said, self._judge
-        sure = [judge.me] if judge.me in said else [it for it in said if judge.registered(it)]
-        answers = {case.agrees(peer) for peer in sure or said}
-        return answers.pop() if len(answers) == 1 else None
 
     def _close(self, case: Case) -> Finding:
         """Says who has lied. If that can't be known, it is who contradicts ever more others."""
         self.cases.remove(case)
-        said, peer, is_true = case.said, case.made.peer, self._is_true(case)
+        said, peer, is_true = case.said, case.made.peer, self._arbiter.is_confirmed(case.agreement)
         if not is_true or (len(said) == 1 and case.doubted):
-            self._judge.doubt(peer)
+            self._arbiter.reputation.doubt(peer)
         if len(said) == 1 and case.doubted:
             return Finding(peer, case.after, NOT_REPRODUCED)
         if len(said) == 1:
-            return Finding(peer, case.after, "nobody can check it" if self._checks_all else "")
-        against = {it: [at for at in said if case.agrees(at) != case.agrees(it)] for it in said}
-        verdicts = {it: case.agrees(it) != is_true for it in said}
+            return Finding(
+                peer, case.after, "nobody can check it" if self._arbiter.verifies_all else ""
+            )
+        agrees = case.agreement
+        against = {one: [other for other in said if agrees[other] != agrees[one]] for one in said}
         if is_true is None:
-            many = self._judge.contradicts_many
-            verdicts = {it: True for it in said if many(it, *against[it])}
-        self._judge.record(verdicts)
+            verdicts = self._arbiter.repeat_offenders(against)
+        else:
+            verdicts = {one: agrees[one] != is_true for one in said}
         liars = {
-            it: [said[at].signed for at in (it, *against[it])]
-            for it, has_lied in verdicts.items()
-            if has_lied
+            one: [said[signer].signed for signer in (one, *against[one])]
+            for one, is_faulty in self._arbiter.record(verdicts).items()
+            if is_faulty
         }
         return Finding(peer, case.after, "" if is_true else OTHER_RESULT, liars)

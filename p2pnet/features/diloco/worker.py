@@ -53,6 +53,7 @@ from p2pnet.v1 import common_pb2, log_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.admission import Limits, reserve_or_refuse, validate_history
 from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.extensions import RoundWorker
 from p2pnet.vnode.hosting.hosted_network import HostedNetwork
 from p2pnet.vnode.hosting.reservations import Reservations, Use
 
@@ -65,7 +66,7 @@ WAITS_S = 5.0  # for something to tell; after that the caller asks again
 LOOKUP_TIMEOUT_S = 5.0
 
 
-class Trainer:
+class Trainer(RoundWorker):
     """The networks that this host trains in rounds. Lives on the gRPC thread.
 
     Args:

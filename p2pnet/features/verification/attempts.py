@@ -6,53 +6,19 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from google.protobuf.message import DecodeError
-
-from p2pnet.base.keys import STEP, verify
-from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import Named, norms_name, parse_name, unpack_norms
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.entries import STATEMENTS_MAX
-from p2pnet.v1 import common_pb2, orchestrator_pb2
+from p2pnet.orchestrator.training.journal import Statement
+from p2pnet.v1 import common_pb2
 
 NORM_TOLERANCE = 1e-2  # of squares: see `p2pnet.features.verification.comparison`
 PROOF_BYTES_MAX = 256 << 10
 
 Proof = tuple[common_pb2.Signed, ...]  # a liar's statement, and those of hosts that contradict it
-
-
-@dataclass(frozen=True, slots=True)
-class Statement:
-    """What a host has signed about a step."""
-
-    host: str
-    got: Mapping[str, bytes]
-    made: Mapping[str, bytes]
-    fingerprint: str  # of how it rounds
-    signed: common_pb2.Signed
-
-
-def open_statement(
-    signed: common_pb2.Signed, host: str, network_id: str, term: int, step: int
-) -> Statement:
-    """Opens a host's statement of a step.
-
-    Raises:
-        MalformedError, ForgedError: it is not one, or of something else.
-    """
-    if verify(STEP, signed) != host:
-        raise ForgedError("a host's statement is signed by another")
-    try:
-        said = orchestrator_pb2.StepStatement.FromString(signed.payload)
-    except DecodeError:
-        raise MalformedError("a host's statement cannot be read") from None
-    if (said.network_id, said.epoch, said.step) != (network_id, term, step):
-        raise ForgedError("a host's statement is of another step")
-    for name in (*said.got, *said.made):
-        parse_name(name)
-    return Statement(host, dict(said.got), dict(said.made), said.fingerprint, signed)
 
 
 @dataclass(slots=True)

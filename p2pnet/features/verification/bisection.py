@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pnet.base.keys import short
-from p2pnet.features.verification.attempts import Statement, TensorOrder
+from p2pnet.features.verification.attempts import TensorOrder
 from p2pnet.graph.attestations import parse_name
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
-from p2pnet.orchestrator.training.journal import steps_of
+from p2pnet.orchestrator.training.journal import Statement, steps_of
 
 OTHER_KIND = "its hosts round differently than this machine"
 OTHER_BATCHES = "it was trained with something else than these batches"

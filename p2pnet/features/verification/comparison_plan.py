@@ -9,8 +9,8 @@ computed a lane first, so copies never drift apart.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 from p2pnet.errors import MalformedError
 from p2pnet.graph.attestations import result_name, unpack_result
@@ -35,25 +35,10 @@ class PlannedComparison:
     answers: int
 
 
-@dataclass(slots=True)
-class Open:
-    """The comparisons of a step that are not answered yet, by who makes them and of whom."""
-
-    step: int
-    waiting: dict[tuple[str, str], None]
-    done: dict[str, None] = field(default_factory=dict)  # hosts whose results agree
-
-    def agrees(self, by: str, host: str) -> bool:
-        """Two hosts have the same results. Returns whether that was the last answer."""
-        self.waiting.pop((by, host), None)
-        self.done |= dict.fromkeys((by, host))
-        return not self.waiting
-
-
 def comparisons(
     assignment: ReplicaAssignment,
     stated: Mapping[str, Mapping[str, bytes]],
-    draw: Callable[[], float],
+    pick: Callable[[Sequence[str]], str],
 ) -> tuple[PlannedComparison, ...]:
     """Who is to repeat what of a step; nothing if a VNode has no other copy.
 
@@ -69,8 +54,7 @@ def comparisons(
             others = [it for it in assignment.living(vnode) if it != host]
             if not others:
                 return ()
-            by = others[int(draw() * len(others))]
-            found.setdefault((by, host), {})[vnode] = mine
+            found.setdefault((pick(others), host), {})[vnode] = mine
     answers = _answers(assignment, stated)
     return tuple(
         PlannedComparison(by, host, vnodes, stated[host], answers)

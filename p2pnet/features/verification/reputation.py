@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
 
 from p2pnet.base.core import keep_latest
 from p2pnet.graph.draft import REPEATED_MIN
@@ -52,50 +51,3 @@ class Reputation:
         known = known[-CONTRADICTED_KEPT:]
         keep_latest(self._contradicted, host, known, HOSTS_MAX)
         return known
-
-
-class Arbiter:
-    """Whom this node believes, of hosts that contradict each other in one network.
-
-    Args:
-        registered: whether an authority that the network names vouches for a host.
-        me: this node, whose own results are sure to be right.
-        ip_group: that of a host.
-    """
-
-    def __init__(
-        self,
-        records: Reputation,
-        registered: Callable[[str], bool] = lambda host: False,
-        me: str = "",
-        ip_group: Callable[[str], str] = lambda host: host,
-    ) -> None:
-        self.registered = registered
-        self.me = me
-        self._records = records
-        self._ip_group = ip_group
-
-    def rate(self, host: str) -> float:
-        """The share of a host's results that are checked."""
-        return self._records.rate(host, registered=self.registered(host))
-
-    def is_sure(self, host: str) -> bool:
-        """Whether a host is sure to be honest."""
-        return host == self.me or self.registered(host)
-
-    def contradicts_many(self, host: str, *others: str) -> bool:
-        """A host and others contradict each other; whether it has done so with too many."""
-        groups = dict.fromkeys(map(self._ip_group, self._records.contradicts(host, *others)))
-        return host != self.me and len(groups) >= CONTRADICTED_MAX
-
-    def doubt(self, host: str) -> None:
-        """See `Reputation.doubt`."""
-        self._records.doubt(host)
-
-    def record(self, verdicts: Mapping[str, bool]) -> None:
-        """Whether hosts have lied."""
-        for host, has_lied in verdicts.items():
-            if has_lied:
-                self._records.invalid(host)
-            else:
-                self._records.valid(host)

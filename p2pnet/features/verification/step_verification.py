@@ -25,14 +25,14 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from p2pnet.base.core import keep_latest
+from p2pnet.features.verification.arbiter import Arbiter, Verdicts
 from p2pnet.features.verification.attempts import (
     Attempt,
     Proof,
-    Statement,
     TensorOrder,
     agree,
     by_others,
@@ -40,12 +40,11 @@ from p2pnet.features.verification.attempts import (
     differ,
     proof_of,
 )
-from p2pnet.features.verification.comparison_plan import Open, PlannedComparison, comparisons
-from p2pnet.features.verification.reputation import Arbiter
+from p2pnet.features.verification.comparison_plan import PlannedComparison, comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
-from p2pnet.graph.data_parallel import ReplicaAssignment
-from p2pnet.graph.draft import ALL
+from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
+from p2pnet.orchestrator.training.journal import Statement
 from p2pnet.v1 import common_pb2
 
 REGISTERED_SHARE = 0.25  # of the steps that are always checked between two cuts, for such hosts
@@ -134,24 +133,20 @@ class Unverifiable:
 
 
 class StepVerification:
-    """The checks of one network, in all epochs of its orchestrator.
+    """The checks of one network, in all epochs of its orchestrator."""
 
-    Args:
-        draw: returns a random number below 1, which nobody else can know.
-    """
-
-    def __init__(self, graph: CompiledGraph, judge: Arbiter, draw: Callable[[], float]) -> None:
+    def __init__(self, graph: CompiledGraph, arbiter: Arbiter) -> None:
         self._graph = graph
         self._order = TensorOrder(graph)
-        self._draw = draw
-        self._judge = judge
+        self.arbiter = arbiter
         self._now: dict[int, Attempt] = {}  # by step
         self._first: Attempt | None = None  # at the step that is computed again
         self._since: dict[int, bytes] = {}  # digests of what was applied, by step
         self._unchecked: dict[int, Attempt] = {}  # of those steps
         self._disputes: list[_Dispute] = []
         self._interval = _Interval(-1, 0)
-        self._comparing: tuple[Open, Attempt] | None = None
+        self._comparing: tuple[int, Attempt] | None = None  # a step, and its results
+        self._compared: dict[tuple[str, str], bool] = {}  # (verifier, host) -> whether it agreed
         self._strange = Counter[str]()  # how often hosts could not be compared with others
         self._disagreeing: dict[str, None] = {}  # hosts of which one has lied; this node finds out
         self._unsure: dict[str, int] = {}  # host -> its first step since one of it was checked
@@ -207,7 +202,7 @@ class StepVerification:
                     return found
         if first is not None and differ(first, attempt):
             return self._open_dispute(point, (first, attempt), self._suspects(first, attempt))
-        must = self._graph.checked == ALL or any(differ(one, attempt) for one in earlier)
+        must = self.arbiter.verifies_all or any(differ(one, attempt) for one in earlier)
         if must or self._is_due(point.step, saved, is_last, attempt.assignment):
             again = attempt.assignment.repeated(point.step)
             if again is not None:
@@ -229,7 +224,7 @@ class StepVerification:
         self, point: StepPoint, attempt: Attempt, saved: int, *, is_last: bool
     ) -> Approve | Repeat | Compare | Disputed | Unverifiable:
         """Like `complete`, for hosts that round differently."""
-        assignment, must = attempt.assignment, self._graph.checked == ALL
+        assignment, must = attempt.assignment, self.arbiter.verifies_all
         self._first = None
         if not may_compare(attempt.fingerprints):
             # By now they have said how they round, and are not placed together again; unless one
@@ -244,10 +239,10 @@ class StepVerification:
             return self._open_dispute(point, (), pair)
         if must or self._is_due(point.step, saved, is_last, assignment):
             stated = {it.host: {**it.got, **it.made} for it in attempt.statements.values()}
-            wanted = comparisons(assignment, stated, self._draw)
+            wanted = comparisons(assignment, stated, self.arbiter.pick)
             if wanted:
-                asked = dict.fromkeys((it.by, it.host) for it in wanted)
-                self._comparing = Open(point.step, asked), attempt
+                self._comparing = point.step, attempt
+                self._compared = {(each.by, each.host): False for each in wanted}
                 return Compare(wanted, assignment.repeats)
             if must:
                 return Unverifiable()
@@ -259,52 +254,39 @@ class StepVerification:
         """A copy has repeated what a host computed; None: others have not answered yet."""
         if self._comparing is None:
             return None
-        asked, attempt = self._comparing
-        if asked.step != point.step or (by, host) not in asked.waiting:
+        step, attempt = self._comparing
+        if step != point.step or self._compared.get((by, host), True):
             return None
         if is_wrong:
             self._comparing = None
             return self._open_dispute(point, (), (by, host))
-        if not asked.agrees(by, host):
+        self._compared[by, host] = True
+        if not all(self._compared.values()):
             return None
         self._comparing = None
-        for one in asked.done:
-            self._unsure.pop(one, None)
-        if self._judge.me in asked.done and any(one in self._disagreeing for one in asked.done):
+        hosts = dict.fromkeys((host for pair in self._compared for host in pair), False)
+        for verified in self.arbiter.record(hosts):
+            self._unsure.pop(verified, None)
+        if self.arbiter.me in hosts and hosts.keys() & self._disagreeing:
             self._disagreeing.clear()
-        self._judge.record(dict.fromkeys(asked.done, False))
         self._keep(point.step, attempt)
         return Approve()
 
-    def refused(self, host: str, sender: str) -> dict[str, bool]:
-        """A host says that another has sent it NaN or infinity; returns verdicts."""
-        pair = ((host, sender), (sender, host))
-        return {one: True for one, other in pair if self._judge.contradicts_many(one, other)}
-
-    def hosts_disagree(self, host: str, other: str) -> dict[str, bool]:
+    def hosts_disagree(self, host: str, other: str) -> Verdicts:
         """One of two hosts has lied, and nothing else tells which; returns verdicts.
 
         If neither is sure to be honest, this node computes a copy until it has met one of them.
         """
-        verdicts = self._against_sure(host, other)
+        verdicts = self.arbiter.settle_pair(host, other)
         self._disagreeing = {} if verdicts else dict.fromkeys((host, other))
         return verdicts
 
-    def _against_sure(self, *hosts: str) -> dict[str, bool]:
-        """Verdicts on two hosts that contradict each other, if one of them is sure to be honest."""
-        unsure = [host for host in hosts if not self._judge.is_sure(host)]
-        verdicts = dict.fromkeys(unsure, True) if len(unsure) == 1 else {}
-        self._judge.record(verdicts)
-        return verdicts
-
-    def states_differ(
-        self, point: StepPoint, vnode: str, states: Mapping[str, bytes]
-    ) -> dict[str, bool]:
+    def states_differ(self, point: StepPoint, vnode: str, states: Mapping[str, bytes]) -> Verdicts:
         """Two copies of a VNode have different states after a step; returns verdicts.
 
         `states` has digests by host.
         """
-        if verdicts := self._against_sure(*states):
+        if verdicts := self.arbiter.settle_pair(*states):
             return verdicts
         self._remember(_Dispute(point, self._steps(point), vnode=vnode, states=states))
         return {}
@@ -313,33 +295,30 @@ class StepVerification:
         self,
         point: StepPoint,
         states: Mapping[str, common_pb2.BlobRef],
-        copies: Mapping[str, Sequence[str]],
-    ) -> dict[str, bool]:
+        copies: Copies,
+    ) -> Verdicts:
         """All `copies` have the same states after a step; returns verdicts like `Approve`."""
-        verdicts: dict[str, bool] = {}
+        verdicts: Verdicts = {}
         for known in self._open(point):
             right = states[known.vnode].digest if known.vnode else b""
             if right in known.states.values():  # else the step itself came out differently
                 for host, digest in known.states.items():
                     if digest == right or self._can_condemn(host, copies[known.vnode], copies):
                         verdicts[host] = digest != right
-        self._judge.record(verdicts)
-        return verdicts
+        return self.arbiter.record(verdicts)
 
     def _is_due(self, step: int, saved: int, is_last: bool, assignment: ReplicaAssignment) -> bool:
         if self._interval.after != saved:
-            within = int(self._draw() * self._graph.cut_every)
-            spares = self._draw() >= REGISTERED_SHARE
+            within = int(self.arbiter.draw() * self._graph.cut_every)
+            spares = self.arbiter.draw() >= REGISTERED_SHARE
             self._interval = _Interval(saved, saved + 1 + within, spares)
         shards = range(assignment.shards)
         hosts = {assignment.host(vnode, shard) for vnode in assignment.copies for shard in shards}
-        known = {host: self._judge.registered(host) for host in hosts}
-        always = not (self._interval.spares and all(known.values()))
-        rate = max(self._judge.rate(host) for host in hosts)
+        always = not (self._interval.spares and all(map(self.arbiter.registered, hosts)))
         if (
             (always and step == self._interval.secret)
             or (always and is_last and not self._interval.checked)
-            or self._draw() < rate
+            or self.arbiter.draw() < self.arbiter.rate(hosts)
         ):
             self._interval.checked = True
             return True
@@ -409,14 +388,14 @@ class StepVerification:
         for host in (*one.statements, *other.statements):
             if host not in liars:
                 self._unsure.pop(host, None)
-        self._judge.record(dict.fromkeys((*one.statements, *other.statements), False) | verdicts)
+        self.arbiter.record(dict.fromkeys((*one.statements, *other.statements), False) | verdicts)
         self._keep(point.step, other)
         return Approve(
             verdicts,
             {host: proof_of(it, against[host]) for host, it in liars.items() if host not in unsure},
         )
 
-    def _separate(self, known: _Dispute, verdicts: dict[str, bool]) -> None:
+    def _separate(self, known: _Dispute, verdicts: Verdicts) -> None:
         """Deals with two hosts of which one has sent the other something else than it states.
 
         Nobody else can know which, so there is no verdict, and they stay apart for a while. But who
@@ -425,26 +404,13 @@ class StepVerification:
         pair = known.attempts[0].contradiction() if len(known.attempts) == 1 else ()
         if not pair or any(verdicts.get(host) for host in pair):
             return
-        for host, other in (pair, pair[::-1]):
+        for host in pair:
             verdicts.pop(host, None)
-            if self._judge.contradicts_many(host, other):
-                verdicts[host] = True
+        verdicts |= self.arbiter.repeat_offenders({pair[0]: pair[1:], pair[1]: pair[:1]})
 
-    def _can_condemn(
-        self, suspect: str, witnesses: Iterable[str], copies: Mapping[str, Sequence[str]]
-    ) -> bool:
-        """Whether hosts that contradict a suspect can have it condemned.
-
-        `copies`: who computes now. If this node does, the others are not needed.
-        """
-        hosts = [host for host in witnesses if host != suspect]
-        if suspect == self._judge.me:
-            return False
-        if any(map(self._judge.is_sure, hosts)):
-            return True
-        if any(self._judge.me in on for on in copies.values()):
-            return False
-        return self._judge.contradicts_many(suspect, *hosts)
+    def _can_condemn(self, suspect: str, witnesses: Iterable[str], copies: Copies) -> bool:
+        is_here = any(self.arbiter.me in hosts for hosts in copies.values())
+        return self.arbiter.can_blame(suspect, witnesses, can_recompute=is_here)
 
     def _suspects(self, first: Attempt, again: Attempt) -> tuple[str, ...]:
         """The hosts of which one must have lied, as two attempts have come to different results.

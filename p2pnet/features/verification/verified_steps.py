@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError
-from p2pnet.features.verification.attempts import Proof, open_statement
+from p2pnet.features.verification.attempts import Proof
 from p2pnet.features.verification.step_verification import (
     Approve,
     Compare,
@@ -23,22 +23,23 @@ from p2pnet.graph.attestations import norms_name, result_name, unpack_norms, unp
 from p2pnet.graph.data_parallel import ReplicaAssignment, others
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState
-from p2pnet.orchestrator.training.journal import Journal
+from p2pnet.orchestrator.training.journal import Journal, open_statement
 from p2pnet.orchestrator.training.snapshots import StatesDiffer, StoredSnapshot
 from p2pnet.orchestrator.training.step_ledger import Approved, Reported
+from p2pnet.orchestrator.training.verifier import StepVerifier
 from p2pnet.v1 import log_pb2, orchestrator_pb2, vnode_pb2
 
 COMPARE_TIMEOUT_S = 60.0
 
 
-class VerifiedSteps:
+class VerifiedSteps(StepVerifier):
     """The steps of one network, whose hosts sign what they did."""
 
     def __init__(
-        self, network: ControllerState, checks: StepVerification, journal: Journal
+        self, network: ControllerState, verification: StepVerification, journal: Journal
     ) -> None:
         self._network = network
-        self._checks = checks
+        self._verification = verification
         self._journal = journal
         self._invalid: dict[int, dict[str, None]] = {}  # hosts that call a step's batch invalid
         self._to_compare: tuple[int, Compare] | None = None  # once the feeder has said its batch
@@ -46,12 +47,12 @@ class VerifiedSteps:
     @property
     def disputed(self) -> bool:
         """Whether a third host is needed to settle a dispute."""
-        return self._checks.disputed
+        return self._verification.disputed
 
     def begin_term(self) -> None:
         """The network starts from its last commit."""
         self._to_compare = None
-        self._checks.begin_term(self._network.committed_step)
+        self._verification.begin_term(self._network.committed_step)
 
     def reported(
         self, host: str, vnodes: tuple[str, ...], report: orchestrator_pb2.ReportRequest
@@ -79,7 +80,7 @@ class VerifiedSteps:
             network.hosts.exclude_temporarily(host, network.now)
             network.trouble(f"peer {short(host)} reported step {step} wrongly: {error}", host)
             return None
-        self._checks.stated(said, step, assignment)
+        self._verification.stated(said, step, assignment)
         self._journal.stated(step, said, assignment.repeats)
         return Reported(
             vnodes, network.term, step,
@@ -94,10 +95,10 @@ class VerifiedSteps:
         None: that is found out later. `saved`, `is_last`: see `StepVerification.complete`.
         """
         network = self._network
-        match self._checks.complete(self._point(step), saved, is_last=is_last):
+        match self._verification.complete(self._point(step), saved, is_last=is_last):
             case Approve() as found:
                 self._invalid.pop(step, None)
-                self._judge(step, found.verdicts, found.proofs)
+                self._apply_verdicts(step, found.verdicts, found.proofs)
                 if not self._returns(found.verdicts):
                     return Approved(step)
             case Repeat(assignment):
@@ -163,10 +164,9 @@ class VerifiedSteps:
             )
             network.out.append(m.CallHost(it.by, request, COMPARE_TIMEOUT_S))
 
-    def compared(
-        self, asked: vnode_pb2.CompareRequest, event: m.HostReplied | m.HostFailed
-    ) -> Approved | None:
+    def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
         """A copy has repeated what another host has computed; returns whether the step counts."""
+        asked: vnode_pb2.CompareRequest = event.asked.request
         network, by, step = self._network, event.asked.host, int(asked.step)
         if not network.ready or asked.epoch != network.term:
             return None
@@ -176,9 +176,9 @@ class VerifiedSteps:
             network.trouble(why, "")
             return None
         is_wrong = bool(event.reply.wrong)
-        found = self._checks.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
+        found = self._verification.compared(self._point(step), by, asked.host, is_wrong=is_wrong)
         if isinstance(found, Disputed):
-            verdicts = self._checks.hosts_disagree(asked.host, by)
+            verdicts = self._verification.hosts_disagree(asked.host, by)
             self._one_has_lied(step, verdicts, found.suspects)
             return None
         return None if found is None else Approved(step)
@@ -188,11 +188,13 @@ class VerifiedSteps:
     def states_agree(self, snapshot: StoredSnapshot) -> None:
         """All copies have the same states after a step."""
         point, copies = self._point(snapshot.step), self._network.assignment.copies
-        self._judge(snapshot.step, self._checks.states_agree(point, snapshot.states, copies))
+        self._apply_verdicts(
+            snapshot.step, self._verification.states_agree(point, snapshot.states, copies)
+        )
 
     def states_differ(self, step: int, states: StatesDiffer) -> None:
         """Two copies have stored different states after a step."""
-        verdicts = self._checks.states_differ(self._point(step), states.vnode, states.digests)
+        verdicts = self._verification.states_differ(self._point(step), states.vnode, states.digests)
         self._one_has_lied(step, verdicts, tuple(states.digests))
 
     def doubts(self, host: str, report: orchestrator_pb2.ReportRequest) -> bool:
@@ -206,7 +208,8 @@ class VerifiedSteps:
             if len(self._invalid[step]) > 1 or not any(others(network.assignment.left).values()):
                 return False
         else:
-            self._judge(step, self._checks.refused(host, sender))
+            opponents = {host: [sender], sender: [host]}
+            self._apply_verdicts(step, self._verification.arbiter.repeat_offenders(opponents))
         network.dispute(step, tuple(filter(None, dict.fromkeys((host, sender)))))
         return True
 
@@ -217,11 +220,11 @@ class VerifiedSteps:
         self, step: int, verdicts: Mapping[str, bool], suspects: tuple[str, ...]
     ) -> None:
         """Goes on without whoever is condemned, or without all suspects if nobody is."""
-        self._judge(step, verdicts)
+        self._apply_verdicts(step, verdicts)
         if not verdicts or not self._returns(verdicts):
             self._network.dispute(step, tuple(verdicts) or suspects)
 
-    def _judge(
+    def _apply_verdicts(
         self, step: int, verdicts: Mapping[str, bool], proofs: Mapping[str, Proof] | None = None
     ) -> None:
         """Acts on verdicts on hosts from earlier disputes: whether each has lied."""
@@ -243,7 +246,7 @@ class VerifiedSteps:
             return False
         step = network.committed_step
         for host, has_lied in verdicts.items():
-            if has_lied and self._checks.taints(host, step):
+            if has_lied and self._verification.taints(host, step):
                 network.roll_back_commit(
                     f"peer {short(host)} has lied, maybe before step {step}, too"
                 )

@@ -5,31 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
-from itertools import islice
-from statistics import median_low
-from typing import Any
 
 from p2pnet.errors import UsageError
-from p2pnet.features.diloco.forecast import forecast
 from p2pnet.graph.attestations import STEPS_CHARS
-from p2pnet.graph.catalogue.components import GIVEN_GRADIENT, neighbour_of
-from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies, others
-from p2pnet.graph.draft import ALL, AUTO, CHAIN, OFF, REPLICAS_MAX
+from p2pnet.graph.draft import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
 from p2pnet.orchestrator.placement.cost_model import (
     HostView,
-    Prediction,
-    compute_ns,
     memory_by_host,
-    predict,
-    speed_of,
-    work_of,
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
-from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
+from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.rebalance import Rebalancer
 from p2pnet.orchestrator.placement.replicas import (
     NO_LIMITS,
@@ -39,9 +28,7 @@ from p2pnet.orchestrator.placement.replicas import (
     fastest,
     latencies_ns,
     rows,
-    shared,
     users,
-    with_copies,
 )
 from p2pnet.v1.records_pb2 import Limits
 
@@ -88,7 +75,7 @@ class PlacementPlanner:
                 self._graph,
                 self._freed(request, hosts),
                 batch_size=self._graph.batch_max,
-                current=_first(request.current),
+                current=primaries(request.current),
                 hosts_min=self._limits.hosts_min,
                 hosts_max=self._limits.hosts_max,
                 adds_ns=latencies_ns(hosts, self._me),
@@ -120,7 +107,7 @@ class PlacementPlanner:
             elif more < 0 and self._graph.replicas == AUTO:
                 why = "a copy costs more time than it saves, or makes way for other networks"
             return Planned(request.purpose, copies if why else None, why)
-        current = _first(request.current)
+        current = primaries(request.current)
         move = self._rebalancer.improve(hosts, current, now)
         if move is not None:
             copies = self._with_copies(request, hosts, move.placement)
@@ -240,7 +227,8 @@ class PlacementPlanner:
         ]
 
 
-def _first(copies: Copies) -> dict[str, str]:
+def primaries(copies: Copies) -> dict[str, str]:
+    """The host of each VNode's first replica."""
     return {vnode: peers[0] for vnode, peers in copies.items()}
 
 
@@ -282,237 +270,6 @@ def unplanned(purpose: Purpose, error: UsageError, hosts: int, usable: int) -> P
     return Planned(purpose, None, reason)
 
 
-# The report of `p2pnet plan`: a placement, its reasons, and the peers that slow it down
-#
-# An orchestrator with the same view makes the same placement, with memory for the largest batches
-# that the network may train with; the step is predicted for the requested batch size.
-
-REJECTED_MAX = 1_000
-SLOWS_FACTOR = 1.25  # warn about a peer that makes a step this much longer
-_WORTH_S = 0.005
-PARTS = 4  # micro-batches for each lane of a network that is cut: more save little
-_SUSPECTS_MAX = 8  # how many hosts are tried with others in their place
-
-
 def host_view(member: MemberView) -> HostView:
     """A member as placement sees it."""
     return HostView(*(getattr(member, each.name) for each in fields(HostView)))
-
-
-def plan_json(
-    graph: CompiledGraph,
-    members: Sequence[MemberView],
-    *,
-    batch_size: int,
-    me: str = "",
-    step_s: float = 0.0,
-) -> dict[str, Any]:
-    """The plan as `p2pnet plan --json` prints it; `--help` has its keys.
-
-    Args:
-        batch_size: samples per step, for which the time is predicted.
-        me: the node that would orchestrate it.
-        step_s: see `forecast`.
-
-    If the network does not fit, the object has `error` and what is missing.
-    """
-    hosts = [host_view(member) for member in members if member.alive and member.hosting]
-    out = [
-        {"vnode": None, "peer_id": member.peer_id, "reason": "does not host"}
-        for member in members
-        if member.alive and not member.hosting
-    ]
-    try:
-        planned = PlacementPlanner(graph, me=me).plan(MakePlan(Purpose.PLACE, {}, ()), hosts, 0.0)
-    except SwarmTooSmallError as error:
-        return {
-            "name": graph.name,
-            "error": str(error),
-            "memory_missing_bytes": error.memory_missing_bytes,
-            "peers_missing": error.peers_missing,
-            "peer_bytes": error.peer_bytes,
-            "batch_max": error.batch_max,
-            "rejected": out,
-        }
-    copies = planned.copies or {}
-    placed = _first(copies)
-    step = predict(graph, hosts, placed, batch_size=batch_size)
-    together = shared(graph, hosts, copies, batch_size=batch_size)
-    step_s = together.step_s if graph.lanes > 1 else step.step_s
-    out += [
-        {"vnode": vnode, "peer_id": peer_id, "reason": reason}
-        for vnode, peer_id, reason in islice(rejected(graph, hosts), REJECTED_MAX)
-    ]
-    return {
-        "name": graph.name,
-        "batch_size": batch_size,
-        "placements": _placements(graph, hosts, copies, step, batch_size),
-        "rejected": out,
-        "predicted": _predicted(step, step_s, batch_size)
-        | {"pipelined": _pipelined(graph, hosts, placed, step, batch_size, me)},
-        "copies": _with_copies(graph, hosts, batch_size, me),
-        "rounds": forecast(graph, hosts, batch_size=batch_size, step_s=step_s, me=me),
-        "checks": checks_json(graph),
-        "warnings": _warnings(graph, hosts, placed, step, batch_size),
-        "kernel_warning": kernel_warning(graph, hosts, placed),
-    }
-
-
-def checks_json(graph: CompiledGraph) -> dict[str, Any] | None:
-    """What it costs to check the network, and what goes unseen nevertheless; None: it is not."""
-    if graph.check_mode == OFF:
-        return None
-    unseen = {str(lies): round((1 - graph.repeated) ** lies, 4) for lies in (1, 10, 100)}
-    return {"repeated": round(graph.repeated, 4), "unseen": unseen}
-
-
-def _placements(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    copies: Copies,
-    step: Prediction,
-    batch_size: int,
-) -> list[dict[str, Any]]:
-    by_id = {host.peer_id: host for host in hosts}
-    return [
-        {
-            "vnode": vnode,
-            "peer_id": peer_id,
-            "copies": further,
-            "score": step.took_ms[vnode],
-            "type": graph.node(vnode).type,
-            "group": graph.node(vnode).group,
-            "ip_group": by_id[peer_id].ip_group,
-            "memory_bytes": graph.memory_bytes(vnode),
-            "step_ms": _ms(compute_ns(work_of(graph, vnode, batch_size), by_id[peer_id]) / 1e9),
-        }
-        for vnode, (peer_id, *further) in copies.items()
-    ]
-
-
-def _with_copies(
-    graph: CompiledGraph, hosts: Sequence[HostView], batch_size: int, me: str
-) -> list[dict[str, Any]]:
-    """A step's duration with 1, 2, 4, ... copies, as far as lanes and hosts go."""
-    able, rows_of, copies = [host for host in hosts if host.copies], list[dict[str, Any]](), 1
-    while able and copies <= min(graph.lanes, len(able), REPLICAS_MAX):
-        try:
-            found = with_copies(graph, able, copies, batch_size=batch_size, me=me)
-        except SwarmTooSmallError:  # some hosts run an earlier version, without copies
-            break
-        if found.count < copies:
-            break
-        rows_of.append(
-            {
-                "copies": copies,
-                "step_ms": _ms(found.step_s),
-                "exchange_ms": _ms(found.exchange_s),
-                "samples_per_s": round(batch_size / found.step_s, 1),
-            }
-        )
-        copies *= 2
-    return rows_of
-
-
-def _predicted(step: Prediction, step_s: float, batch_size: int) -> dict[str, Any]:
-    edge = step.slowest_edge
-    return {
-        "step_ms": _ms(step_s),
-        "samples_per_s": round(batch_size / step_s, 1),
-        "path": list(step.path),
-        "slowest_host": {"peer_id": step.slowest_host, "ms": _ms(step.slowest_host_s)},
-        "slowest_edge": edge and {"from": edge[0], "to": edge[1], "ms": _ms(edge[2])},
-        "busiest_host": {"peer_id": step.busiest_host, "ms": _ms(step.busiest_s)},
-    }
-
-
-def _pipelined(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    placed: Mapping[str, str],
-    step: Prediction,
-    batch_size: int,
-    me: str,
-) -> dict[str, Any] | None:
-    """A step with more micro-batches, if that is clearly shorter: more hosts may be worth it then.
-
-    None, too, if results would differ by more than their last bits, or a host need more memory.
-    """
-    parts = PARTS * graph.lanes
-    if not _adds_up(graph) or graph.batch_max % parts:
-        return None
-    if graph.lanes == 1:
-        parted, adds_ns = replace(graph, micro_batches=parts), latencies_ns(hosts, me)
-        try:
-            placed = place(parted, hosts, batch_size=graph.batch_max, adds_ns=adds_ns)
-        except SwarmTooSmallError:
-            return None
-    found = predict(graph, hosts, placed, batch_size=batch_size, micro_batches=parts)
-    if step.step_s < max(SLOWS_FACTOR * found.step_s, found.step_s + _WORTH_S):
-        return None
-    return {"micro_batches": parts, "step_ms": _ms(found.step_s)}
-
-
-def _adds_up(graph: CompiledGraph) -> bool:
-    """Whether a batch has the gradients of its micro-batches, added up."""
-    loss = graph.loss
-    return (
-        graph.learning == CHAIN
-        and loss.type != GIVEN_GRADIENT
-        and not loss.config.get("weight")
-        and loss.config.get("ignore_index", IGNORED) == IGNORED
-        and not any("running_mean" in it.buffers or neighbour_of(it.type) for it in graph.nodes)
-    )
-
-
-def _warnings(
-    graph: CompiledGraph,
-    hosts: Sequence[HostView],
-    placed: Mapping[str, str],
-    step: Prediction,
-    batch_size: int,
-) -> list[dict[str, Any]]:
-    """Peers whose memory is needed, and that slow the whole network down; the worst first."""
-    found = []
-    for peer_id in list(dict.fromkeys(placed.values()))[:_SUSPECTS_MAX]:
-        others = [host for host in hosts if host.peer_id != peer_id]
-        if not others:
-            continue
-        usual = [_like(host, others) if host.peer_id == peer_id else host for host in hosts]
-        other_s = predict(graph, usual, placed, batch_size=batch_size).step_s
-        if step.step_s >= SLOWS_FACTOR * other_s and step.step_s - other_s >= _WORTH_S:
-            found.append((other_s, peer_id))
-    host_of = {host.peer_id: host for host in hosts}
-    return [
-        {
-            "peer_id": peer_id,
-            "step_ms_without": _ms(other_s),
-            "factor": round(step.step_s / other_s, 2),
-            "text": (
-                f"peer {peer_id} ({_describe(host_of[peer_id])}) makes a step "
-                f"{step.step_s / other_s:.1f} times as long: {step.step_s * 1e3:.0f} ms, and "
-                f"{other_s * 1e3:.0f} ms with a peer like the others in its place"
-            ),
-        }
-        for other_s, peer_id in sorted(found)
-    ]
-
-
-def _like(host: HostView, others: Sequence[HostView]) -> HostView:
-    """The host with typical speed and load, and the coordinate of an idle other host."""
-    near = min(others, key=lambda other: (other.vnodes, other.peer_id))
-    return replace(
-        host,
-        gflops=median_low([speed_of(other) for other in others]),
-        vnodes=median_low([other.vnodes for other in others]),
-        coordinate=near.coordinate,
-    )
-
-
-def _describe(host: HostView) -> str:
-    speed = f"{host.gflops:.3g} GFLOP/s" if host.gflops else "speed not measured yet"
-    return speed + (f", with {host.vnodes} VNodes already" if host.vnodes else "")
-
-
-def _ms(seconds: float) -> float:
-    return round(seconds * 1e3, 3)

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 
 from p2pnet.base.keys import sha256
 from p2pnet.errors import RemoteError
-from p2pnet.features.verification.verified_steps import VerifiedSteps
 from p2pnet.hops.refusals import NO_MEMORY, STATE_LOST
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.log.new_entries import new_commit
@@ -25,6 +24,7 @@ from p2pnet.orchestrator.training.snapshots import (
     copies_of,
 )
 from p2pnet.orchestrator.training.step_ledger import Decide, Saved, Unsaved
+from p2pnet.orchestrator.training.verifier import StepVerifier
 from p2pnet.records.access import ANYONE
 from p2pnet.v1 import common_pb2, orchestrator_pb2, vnode_pb2
 
@@ -42,16 +42,14 @@ class Commits:
         retry_at: when the log is tried again.
     """
 
-    def __init__(
-        self, network: ControllerState, journal: Journal, checked: VerifiedSteps | None
-    ) -> None:
+    def __init__(self, network: ControllerState) -> None:
         self.going_to: tuple[str, ...] = ()
         self.retry_at: float | None = None
         self._network = network
-        self._journal = journal
-        self._checked = checked
+        self.journal = Journal()
+        self.verifier: StepVerifier | None = None
         self._snapshots = Snapshots()
-        self._norms: tuple[float, ...] = ()  # of the last steps before the cut
+        self.norms: tuple[float, ...] = ()  # of the last steps before the cut
         self._signed = b""  # the journal that the commit which is being written names
 
     @property
@@ -63,7 +61,7 @@ class Commits:
         """The network starts from its last commit."""
         self._network.uncommitted = ""
         self.going_to, self.retry_at = (), None
-        self._journal.forget()
+        self.journal.forget()
         self.retain_again()
 
     def interrupt(self) -> None:
@@ -73,10 +71,9 @@ class Commits:
 
     # Storing
 
-    def store(self, step: int, result: Decide | None, norms: tuple[float, ...]) -> None:
+    def store(self, step: int, result: Decide | None) -> None:
         """Has hosts store all VNodes as they are after a step."""
         network = self._network
-        self._norms = norms
         self._ask(
             self._snapshots.begin(
                 network.placement,
@@ -91,7 +88,7 @@ class Commits:
     def stored(self, result: Decide, states: States, units: Sequence[common_pb2.Signed]) -> None:
         """Peers have the states after a step already, made of these units: only commit them."""
         network = self._network
-        self._journal.trained_apart(result.step, units)
+        self.journal.trained_apart(result.step, units)
         self._snapshots.stored = StoredSnapshot(
             network.term, result.step, dict(sorted(states.items())), result, network.trainer
         )
@@ -106,7 +103,7 @@ class Commits:
 
     def _witnesses(self) -> dict[str, str]:
         """VNode -> the host of another copy, if the network is checked."""
-        if self._checked is None:
+        if self.verifier is None:
             return {}
         copies = self._network.assignment.left
         return {vnode: hosts[1] for vnode, hosts in copies.items() if hosts[1:]}
@@ -120,7 +117,7 @@ class Commits:
                 step=self._snapshots.step,
                 vnodes=vnodes,
                 copy_to=self._copy_to(host, vnodes),
-                norms=self._norms,
+                norms=self.norms,
             )
             size_bytes = sum(graph.node(vnode).state_bytes for vnode in vnodes)
             timeout_s = STORE_TIMEOUT_S + graph.slow_step_s  # which is computed first
@@ -145,10 +142,9 @@ class Commits:
         wanted = min(max(copies, len(self.going_to)), HOLDERS_MAX - 1)
         return sorted(turned, key=lambda peer: peer not in self.going_to)[:wanted]
 
-    def host_replied(
-        self, asked: vnode_pb2.SaveRequest, event: m.HostReplied | m.HostFailed
-    ) -> Saved | Unsaved | None:
+    def host_replied(self, event: m.HostReplied | m.HostFailed) -> Saved | Unsaved | None:
         """A host has stored its part of a cut, or not; returns what has become of the cut."""
+        asked: vnode_pb2.SaveRequest = event.asked.request
         host, step = event.asked.host, int(asked.step)
         if isinstance(event, m.HostFailed):
             return self._failed(host, asked, event.reason, event.code)
@@ -160,18 +156,18 @@ class Commits:
             )
         except StatesDiffer as error:
             self._snapshots.forget_storing()
-            if self._checked is None:
+            if self.verifier is None:
                 self._network.dispute(step, tuple(error.digests))
             else:
-                self._checked.states_differ(step, error)
+                self.verifier.states_differ(step, error)
             return None
         except ValueError as error:
             self._network.hosts.exclude_temporarily(host, self._network.now)
             return self._failed(host, asked, str(error), 0)
         if snapshot is None:
             return None
-        if self._checked is not None:
-            self._checked.states_agree(snapshot)
+        if self.verifier is not None:
+            self.verifier.states_agree(snapshot)
         return Saved(snapshot.step)
 
     def _failed(
@@ -204,10 +200,8 @@ class Commits:
             return None
         result, journal, losses = snapshot.result, None, None
         if not network.hosts.earlier:
-            losses = self._journal.losses(
-                network.committed_step, snapshot.step, network.fingerprint
-            )
-            self._signed = self._journal.statements(snapshot.step)
+            losses = self.journal.losses(network.committed_step, snapshot.step, network.fingerprint)
+            self._signed = self.journal.statements(snapshot.step)
             journal = reference(self._signed, _holders(snapshot.states))
         entry = new_commit(
             network.history,
@@ -240,6 +234,12 @@ class Commits:
         network.send_to_feeder(orchestrator_pb2.TrainEvent(committed=committed))
         slot = network.history.next_slot - 1
         network.note("committed", step=step, epoch=network.term, slot=slot)
+
+    def tick(self) -> None:
+        """Retries a failed append when that is due."""
+        if self.retry_at is not None and self._network.now >= self.retry_at:
+            self.retry_at = None
+            self._network.flush_log()
 
     def not_committed(self, reason: str) -> None:
         """The log has no majority. Steps continue, and are committed when it has one again."""
@@ -299,7 +299,7 @@ class Commits:
         if journal is not None and signed and journal.digest == sha256(signed):
             self._network.out.append(m.StoreJournal(tuple(journal.holders), signed))
         self._signed = b""
-        self._journal.forget(self._network.committed_step)
+        self.journal.forget(self._network.committed_step)
 
 
 def _holders(states: Mapping[str, common_pb2.BlobRef]) -> tuple[str, ...]:

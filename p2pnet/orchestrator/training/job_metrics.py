@@ -1,85 +1,67 @@
-"""What the epochs of a training job have come to, for people. Pure."""
+"""Loss, accuracy and duration of each epoch of a training job. Sans-I/O."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
 from p2pnet.log.jobs import Job
-from p2pnet.v1 import orchestrator_pb2
-
-
-@dataclass(frozen=True, slots=True)
-class _Step:
-    epoch: int
-    loss: float  # summed over answers
-    correct: int
-    answers: int
-    seconds: float
+from p2pnet.orchestrator.training.step_ledger import Decide
+from p2pnet.v1.orchestrator_pb2 import EpochFigures
 
 
 @dataclass(slots=True)
 class JobMetrics:
     """Totals by epoch, since this orchestrator took the network.
 
-    Steps that a failure undoes do not count: they are decided again.
+    Steps that a recovery rolls back are dropped, because they will be decided again.
     """
 
-    _began: bytes = b""  # the job's statement
-    _rows: dict[int, orchestrator_pb2.EpochFigures] = field(default_factory=dict)
-    _uncommitted: dict[int, _Step] = field(default_factory=dict)
+    _job: bytes = b""  # the payload of the job's statement
+    _committed: dict[int, EpochFigures] = field(default_factory=dict)  # by epoch
+    _uncommitted: dict[int, EpochFigures] = field(default_factory=dict)  # by step
     _last_at: float | None = None
 
-    def began(self, job: Job, now: float) -> None:
-        """Its first steps begin now, many at a time."""
-        if job.signed.payload != self._began:
-            self._reset(job, now)
+    def began(self, job: Job, now: float | None) -> None:
+        """Resets the totals if the job is new; its first step is timed from `now`."""
+        if job.signed.payload != self._job:
+            self._job, self._last_at = job.signed.payload, now
+            self._committed, self._uncommitted = {}, {}
 
-    def _reset(self, job: Job, now: float | None) -> None:
-        self._began, self._last_at = job.signed.payload, now
-        self._rows.clear()
-        self._uncommitted.clear()
-
-    def decided(
-        self, job: Job, step: int, loss: float, correct: int, answers: int, now: float
-    ) -> None:
-        """Takes a step's result."""
-        if job.signed.payload != self._began:
-            self._reset(job, None)
-        in_epoch = max(1, int(job.begin.steps // job.begin.epochs))
-        epoch = (step - int(job.begin.after_step) - 1) // in_epoch + 1
-        seconds = 0.0 if self._last_at is None else now - self._last_at
+    def decided(self, job: Job, step: Decide, now: float) -> None:
+        """Records a step's result."""
+        self.began(job, None)
+        steps_per_epoch = max(1, int(job.begin.steps // job.begin.epochs))
+        self._uncommitted[step.step] = EpochFigures(
+            epoch=(step.step - int(job.begin.after_step) - 1) // steps_per_epoch + 1,
+            steps=1,
+            loss=step.loss * step.samples,
+            correct=step.correct,
+            answers=step.samples,
+            seconds=0.0 if self._last_at is None else now - self._last_at,
+        )
         self._last_at = now
-        self._uncommitted[step] = _Step(epoch, loss * answers, correct, answers, seconds)
 
     def committed(self, step: int) -> None:
-        """The steps up to this one are committed for good."""
-        for number in [number for number in self._uncommitted if number <= step]:
-            done = self._uncommitted.pop(number)
-            _add(self._rows, done)
+        """Makes the steps up to this one permanent."""
+        done = [self._uncommitted.pop(at) for at in list(self._uncommitted) if at <= step]
+        _add(self._committed, done)
 
     def undone(self) -> None:
-        """The network returns to its last commit."""
-        self._uncommitted.clear()
-        self._last_at = None
+        """Drops the steps after the last commit."""
+        self._uncommitted, self._last_at = {}, None
 
-    def rows(self) -> list[orchestrator_pb2.EpochFigures]:
-        """The totals, by epoch."""
-        rows = {epoch: _copy(row) for epoch, row in self._rows.items()}
-        for done in self._uncommitted.values():
-            _add(rows, done)
+    def rows(self) -> list[EpochFigures]:
+        """The totals, in order of epochs."""
+        rows: dict[int, EpochFigures] = {}
+        _add(rows, [*self._committed.values(), *self._uncommitted.values()])
         return [rows[epoch] for epoch in sorted(rows)]
 
 
-def _copy(row: orchestrator_pb2.EpochFigures) -> orchestrator_pb2.EpochFigures:
-    other = orchestrator_pb2.EpochFigures()
-    other.CopyFrom(row)
-    return other
-
-
-def _add(rows: dict[int, orchestrator_pb2.EpochFigures], done: _Step) -> None:
-    row = rows.setdefault(done.epoch, orchestrator_pb2.EpochFigures(epoch=done.epoch))
-    row.steps += 1
-    row.loss += done.loss
-    row.correct += done.correct
-    row.answers += done.answers
-    row.seconds += done.seconds
+def _add(rows: dict[int, EpochFigures], parts: list[EpochFigures]) -> None:
+    for part in parts:
+        row = rows.setdefault(part.epoch, EpochFigures(epoch=part.epoch))
+        row.steps += part.steps
+        row.loss += part.loss
+        row.correct += part.correct
+        row.answers += part.answers
+        row.seconds += part.seconds

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from p2pnet.base.keys import peer_id_of, sha256
-from p2pnet.errors import MalformedError
-from p2pnet.features.verification.attempts import Statement, open_statement
+from p2pnet.base.keys import STEP, peer_id_of, sha256, verify
+from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.graph.attestations import parse_name
 from p2pnet.log.entries import LOSSES_MAX
 from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
 
@@ -22,6 +23,38 @@ BYTES_MAX = 4 << 20  # of statements
 # While the log takes no commits, what goes beyond these is left out.
 WAITING_BYTES_MAX, WAITING_MAX = 64 << 20, 100_000  # statements, and steps
 HOLDERS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """What a host has signed about a step."""
+
+    host: str
+    got: Mapping[str, bytes]
+    made: Mapping[str, bytes]
+    fingerprint: str  # of how it rounds
+    signed: common_pb2.Signed
+
+
+def open_statement(
+    signed: common_pb2.Signed, host: str, network_id: str, term: int, step: int
+) -> Statement:
+    """Opens a host's statement of a step.
+
+    Raises:
+        MalformedError, ForgedError: it is not one, or of something else.
+    """
+    if verify(STEP, signed) != host:
+        raise ForgedError("a host's statement is signed by another")
+    try:
+        said = orchestrator_pb2.StepStatement.FromString(signed.payload)
+    except DecodeError:
+        raise MalformedError("a host's statement cannot be read") from None
+    if (said.network_id, said.epoch, said.step) != (network_id, term, step):
+        raise ForgedError("a host's statement is of another step")
+    for name in (*said.got, *said.made):
+        parse_name(name)
+    return Statement(host, dict(said.got), dict(said.made), said.fingerprint, signed)
 
 
 class Journal:

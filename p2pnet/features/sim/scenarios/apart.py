@@ -30,7 +30,8 @@ from p2pnet.features.diloco.rounds import (
 from p2pnet.features.diloco.verified_rounds import Case, Finding, RoundVerification, SignedUpdate
 from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
-from p2pnet.features.verification.reputation import Arbiter, Reputation
+from p2pnet.features.verification.arbiter import Arbiter
+from p2pnet.features.verification.reputation import Reputation
 from p2pnet.graph.draft import SOME
 from p2pnet.v1 import common_pb2
 
@@ -82,8 +83,8 @@ class _Swarm:
             worker = self.workers[name] = _Worker(name, rng.lognormvariate(0.0, 0.5))
             worker.lies = 0 < number <= nodes * options["liars"]
             if options["liars"] and not number:
-                judge = Arbiter(Reputation(), me=name)
-                self.checks = RoundVerification(SOME, judge, self.world.rng_of("checks").random)
+                draw = self.world.rng_of("checks").random
+                self.checks = RoundVerification(Arbiter(SOME, Reputation(), draw, me=name))
                 continue
             self.world.after(rng.expovariate(1 / options["session_s"]), self._leave, name)
         self.usual_s = options["steps"] * options["batch"] / nodes  # at speed 1

@@ -1,0 +1,103 @@
+"""The orchestrator's verifier: keeps hosts' reputations, and tracks which hosts are registered."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
+
+from p2pnet.base.driver import TaskSet
+from p2pnet.errors import P2PNetError
+from p2pnet.features.verification.arbiter import Arbiter
+from p2pnet.features.verification.reputation import Reputation
+from p2pnet.features.verification.reputation_file import PersistentReputation
+from p2pnet.features.verification.step_verification import StepVerification
+from p2pnet.features.verification.verified_steps import VerifiedSteps
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.hops.peers import Peers
+from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.training.journal import Journal
+from p2pnet.orchestrator.training.verifier import Verifier
+from p2pnet.records.credentials import revocations_id, revoked
+from p2pnet.records.keyspace import service_key
+
+logger = logging.getLogger(__name__)
+
+REFRESH_S = 5.0
+LOOKUP_TIMEOUT_S = 5.0
+
+
+class NodeVerifier(Verifier):
+    """Verification for all networks that this node orchestrates. Runs on the gRPC thread.
+
+    Args:
+        draw: returns a random number in [0, 1) that no other peer can predict.
+        path: the file for reputations; None keeps them only in memory.
+        graphs: returns the graphs of those networks.
+    """
+
+    def __init__(
+        self,
+        swarm: Peers,
+        draw: Callable[[], float],
+        path: Path | None,
+        graphs: Callable[[], Iterable[CompiledGraph]],
+    ) -> None:
+        self._swarm, self._draw, self._graphs = swarm, draw, graphs
+        self._vouched: dict[str, frozenset[str]] = {}  # host -> authorities
+        self._revoked: dict[str, frozenset[str]] = {}  # authority -> hosts
+        self._file = None if path is None else PersistentReputation(path)
+        self.reputation = self._file or Reputation()
+        self._tasks = TaskSet("the verifier")
+        self._tasks.spawn(self._refresh_registrations())
+        if self._file is not None:
+            self._tasks.spawn(self._file.run())
+
+    def arbiter(self, graph: CompiledGraph) -> Arbiter:
+        """Creates a network's arbiter."""
+        me, registered = self._swarm.keypair.peer_id, partial(self._is_registered, graph)
+        return Arbiter(graph.check_mode, self.reputation, self._draw, me, registered, self._group)
+
+    def for_steps(self, network: ControllerState, journal: Journal) -> VerifiedSteps:
+        """See `Verifier.for_steps`."""
+        graph = network.graph
+        return VerifiedSteps(network, StepVerification(graph, self.arbiter(graph)), journal)
+
+    async def close(self) -> None:
+        """See `Verifier.close`."""
+        await self._tasks.close()
+        if self._file is not None:
+            await self._file.save()
+
+    def _group(self, host: str) -> str:
+        groups = (member.ip_group for member in self._swarm.members() if member.peer_id == host)
+        return next(groups, "") or host
+
+    def _is_registered(self, graph: CompiledGraph, host: str) -> bool:
+        """An authority counts only once its list of revocations is known."""
+        return any(
+            host not in self._revoked.get(authority, (host,))
+            for authority in self._vouched.get(host, frozenset()).intersection(
+                graph.trusted.split()
+            )
+        )
+
+    async def _refresh_registrations(self) -> None:
+        while True:
+            wanted = (name for graph in self._graphs() for name in graph.trusted.split())
+            for authority in dict.fromkeys(wanted):
+                try:
+                    records = await self._swarm.find_records(
+                        service_key(revocations_id(authority)), timeout_s=LOOKUP_TIMEOUT_S
+                    )
+                    self._revoked[authority] = revoked(authority, records)
+                except P2PNetError as error:  # known revocations remain in effect
+                    logger.info("cannot look up the revocations of %s: %s", authority, error)
+            self._vouched = {
+                member.peer_id: frozenset(member.authorities)
+                for member in (self._swarm.members() if self._revoked else ())
+                if member.authorities
+            }
+            await asyncio.sleep(REFRESH_S)
