@@ -1,1 +1,1 @@
-"""Joining a swarm: bootstrap lists, introductions, and lookups in other swarms."""
+"""Bootstrapping: joining a swarm through bootstrap lists, former members and other DHTs."""

@@ -1,8 +1,8 @@
-"""Introductions: a node's signed addresses, published in a foreign DHT. Pure.
+"""Introductions: a node's signed addresses, published in a foreign DHT. Sans-I/O.
 
-A node's gateway publishes one in a hivemind swarm (docs/hivemind.md), where anybody may write
-anything under any key. So an introduction is signed, and contains the peer id, the name of the
-p2pnet swarm, the addresses and an expiry. It proves nothing else.
+A node's gateway publishes its introduction in a hivemind swarm (docs/hivemind.md), where anyone may
+write anything under any key. So an introduction is signed, and contains the peer id, the name of
+the p2pnet swarm, the addresses and an expiry. It proves nothing else.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ KAD_PROTOCOL_CHARS_MAX = 128
 PAYLOAD_BYTES_MAX = 3 << 10
 SIGNED_BYTES_MAX = PAYLOAD_BYTES_MAX + 128
 CHOSEN_MAX = 8  # introductions to try
-_CLOCKS_S = 60  # tolerated difference of wall clocks
+_CLOCK_SKEW_S = 60  # tolerated skew of wall clocks
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 
@@ -45,14 +45,14 @@ class OpenIntroduction:
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """The introductions to try, and how many others were ignored for which reason."""
+    """The introductions to try, and the number of ignored ones by reason."""
 
     introductions: tuple[OpenIntroduction, ...]
     left_out: Counter[str]
 
 
 def key_of(name: str) -> str:
-    """The key of a p2pnet swarm's introductions; each has its peer id as sub-key."""
+    """The DHT key of a p2pnet swarm's introductions. Each uses its peer id as the subkey."""
     return f"p2pnet.{name}.bootstrap"
 
 
@@ -73,10 +73,10 @@ def make_introduction(
     valid_s: int,
     wall_ms: int,
 ) -> common_pb2.Signed:
-    """An introduction of the node with this key. `addrs`: with or without /p2p/.
+    """Signs an introduction of the node with this key. `addrs` may or may not end in /p2p/.
 
     Raises:
-        MalformedError: readers would refuse it: invalid name, or valid for over an hour.
+        MalformedError: readers would refuse it: the name is invalid, or `valid_s` is over an hour.
         UsageError: the node has no address at which others could reach it.
     """
     if not 1 <= valid_s <= VALID_S_MAX:
@@ -98,37 +98,37 @@ def make_introduction(
 
 
 def usable(addrs: Iterable[str]) -> tuple[str, ...]:
-    """Those of a node's addresses that other machines can use, without /p2p/.
+    """Selects the addresses that other machines can use, without /p2p/.
 
-    Loopback addresses count only if there are no others (a swarm on one machine). Public ones
-    come first, so that the limit drops others.
+    Loopback addresses count only if there are no others, as in a swarm on one machine. Public
+    addresses come first, so that the limit drops the others.
     """
     ends = [parse(addr) for addr in addrs if can_dial(addr)]
-    ranked = [(_distance(end), end.where) for end in ends]
-    here_only = min((rank for rank, _ in ranked), default=0) == _LOOPBACK
-    good = [(rank, where) for rank, where in ranked if rank < _LOOPBACK or here_only]
+    ranked = [(_scope(end), end.where) for end in ends]
+    loopback_only = min((rank for rank, _ in ranked), default=0) == _LOOPBACK
+    good = [(rank, where) for rank, where in ranked if rank < _LOOPBACK or loopback_only]
     in_order = sorted(good, key=lambda item: item[0])  # stable
-    return tuple(dict.fromkeys(where for rank, where in in_order if rank < _NOWHERE))[:ADDRS_MAX]
+    return tuple(dict.fromkeys(where for rank, where in in_order if rank < _UNUSABLE))[:ADDRS_MAX]
 
 
-_PUBLIC, _PRIVATE, _LOOPBACK, _NOWHERE = range(4)
+_PUBLIC, _PRIVATE, _LOOPBACK, _UNUSABLE = range(4)
 
 
-def _distance(end: Endpoint) -> int:
+def _scope(end: Endpoint) -> int:
     if not end.port:
-        return _NOWHERE
+        return _UNUSABLE
     if end.kind not in ("ip4", "ip6"):
         return _LOOPBACK if end.host.lower() == "localhost" else _PUBLIC
     ip = ipaddress.ip_address(end.host)
     if ip.is_unspecified or ip.is_multicast or ip.is_link_local:
-        return _NOWHERE
+        return _UNUSABLE
     if ip.is_loopback:
         return _LOOPBACK
     return _PUBLIC if ip.is_global else _PRIVATE
 
 
 def open_introduction(raw: bytes, name: str, wall_ms: int) -> OpenIntroduction:
-    """Verifies an introduction that was found for the p2pnet swarm `name`; `raw`: a `Signed`.
+    """Verifies a serialised `Signed` introduction that was found for the p2pnet swarm `name`.
 
     Raises:
         ForgedError: it is not signed by its peer, is for another swarm, or has expired.
@@ -152,18 +152,18 @@ def open_introduction(raw: bytes, name: str, wall_ms: int) -> OpenIntroduction:
         raise ForgedError("an introduction is for another swarm")
     if body.expires_unix_ms <= wall_ms:
         raise ForgedError("an introduction has expired")
-    if body.expires_unix_ms > wall_ms + 1000 * (VALID_S_MAX + _CLOCKS_S):
+    if body.expires_unix_ms > wall_ms + 1000 * (VALID_S_MAX + _CLOCK_SKEW_S):
         raise ForgedError("an introduction is valid for too long")
     return OpenIntroduction(
         peer_id=author,
         name=body.name,
-        addrs=tuple(_named(addr, author) for addr in body.addrs),
+        addrs=tuple(_checked_addr(addr, author) for addr in body.addrs),
         kad_protocol=body.kad_protocol,
         expires_unix_ms=body.expires_unix_ms,
     )
 
 
-def _named(addr: str, peer_id: str) -> str:
+def _checked_addr(addr: str, peer_id: str) -> str:
     if len(addr) > ADDR_CHARS_MAX:
         raise MalformedError("an introduction has too long an address")
     end = parse(addr)
@@ -175,10 +175,10 @@ def _named(addr: str, peer_id: str) -> str:
 def choose(
     raws: Sequence[bytes], name: str, kad_protocol: str, wall_ms: int, rng: random.Random
 ) -> Chosen:
-    """Chooses introductions to try: at most 8, the newest of each peer.
+    """Chooses up to 8 introductions to try, using the newest of each peer.
 
-    The choice is random, so that somebody who floods the key does not come first for every
-    node, and so that the next lookup tries others.
+    The choice is random, so that a peer that floods the key does not come first for every node, and
+    so that the next lookup tries others.
     """
     newest: dict[str, OpenIntroduction] = {}
     left_out: Counter[str] = Counter()

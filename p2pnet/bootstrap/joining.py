@@ -1,14 +1,14 @@
 """Joins a swarm: connects to bootstrap peers and former members, and finds members in the DHT.
 
-`Joining` tries all peers that a node can start from: the bootstrap peers that it was given,
-those with introductions in a hivemind swarm, the members that it knew when it last ran or that have
-left since, and those on the local network. Any member tells it about all others.
+`Joining` tries every peer that a node can start from: its bootstrap peers, peers with introductions
+in a hivemind swarm, members that it knew in its last run or that have left since, and peers on the
+local network. Any one member then reports all others.
 
 `Rendezvous` is for a DHT that is shared with stock libp2p peers, where a bootstrap peer may know
-nothing about our members. So members provide one well-known key, and a joining node asks the DHT
-for its providers, like any libp2p application
-(github.com/libp2p/specs/tree/master/discovery). Providers are unsigned hints about whom to try;
-what these peers then say about members is signed.
+nothing about our members. Members announce themselves as providers of a well-known key, and a
+joining node looks up that key's providers, like any libp2p application
+(github.com/libp2p/specs/tree/master/discovery). Providers are only unsigned hints about whom to
+try; the member records that they then send are signed.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ ENOUGH_PROVIDERS = 16  # with this many live providers, others need not provide 
 TRIES_AT_ONCE = 8
 TRY_S = 5.0
 RENDEZVOUS_TIMEOUT_S = 10.0
-ALONE_MIN_S = 2.0  # between lookups while no other member is known, doubled each time ...
-ALONE_MAX_S = 60.0  # ... up to this
-LOOK_EVERY_S = 600.0  # so that separated parts of a swarm merge
+ALONE_MIN_S = 2.0  # the first backoff between lookups while no other member is known
+ALONE_MAX_S = 60.0  # the longest backoff
+LOOK_EVERY_S = 600.0  # so that partitions of a swarm merge
 
 logger = logging.getLogger(__name__)
 
@@ -55,8 +55,8 @@ class Rendezvous:
 
     Args:
         provides: whether to provide the key; False for a short-lived client.
-        shared: whether to expect stock peers in the DHT from the start; otherwise lookups begin
-            when the first one is met.
+        shared: whether to expect stock peers in the DHT from the start. Otherwise lookups start
+            when the first one is encountered.
     """
 
     def __init__(
@@ -81,16 +81,16 @@ class Rendezvous:
             self._needed.set()
 
     async def join_through(self, addr: str, timeout_s: float) -> str:
-        """Connects to the peer at a multiaddr with /p2p/, and to members through it.
+        """Connects to the peer at a multiaddr with /p2p/, and through it to members.
 
-        Returns its peer id.
+        Returns that peer's id.
 
         Raises:
-            RemoteError: it cannot be reached, or is a member that does not answer properly.
+            RemoteError: the peer cannot be reached, or is a member that sends an invalid reply.
         """
         peer_id = await self._network.identify(addr, timeout_s=timeout_s)
-        spoken = await self._network.protocols(peer_id, timeout_s=timeout_s)
-        if not spoken or GOSSIP in spoken:
+        supported = await self._network.protocols(peer_id, timeout_s=timeout_s)
+        if not supported or GOSSIP in supported:
             await self._gossip.sync_with(peer_id)
             await self._dht.meet(peer_id, (parse(addr).where,))
         else:
@@ -104,7 +104,7 @@ class Rendezvous:
         return peer_id
 
     async def run(self) -> None:
-        """Looks for members and provides the key, once this is needed."""
+        """Once stock peers are involved, periodically looks for members and provides the key."""
         await self._needed.wait()
         alone = Backoff(ALONE_MIN_S, ALONE_MAX_S)
         while True:
@@ -124,20 +124,20 @@ class Rendezvous:
             found = []
         # Peers near us in the DHT may also be members.
         near = [PeerInfo(peer_id, ()) for peer_id in self._network.connected()]
-        await self._try_strangers([*found, *near])
-        living = self._others()
-        enough = sum(peer.peer_id in living for peer in found) >= ENOUGH_PROVIDERS
+        await self._try_unknown([*found, *near])
+        live_others = self._others()
+        enough = sum(peer.peer_id in live_others for peer in found) >= ENOUGH_PROVIDERS
         if self._provides and not self._providing and not enough and near:
             await self._provide()
 
-    async def _try_strangers(self, peers: Iterable[PeerInfo]) -> None:
-        """Tries some of the peers that are not known as members."""
+    async def _try_unknown(self, peers: Iterable[PeerInfo]) -> None:
+        """Tries a random sample of the peers that are not known to be members."""
         known = (self._network.peer_id, *self._others())
-        strangers = {peer.peer_id: peer for peer in peers if peer.peer_id not in known}
-        some = self._rng.sample(sorted(strangers), min(len(strangers), TRIES_AT_ONCE))
+        unknown = {peer.peer_id: peer for peer in peers if peer.peer_id not in known}
+        some = self._rng.sample(sorted(unknown), min(len(unknown), TRIES_AT_ONCE))
         async with trio.open_nursery() as nursery:
             for peer_id in some:
-                nursery.start_soon(self._try, strangers[peer_id])
+                nursery.start_soon(self._try, unknown[peer_id])
 
     async def _try(self, peer: PeerInfo) -> None:
         try:
@@ -163,12 +163,12 @@ class Rendezvous:
 
 
 DIAL_TIMEOUT_S = 5.0
-TRY_TIMEOUT_S = 15.0  # for a whole try: connecting, exchanging members, the DHT
+TRY_TIMEOUT_S = 15.0  # for a whole attempt: connecting, syncing members, entering the DHT
 LOOK_RETRY_MIN_S = 5.0  # a lookup of introductions takes seconds of CPU
-LOOK_TIMEOUT_S = 90.0  # for a lookup of introductions, and trying them
-NEAR_MAX = 256  # peers of the local network that are tried
-ENOUGH_MET = 4  # connected members from which on former members need not be tried
-RETURN_S = 5.0  # after which a member that has left is first tried
+LOOK_TIMEOUT_S = 90.0  # for looking up introductions and trying them
+NEAR_MAX = 256  # the most peers on the local network that are tried
+ENOUGH_MET = 4  # with this many connected members, former members are not tried
+RETURN_S = 5.0  # the delay before a member that has left is first tried
 REFRESH_EVERY_S = 5.0
 REFRESH_PEERS = 20  # the size of a bucket in the DHT's routing table
 
@@ -184,7 +184,7 @@ class Progress:
 
 
 class Joining:
-    """Joins one node to its swarm. `tried` is set once a peer was reached, or all were tried."""
+    """Joins a node to its swarm. `tried` is set once a peer was reached, or all were tried."""
 
     def __init__(
         self,
@@ -199,7 +199,7 @@ class Joining:
         client: bool = False,
         joined_near: Callable[[str], None] = lambda peer_id: None,
     ) -> None:
-        """`joined_near` gets the peer through which it joined a swarm on the local network."""
+        """`joined_near` is called with the peer through which a swarm on the LAN was joined."""
         self._joined_near = joined_near
         self._network = network
         self._gossip = gossip
@@ -210,13 +210,14 @@ class Joining:
         self._wall_ms = wall_ms
         self._client = client
         self._known: dict[str, MemberRecord] = {}
-        self._left: dict[str, MemberRecord] = {}  # during this run
+        self._left: dict[str, MemberRecord] = {}  # members that left during this run
         self._bootstrap: list[str] = []
         self._reached: dict[str, None] = {}
-        self._introduced: dict[str, Sequence[OpenIntroduction]] = {}  # last found, by way in
+        # the last results, by swarm name
+        self._introduced: dict[str, Sequence[OpenIntroduction]] = {}
         self._near: dict[str, PeerInfo] = {}
-        self._greeted = ""
-        self._said: dict[str, str] = {}
+        self._reported_neighbour = ""
+        self._last_errors: dict[str, str] = {}
         self._wake = trio.Event()
         self.progress = Progress()
         self.tried = trio.Event()
@@ -224,7 +225,7 @@ class Joining:
         network.watch(self._connection_changed)
 
     def recall(self, known: Sequence[Known]) -> None:
-        """Lists the members of the last run, and tries them."""
+        """Adds the members from the last run to the member list, as peers to try."""
         ours = self._network.peer_id
         self._known = {
             k.member_record.peer_id: k.member_record
@@ -243,9 +244,9 @@ class Joining:
         self._wake.set()
 
     def neighbour_found(self, peer: PeerInfo) -> None:
-        """A libp2p peer is on the local network: joins it if it is a member.
+        """Queues a libp2p peer on the local network, to be joined if it is a member.
 
-        If it has our own identity, connecting to it tells both users.
+        If it has our own identity, connecting to it warns the users of both nodes.
         """
         if self._near.get(peer.peer_id) != peer:
             keep_latest(self._near, peer.peer_id, peer, NEAR_MAX)
@@ -254,8 +255,8 @@ class Joining:
 
     def _report_neighbour(self, peer_id: str) -> None:
         """Reports the first peer on the local network that we joined, or that joined us."""
-        if not self._greeted and peer_id in self._near and self._is_here(peer_id):
-            self._greeted = peer_id
+        if not self._reported_neighbour and peer_id in self._near and self._is_live_other(peer_id):
+            self._reported_neighbour = peer_id
             self._joined_near(peer_id)
 
     async def run(
@@ -267,21 +268,23 @@ class Joining:
             bootstrap: multiaddrs with /p2p/.
             ways_in: functions that look up introductions, by name.
         """
-        ways = dict(ways_in or {})
+        lookups = dict(ways_in or {})
         self.start_from(bootstrap)
-        self.progress.wanted = len(self._bootstrap) + len(ways) + len(self._known)
+        self.progress.wanted = len(self._bootstrap) + len(lookups) + len(self._known)
         now = self._now()
         first = Tries(self._bootstrap, self._rng, now)
         before = Tries(list(self._known), self._rng, now)
         left, near = Tries([], self._rng, now), Tries([], self._rng, now)
-        elsewhere = Tries(list(ways), self._rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S)
+        introduced_swarms = Tries(
+            list(lookups), self._rng, now, at_once=1, retry_min_s=LOOK_RETRY_MIN_S
+        )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_fresh)
+            nursery.start_soon(self._refresh_periodically)
             while True:
                 self._wake = trio.Event()
                 now = self._now()
                 first.keep(self._bootstrap, now)
-                for addr in first.due(now, lambda addr: self._met(parse(addr).peer_id)):
+                for addr in first.due(now, lambda addr: self._is_live(parse(addr).peer_id)):
                     nursery.start_soon(self._try, first, addr, self._start_from)
                 for peer_id in before.due(now, self._needless):
                     nursery.start_soon(self._try, before, peer_id, self._revisit)
@@ -289,12 +292,12 @@ class Joining:
                 for peer_id in left.due(now, self._needless):
                     nursery.start_soon(self._try, left, peer_id, self._revisit)
                 near.keep(self._near, now)
-                for peer_id in near.due(now, self._is_here):
+                for peer_id in near.due(now, self._is_live_other):
                     nursery.start_soon(self._try, near, peer_id, self._join_near)
-                for name in elsewhere.due(now, self._entered):
-                    look_up = partial(self._enter, ways[name])
-                    nursery.start_soon(self._try, elsewhere, name, look_up, LOOK_TIMEOUT_S)
-                tries = (first, before, elsewhere)
+                for name in introduced_swarms.due(now, self._introductions_needless):
+                    look_up = partial(self._join_by_introductions, lookups[name])
+                    nursery.start_soon(self._try, introduced_swarms, name, look_up, LOOK_TIMEOUT_S)
+                tries = (first, before, introduced_swarms)
                 if all(each.all_tried for each in tries):
                     self._all_tried()
                 due = [at for each in (*tries, left, near) if (at := each.deadline()) is not None]
@@ -302,18 +305,18 @@ class Joining:
                     await self._wake.wait()
 
     def refresh(self) -> None:
-        """Tells the DHT about some live members again, as it drops peers that were slow."""
+        """Reports some live members to the DHT again, since it drops peers that were slow."""
         alive = [m for m in self._gossip.members() if m.state.live]
         for member in self._rng.sample(alive, min(len(alive), REFRESH_PEERS)):
             if member.peer_id != self._network.peer_id:
-                self._see(member.member_record)
+                self._report_to_dht(member.member_record)
 
-    async def _keep_fresh(self) -> None:
+    async def _refresh_periodically(self) -> None:
         while True:
             await trio.sleep(REFRESH_EVERY_S)
             self.refresh()
 
-    # Tries
+    # Attempts
 
     async def _try(
         self,
@@ -327,13 +330,13 @@ class Joining:
             with trio.move_on_after(timeout_s):
                 await reach(name)
                 reached = True
-                self._has_reached(name)
+                self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
             logger.info("could not join through %s: %s", name, error)
-        tries.ended(name, self._now(), reached=reached, alone=not self._others_met(1))
+        tries.ended(name, self._now(), reached=reached, alone=not self._has_live_connections(1))
         self._wake.set()
 
-    def _has_reached(self, name: str) -> None:
+    def _note_reached(self, name: str) -> None:
         self._reached[name] = None
         self.progress.reached = len(self._reached.keys() - self._near.keys() - self._left.keys())
         self.tried.set()  # one peer is enough to learn about the others
@@ -342,16 +345,16 @@ class Joining:
         await self._rendezvous.join_through(addr, DIAL_TIMEOUT_S)
 
     async def _revisit(self, peer_id: str) -> None:
-        if (member_record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
-            raise UnreachableError("others have left since")
-        addrs = member_record.addrs
+        if (record := self._left.get(peer_id) or self._known.get(peer_id)) is None:
+            raise UnreachableError("this peer was evicted from the list of former members")
+        addrs = record.addrs
         await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
         await self._gossip.sync_with(peer_id)
         await self._dht.meet(peer_id, addrs)
 
     async def _join_near(self, peer_id: str) -> None:
         if peer_id not in self._near:
-            raise UnreachableError("others have come since")
+            raise UnreachableError("this peer was evicted from the list of local peers")
         addrs = self._near[peer_id].addrs
         await self._network.connect(peer_id, addrs, timeout_s=DIAL_TIMEOUT_S)
         if GOSSIP not in await self._network.protocols(peer_id, timeout_s=DIAL_TIMEOUT_S):
@@ -359,8 +362,8 @@ class Joining:
         await self._gossip.sync_with(peer_id)
         await self._dht.meet(peer_id, addrs)
 
-    async def _enter(self, look_up: LookUp, name: str) -> None:
-        """Looks up introductions and joins through them; one reached node is enough."""
+    async def _join_by_introductions(self, look_up: LookUp, name: str) -> None:
+        """Looks up introductions and joins through them. Reaching one node is enough."""
         try:
             found = self._introduced[name] = await look_up()
             met: list[str] = []
@@ -372,11 +375,11 @@ class Joining:
                     f"none of the {len(found)} nodes introduced under {name!r} can be reached"
                 )
         except RemoteError as error:
-            if self._said.get(name) != str(error):
-                self._said[name] = str(error)
+            if self._last_errors.get(name) != str(error):
+                self._last_errors[name] = str(error)
                 logger.warning("%s; this node keeps trying", error)
             raise
-        self._said.pop(name, None)
+        self._last_errors.pop(name, None)
 
     async def _start_from_any(self, one: OpenIntroduction, name: str, met: list[str]) -> None:
         where = [parse(addr).where for addr in one.addrs]
@@ -385,14 +388,16 @@ class Joining:
                 await self._network.connect(one.peer_id, where, timeout_s=DIAL_TIMEOUT_S)
                 await self._rendezvous.join_through(one.addrs[0], DIAL_TIMEOUT_S)
                 met.append(one.peer_id)
-                self._has_reached(name)
+                self._note_reached(name)
         except (RemoteError, CancelledByUs) as error:
             logger.info("could not join through the introduced %s: %s", short(one.peer_id), error)
 
-    def _entered(self, name: str) -> bool:
-        """Whether no lookup of introductions is needed: they are expensive."""
+    def _introductions_needless(self, name: str) -> bool:
+        """Whether the expensive lookup of introductions can be skipped."""
         introduced = self._introduced.get(name, ())
-        return self._others_met(ENOUGH_MET) or any(self._met(one.peer_id) for one in introduced)
+        return self._has_live_connections(ENOUGH_MET) or any(
+            self._is_live(one.peer_id) for one in introduced
+        )
 
     def _all_tried(self) -> None:
         if self.tried.is_set():
@@ -405,26 +410,26 @@ class Joining:
                 self.progress.wanted,
             )
 
-    def _met(self, peer_id: str) -> bool:
+    def _is_live(self, peer_id: str) -> bool:
         member = self._gossip.member(peer_id)
         return member is not None and member.state.live
 
-    def _is_here(self, peer_id: str) -> bool:
-        return peer_id != self._network.peer_id and self._met(peer_id)
+    def _is_live_other(self, peer_id: str) -> bool:
+        return peer_id != self._network.peer_id and self._is_live(peer_id)
 
-    def _others_met(self, enough: int) -> bool:
-        return sum(map(self._met, self._network.connected())) >= enough
+    def _has_live_connections(self, enough: int) -> bool:
+        return sum(map(self._is_live, self._network.connected())) >= enough
 
     def _needless(self, peer_id: str) -> bool:
-        return self._others_met(ENOUGH_MET) or self._met(peer_id)
+        return self._has_live_connections(ENOUGH_MET) or self._is_live(peer_id)
 
-    # Passes changes of members and connections to the DHT
+    # Forwarding changes of members and connections to the DHT
 
     def _member_changed(self, change: MemberChanged) -> None:
         if change.peer_id == self._network.peer_id:
             return
         if change.new.live:
-            self._see(change.member_record)
+            self._report_to_dht(change.member_record)
             self._report_neighbour(change.peer_id)
         else:
             self._dht.gone(change.peer_id)
@@ -433,16 +438,16 @@ class Joining:
                 and not self._client
                 and not change.member_record.capabilities.relays
             ):
-                # The membership looks for failed members only, and one that returns cannot dial
-                # a node behind NAT.
+                # Gossip only retries failed members, not departed ones, and a member that returns
+                # cannot dial a node behind NAT.
                 keep_latest(self._left, change.peer_id, change.member_record, KNOWN_MAX)
                 self._wake.set()
-            if self._greeted == change.peer_id:
-                self._greeted = ""
+            if self._reported_neighbour == change.peer_id:
+                self._reported_neighbour = ""
 
-    def _see(self, member_record: MemberRecord) -> None:
-        hidden = bool(member_record.capabilities.relays)
-        self._dht.seen(member_record.peer_id, member_record.addrs, hidden=hidden)
+    def _report_to_dht(self, record: MemberRecord) -> None:
+        hidden = bool(record.capabilities.relays)
+        self._dht.seen(record.peer_id, record.addrs, hidden=hidden)
 
     def _connection_changed(self, change: ConnectionChange) -> None:
         if change.connected:

@@ -1,7 +1,7 @@
-"""Tests the path to a peer, also for a path MTU black hole (RFC 2923, section 2.1).
+"""Tests the path to a peer, including for a path MTU black hole (RFC 2923, section 2.1).
 
-There a link drops large packets without saying so by ICMP: connections open, and then hang at the
-first long message. Runs on trio.
+In a black hole, a link drops large packets without sending an ICMP error: connections open, and
+then hang at the first long message. Runs on trio.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from p2pnet.net.multiaddr import parse
 
 TIMEOUT_S = 5.0
 _LARGE_BYTES = 12 << 10  # more than a jumbo frame
-_PING_BYTES = {576: 384, 1280: 1120}  # by the MTU that they fit into, with all headers
+_PING_BYTES = {576: 384, 1280: 1120}  # ping sizes by the MTU that they fit with all headers
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class BlackHole:
 
     @property
     def problem(self) -> str:
-        """What is wrong."""
+        """A description of the problem for the user."""
         end = parse(self.addr)
         return (
             f"{short(end.peer_id)} answers at {end.where}, but large packets are lost on the way "
@@ -38,7 +38,7 @@ class BlackHole:
 
     @property
     def advice(self) -> str:
-        """What to do."""
+        """The fix to suggest to the user."""
         return (
             f"lower this machine's MTU with `sudo ip link set dev INTERFACE mtu {self.mtu}`, or "
             "have the router clamp TCP's MSS"
@@ -48,25 +48,25 @@ class BlackHole:
 async def probe(
     addr: str, keypair: KeyPair | None = None, credentials: Sequence[bytes] = ()
 ) -> BlackHole | None:
-    """Connects to a multiaddr with /p2p/; None if large packets pass, or nothing can be told.
+    """Connects to a multiaddr with /p2p/; None if large packets pass or the test is inconclusive.
 
     Args:
-        keypair, credentials: what a closed swarm admits; default: a new identity.
+        keypair, credentials: an identity that a closed swarm admits; by default a new one.
 
     Raises:
-        RemoteError: there is no connection.
+        RemoteError: the connection failed.
     """
     keypair = keypair or KeyPair.from_seed(os.urandom(32))
 
     async def echoed(*sizes_bytes: int) -> int:
-        """How many of these pings come back, on a new connection: a lost one blocks it."""
+        """Counts the pings that are echoed. Uses a new connection, as a lost ping blocks it."""
         async with open_network(keypair, listen=(), credentials=credentials) as network:
             peer_id = await network.identify(addr, timeout_s=TIMEOUT_S)
             for count, size_bytes in enumerate(sizes_bytes):
                 try:
                     if not await network.ping(peer_id, size_bytes, timeout_s=TIMEOUT_S):
                         return count
-                except UnreachableError:  # a peer that hangs up says nothing about the path
+                except UnreachableError:  # a disconnect reveals nothing about the path
                     return 0
         return len(sizes_bytes)
 

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 def fetch(url: str, size_bytes_max: int) -> bytes:
-    """The body at a URL, cut after `size_bytes_max`; raises UnreachableError, which says why."""
+    """Downloads a URL, truncated at `size_bytes_max`; raises UnreachableError with the reason."""
 
     def get(deadline: float) -> bytes:
         body = b""
@@ -59,16 +59,16 @@ def fetch(url: str, size_bytes_max: int) -> bytes:
 
 
 def resolve(addr: str) -> list[str]:
-    """The TCP multiaddrs with /p2p/ that /dnsaddr/NAME[/p2p/PEER_ID] stands for.
+    """Resolves /dnsaddr/NAME[/p2p/PEER_ID] to TCP multiaddrs with /p2p/.
 
     Raises:
-        UnreachableError: there are none; it says why.
+        UnreachableError: there are none; the message has the reason.
     """
 
     def look_up(deadline: float) -> list[str]:
         peer_id = addr.partition("/p2p/")[2]
         names, found, failures = [addr.split("/")[2]], [], []
-        for name in names:  # grows meanwhile
+        for name in names:  # grows during the loop
             try:
                 entries = _entries(name, deadline)
             except UnreachableError as error:
@@ -107,7 +107,7 @@ def _entries(name: str, deadline: float) -> list[str]:
 
 
 def _within_deadline(work: Callable[[float], T], source: str) -> T:
-    """Runs `work` on a thread that can be abandoned: neither resolver nor HTTP client can be."""
+    """Runs `work` on a daemon thread, since neither resolver nor HTTP client can be cancelled."""
     result: Future[T] = Future()
     deadline = clock.now() + DEADLINE_S
 

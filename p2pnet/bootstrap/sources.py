@@ -19,14 +19,14 @@ from p2pnet.net.multiaddr import encode, parse
 
 LIST_NAME = "bootstrap_peers.txt"
 LIST_BYTES_MAX = 1 << 20
-PROBLEMS_MAX = 10  # reported of one list
+PROBLEMS_MAX = 10  # reported per list
 REMOTE_MAX = 8  # URLs and /dnsaddr/ names that are read
 ADDRS_MAX = 1000
 HIVEMIND = "hivemind:"
 HIVEMIND_ADDRS_MAX = 16  # per hivemind swarm
 WAYS_IN_MAX = 4
 NOT_INSTALLED = "hivemind is not installed: install it with `pip install 'p2pnet[hivemind]'`"
-_AROUND = " \t\r\n\u00a0\"',[]"  # blanks, and what lists in JSON or YAML have around an address
+_STRIPPED = " \t\r\n\u00a0\"',[]"  # whitespace, and the punctuation of JSON and YAML lists
 _COMMENT = re.compile(r"(^|\s)#.*")  # does not match in "hivemind:ADDR#NAME"
 _COMMAND = re.compile(r"(?:^|[\s/`])p2pnet\s+join(?=\s|$)([^`\n]*)")
 _REMOTE = (*remote.URLS, remote.DNSADDR)
@@ -38,27 +38,27 @@ class WayIn:
     """A hivemind swarm with introductions of p2pnet nodes."""
 
     name: str
-    """The p2pnet swarm's name there."""
+    """The name under which the p2pnet swarm is published there."""
     addrs: tuple[str, ...]
     """Multiaddrs with /p2p/ of peers of the hivemind swarm."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap:
-    """Multiaddrs with /p2p/, ways in, and error messages for invalid lines."""
+    """The parsed bootstrap sources: multiaddrs with /p2p/, and messages for invalid lines."""
 
     addrs: tuple[str, ...]
     problems: tuple[str, ...] = ()
     ways_in: tuple[WayIn, ...] = ()
-    """With different names."""
+    """The hivemind swarms to search for introductions; their names are distinct."""
     remote: tuple[str, ...] = ()
-    """URLs and /dnsaddr/ names, which have not been read yet or could not be."""
+    """URLs and /dnsaddr/ names that have not been read yet, or could not be read."""
     flags: tuple[str, ...] = ()
-    """The flags of join commands other than --bootstrap, which have no effect."""
+    """The flags of pasted join commands other than --bootstrap; they have no effect."""
 
 
 def parse_list(text: str, name: str) -> Bootstrap:
-    """Parses one source per line, but no paths; # starts a comment. Pure.
+    """Parses a bootstrap list: one source per line, except file paths; # starts a comment.
 
     Invalid lines are skipped and reported in `problems`.
     """
@@ -68,11 +68,11 @@ def parse_list(text: str, name: str) -> Bootstrap:
         source = _COMMENT.sub("", line)
         if HIVEMIND not in source:
             source = source.split("#", 1)[0]
-        if not source.strip(_AROUND):
+        if not source.strip(_STRIPPED):
             continue
         try:
             sources, flags = split_command(source)
-            parts += [_parse(entry.strip(_AROUND)) for entry in sources]
+            parts += [_parse(entry.strip(_STRIPPED)) for entry in sources]
             parts.append(Bootstrap((), flags=flags))
         except (MalformedError, UsageError) as error:
             problems.append(f"{name}, line {number}: {error}; the line is skipped")
@@ -82,7 +82,9 @@ def parse_list(text: str, name: str) -> Bootstrap:
 
 
 def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
-    """The sources in pasted `p2pnet join` commands, and their other flags; else `source` itself.
+    """Extracts the sources and other flags from pasted `p2pnet join` commands.
+
+    Text without such a command is returned as the only source.
 
     Raises:
         MalformedError: the commands have no source.
@@ -109,10 +111,10 @@ def split_command(source: str) -> tuple[list[str], tuple[str, ...]]:
 
 
 def durable(sources: Sequence[str], found: Bootstrap) -> list[str]:
-    """Sources that another process can read again, in any working directory.
+    """Rewrites sources so that another process can read them again, from any directory.
 
     Args:
-        found: what `read_all` made of them; it takes the place of a pipe.
+        found: the result of `read_all` for these sources; its addresses replace a pipe.
     """
     result: list[str] = []
     for source in (part for each in sources for part in split_command(each)[0]):
@@ -185,7 +187,7 @@ def check_installed() -> None:
 
 
 def _by_name(ways_in: Iterable[WayIn]) -> tuple[WayIn, ...]:
-    """Merges the addresses of ways in with the same name: they count as one swarm."""
+    """Merges the addresses of hivemind sources with the same name, which are one swarm."""
     addrs: dict[str, dict[str, None]] = {}
     for way in ways_in:
         addrs.setdefault(way.name, {}).update(dict.fromkeys(way.addrs))
@@ -194,7 +196,7 @@ def _by_name(ways_in: Iterable[WayIn]) -> tuple[WayIn, ...]:
 
 
 def check(addr: str) -> None:
-    """Raises MalformedError unless `addr` is a TCP multiaddr with /p2p/ and a whole peer id."""
+    """Raises MalformedError unless `addr` is a TCP multiaddr with a complete /p2p/ peer id."""
     peer_id = parse(addr).peer_id
     if not peer_id:
         raise MalformedError(f"{addr!r} has no peer id: /p2p/PEER_ID is missing at the end")
@@ -257,7 +259,7 @@ def _read_remote(source: str) -> Bootstrap:
 
 
 def clone_list() -> Path | None:
-    """The list of the clone that the working directory is in, or that p2pnet runs from."""
+    """The bootstrap list of the git clone that contains the working directory, or this code."""
     try:
         here = Path.cwd()
         for root in (here, *here.parents, Path(__file__).parents[2]):
@@ -265,28 +267,28 @@ def clone_list() -> Path | None:
                 (root / file).is_file() for file in (LIST_NAME, "p2pnet/__init__.py", "setup.py")
             ):
                 return root / LIST_NAME
-    except OSError:  # the working directory is gone, or closed to this user
+    except OSError:  # the working directory was deleted or is not accessible
         pass
     return None
 
 
 def given(sources: Sequence[str]) -> list[str]:
-    """These sources; if there are none, those of `$P2PNET_BOOTSTRAP`."""
+    """Returns `sources`, or those in `$P2PNET_BOOTSTRAP` if it is empty."""
     return list(sources) or [s for s in os.environ.get("P2PNET_BOOTSTRAP", "").split(",") if s]
 
 
 def read_all(
     sources: Sequence[str], optional: Literal["none", "remote", "all"] = "none"
 ) -> Bootstrap:
-    """Reads the `given` sources; if there are none, a clone's list, else the packaged one.
+    """Reads the `given` sources; if there are none, a clone's list or else the packaged one.
 
-    A URL or name that cannot be read is only a problem as long as there are other peers.
+    An unreadable URL or DNS name is only reported in `problems`, provided there are other peers.
 
     Args:
-        optional: the sources that are only a problem if they cannot be read, in any case.
+        optional: the sources whose failure is always only reported, never raised.
 
     Raises:
-        UsageError: a source is invalid, or there is nothing but remote ones that cannot be read.
+        UsageError: a source is invalid, or all sources are remote and unreadable.
     """
     parts = []
     default = clone_list() or resources.files("p2pnet").joinpath(LIST_NAME)
@@ -299,7 +301,7 @@ def read_all(
             parts.append(Bootstrap((), (str(error),)))
     wanted = list(_merged(parts).remote)
     failures: dict[str, str] = {}
-    for number, source in enumerate(wanted):  # grows meanwhile
+    for number, source in enumerate(wanted):  # grows during the loop
         try:
             if number >= REMOTE_MAX:
                 raise MalformedError(f"only {REMOTE_MAX} URLs and names are read")

@@ -1,1 +1,1 @@
-"""Membership: who is in the swarm, and what each member lends."""
+"""Swarm membership by SWIM-style gossip: who is alive, and what each member contributes."""

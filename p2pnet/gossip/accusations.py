@@ -1,8 +1,8 @@
-"""Decides who may accuse whom, when accusations suffice, and which accusers are ignored.
+"""Decides who may accuse whom of having failed, when accusations suffice, and who is muted.
 
-A member is watched by the K live members that follow it on the ring, of different IP groups if
-possible: identities are free, and attackers can generate them until one has the wanted position,
-but addresses are scarce.
+As in Rapid, each member is monitored by K observers. They are the K live members that follow it on
+the ring, from different IP groups if possible: an attacker can generate identities until one has
+the wanted position, but IP addresses are scarce.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _REACH = 4  # look for different IP groups among up to this many times K members
 
 
 class Watchers:
-    """The observers and subjects of members in a roster. `me` is this node."""
+    """Computes each member's observers, and the members that this node (`me`) observes."""
 
     def __init__(self, me: str, config: GossipConfig, roster: Roster, group_of: GroupOf) -> None:
         self._me = me
@@ -29,7 +29,8 @@ class Watchers:
         self._group_of = group_of
         self._seen_at: dict[str, str] = {}
         self._subjects: list[str] | None = None  # cached until live members near us change
-        self._from: bytes | None = None  # members before this position do not matter; None: all do
+        # the cache depends only on members from here to us; None: on all
+        self._window_start: bytes | None = None
 
     def seen(self, peer_id: str, addr: str) -> None:
         """Notes the observed address of a connected peer, for its IP group."""
@@ -42,15 +43,16 @@ class Watchers:
         self._seen_at.pop(peer_id, None)
 
     def changed(self, peer_id: str) -> None:
-        """A member joined or left, or has another IP group."""
-        if self._subjects is not None and self._matters(peer_id):
+        """Invalidates the cache if needed, after a member joined, left or changed its IP group."""
+        if self._subjects is not None and self._affects_subjects(peer_id):
             self._subjects = None
 
     def group(self, peer_id: str) -> str:
-        """A member's IP group, by its observed address, or else by its advert.
+        """A member's IP group, from its observed address or else from its member record.
 
-        Of one that relays lead to, each node would observe another address, and so never agree on
-        who are its observers. Relays are free, so their observed addresses prove nothing anyway.
+        For a relayed member the record is always used. Nodes would observe it at different relays
+        and disagree on its observers, and since relays are free, their addresses prove nothing
+        anyway.
         """
         addr = self._seen_at.get(peer_id, "")
         entry = self._roster.get(peer_id)
@@ -59,11 +61,11 @@ class Watchers:
         return self._group_of(peer_id, addr)
 
     def observers(self, peer_id: str) -> list[str]:
-        """The live members that watch a member."""
+        """The live members that monitor a member."""
         return self._nearest(peer_id, self._config.observers)[0]
 
     def subjects(self) -> list[str]:
-        """The live members that this node watches, nearest first."""
+        """The live members that this node monitors, nearest first."""
         if self._subjects is None:
             self._subjects = self._find_subjects()
         return self._subjects
@@ -80,7 +82,7 @@ class Watchers:
         return nearest + between
 
     def before(self, peer_id: str) -> Iterator[str]:
-        """The members whose accusers may change with this one, nearest first."""
+        """The members whose observers may change when this one does, nearest first."""
         left = 2 * _REACH * self._config.observers
         for before in self._roster.ring.before(peer_id):
             yield before
@@ -93,7 +95,7 @@ class Watchers:
         assert self._subjects is None or self._subjects == self._find_subjects()
 
     def _nearest(self, peer_id: str, count: int) -> tuple[list[str], list[str]]:
-        """The nearest live members, and all members passed on the way."""
+        """The nearest live successors, preferring distinct IP groups; and all members scanned."""
         picked: list[str] = []
         spare: list[str] = []
         passed: list[str] = []
@@ -110,23 +112,23 @@ class Watchers:
         return (picked + spare)[:count], passed
 
     def _find_subjects(self) -> list[str]:
-        self._from = None
+        self._window_start = None
         if self._roster.get(self._me) is None:
             return []
         subjects: list[str] = []
         candidates = 0
-        groups: set[str] = set()  # of those between a candidate and us
+        groups: set[str] = set()  # of the members between a candidate and us
         ours = self.group(self._me)
         for other in self._roster.ring.before(self._me):
             if len(groups) == self._config.observers and ours not in groups:
-                # We are within K groups of each candidate, whichever members come before.
-                self._from = position(other)
+                # K other groups lie between us and all earlier members, so we observe none of them.
+                self._window_start = position(other)
                 return subjects
             if candidates == _REACH * self._config.observers:
                 break
             if self._is_live(other):
-                # The first of its group among fewer than K is picked, whoever comes after it.
-                # Only one of a group that was there before depends on those, too.
+                # The first member of a group among fewer than K groups is always an observer. If
+                # our group already occurred, it depends on the members after us too.
                 first = ours not in groups
                 if first or self._me in self._nearest(other, self._config.observers)[0]:
                     subjects.append(other)
@@ -134,30 +136,30 @@ class Watchers:
                 groups.add(self.group(other))
         return subjects
 
-    def _matters(self, peer_id: str) -> bool:
-        if self._from is None:
+    def _affects_subjects(self, peer_id: str) -> bool:
+        if self._window_start is None:
             return True
         at, to = position(peer_id), position(self._me)
-        return self._from <= at <= to if self._from <= to else at >= self._from or at <= to
+        return (
+            self._window_start <= at <= to
+            if self._window_start <= to
+            else at >= self._window_start or at <= to
+        )
 
     def _is_live(self, peer_id: str) -> bool:
         entry = self._roster.get(peer_id)
         return entry is not None and entry.state.live
 
 
-# Verdicts
-#
-# There is no agreed view (unlike in Rapid, Suresh et al., ATC 2018). Each node counts the
-# accusations of members that are near the subject on the ring in its own view, so views may differ
-# by a few members and still lead to the same verdict.
-#
-# A quorum of accusers convicts a member. If this node has itself seen that the accused is gone, it
-# has failed. Otherwise the accused has time to refute: as long as news takes to reach it, and its
-# answer to return (`refutation_s`).
+# Verdicts. Unlike in Rapid (Suresh et al., ATC 2018), nodes do not agree on a view. Each node
+# counts the accusations of the members near the subject in its own view of the ring, so views may
+# differ by a few members and still give the same verdict. A quorum of accusers convicts a member.
+# If this node has itself observed that the member is gone, it has failed. Otherwise the member has
+# time to refute: as long as gossip takes to reach it and return (`refutation_s`).
 
 
 class Judge:
-    """Decides on accused members, also by broken connections. `me` is this node."""
+    """Decides the state of accused members, from accusations and our own broken connections."""
 
     def __init__(self, me: str, config: GossipConfig, roster: Roster, watchers: Watchers) -> None:
         self._me = me
@@ -167,7 +169,7 @@ class Judge:
         self._broken: dict[str, float] = {}  # when our connection to a peer broke, oldest first
 
     def broken(self, peer_id: str, now: float) -> None:
-        """Our connection to a member broke."""
+        """Notes that our connection to a member broke."""
         self.mended(peer_id)
         while self._broken and now - next(iter(self._broken.values())) > self._config.broken_s:
             del self._broken[next(iter(self._broken))]
@@ -178,16 +180,16 @@ class Judge:
         self._broken.pop(peer_id, None)
 
     def stalled(self) -> None:
-        """This node stalled: connections broke because of us."""
+        """Forgets all broken connections, because a stall of this node may have caused them."""
         self._broken.clear()
 
     def verdict(self, subject: str, entry: Entry, now: float) -> tuple[State, float | None]:
-        """An accused member's state, and until when it may refute if it is convicted."""
-        may = self._watchers.may_accuse(subject)
-        voices = [a for a in entry.accusations if a.accuser in may]
-        groups = {self._watchers.group(a.accuser) for a in voices if a.failed}
+        """An accused member's state and, if it is convicted, its deadline for refuting."""
+        eligible = self._watchers.may_accuse(subject)
+        counted = [a for a in entry.accusations if a.accuser in eligible]
+        groups = {self._watchers.group(a.accuser) for a in counted if a.failed}
         if len(groups) < self._quorum(subject):
-            return (State.SUSPECT if voices else State.ALIVE), None
+            return (State.SUSPECT if counted else State.ALIVE), None
         until = now + self.window_s() if entry.refutes_until is None else entry.refutes_until
         if self._seen_gone(subject, now) or now >= until:
             return State.FAILED, None
@@ -199,7 +201,7 @@ class Judge:
         return self._config.refutation_s * math.log2(self._roster.live + 1)
 
     def _quorum(self, subject: str) -> int:
-        # Do not wait for observers that we find failed ourselves: otherwise the last of three
+        # Do not wait for observers that we consider failed. Otherwise the last of three members
         # would never declare the other two failed.
         groups = {
             self._watchers.group(peer_id)
@@ -223,12 +225,11 @@ class Judge:
         return recently or self._found_failed(peer_id)
 
 
-# Muting: refuted accusers are ignored for a while, twice as long each time
-#
-# They are ignored about that subject, and about all once subjects of several IP groups have refuted
-# them: a single peer that plays dead for its observers must not silence them about everybody. So a
-# liar has a few attempts, and then costs no more traffic; a member that was merely wrong, because
-# it was slow itself, soon counts again.
+# Muting: a refuted accuser is ignored for a time that doubles with each refutation. It is ignored
+# about that subject, and about all subjects once those of several IP groups have refuted it; a
+# single peer that feigns death must not silence its observers about everyone. So a malicious
+# accuser gets a few attempts and then causes no more traffic, while a member that erred because it
+# was slow soon counts again.
 
 _FIRST_S = 5.0
 _TIMES_MAX = 8  # 5 s * 2**7: 11 minutes
@@ -239,19 +240,19 @@ _GROUPS = 3  # refuted by subjects of this many IP groups, an accuser is muted a
 
 @dataclass(slots=True)
 class _Muted:
-    """One accuser: subject -> (muted until, how often, the subject's IP group)."""
+    """One accuser's mutes: subject -> (muted until, refutations, the subject's IP group)."""
 
     subjects: OrderedDict[str, tuple[float, int, str]] = field(default_factory=OrderedDict)
 
 
 class Mutes:
-    """Refuted accusers, the last refuted at the end."""
+    """The muted accusers, in order of their last refutation."""
 
     def __init__(self) -> None:
         self._accusers: OrderedDict[str, _Muted] = OrderedDict()
 
     def refuted(self, accuser: str, subject: str, group: str, now: float) -> None:
-        """`subject`, in this IP group, refuted the accuser's claim that it had failed."""
+        """Mutes an accuser, because `subject`, in IP group `group`, has refuted its accusation."""
         muted = self._accusers.pop(accuser, None) or _Muted()
         until, times, _ = muted.subjects.pop(subject, (now, 0, group))
         # Old refutations are forgotten after as long as the accuser was muted for them.

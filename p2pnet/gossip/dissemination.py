@@ -1,4 +1,4 @@
-"""Requests that this node sends by itself: news, syncs, accusations, inquiries."""
+"""The requests that gossip initiates: rumour pushes, anti-entropy, accusations and inquiries."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class Asked:
     purpose: Purpose
     peer_id: str
     sent_at: float
-    summary: Summary | None = None  # of a sync
-    void: bool = False  # we stalled meanwhile, so a missing answer means nothing
+    summary: Summary | None = None  # for a sync
+    void: bool = False  # this node stalled meanwhile, so a missing reply means nothing
 
 
 class Pending:
@@ -59,7 +59,7 @@ class Pending:
 
     def any(self, purpose: Purpose) -> bool:
         """Whether a request for this purpose is pending."""
-        return any(asked.purpose is purpose for asked in self._asked.values())
+        return any(request.purpose is purpose for request in self._asked.values())
 
     def send(
         self,
@@ -83,23 +83,22 @@ class Pending:
         return self._asked.pop(rpc_id, None)
 
     def stalled(self) -> None:
-        """This node stalled: answers may have been lost."""
-        for asked in self._asked.values():
-            asked.void = True
+        """Voids all pending requests, because this node stalled and may have lost replies."""
+        for request in self._asked.values():
+            request.void = True
 
 
-# News, pushed to a few random members
-#
-# News on probes and answers is chosen by `Packer`.
+# Rumour mongering: news is pushed to a few random members. `MessageBuilder` also piggybacks it on
+# probes and their replies.
 
 _BURST = 5.0
 _RECORDS_PER_S = 1.0
-_TOLD_MAX = 4096
+_BUCKETS_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What all have that send messages."""
+    """The state that all senders of gossip messages share."""
 
     config: ev.GossipConfig
     table: MemberStates
@@ -109,7 +108,7 @@ class Shared:
 
 
 class Sender:
-    """Sends messages of one kind."""
+    """The base of the classes that send one kind of message."""
 
     def __init__(self, shared: Shared) -> None:
         self._config, self._table = shared.config, shared.table
@@ -117,34 +116,35 @@ class Sender:
 
 
 class News(Sender):
-    """Spreads news, and knows when the next push is due; a client has none."""
+    """Pushes new statements to random members (rumour mongering). A client spreads nothing."""
 
     def __init__(self, shared: Shared, *, client: bool) -> None:
         super().__init__(shared)
         self._client = client
         self._pushed_at = -math.inf
-        # Token buckets: how many adverts of each member may be spread, as of which time.
-        self._allowed: dict[str, tuple[float, float]] = {}
+        # A token bucket per member, (tokens, updated at), that limits how often its record is
+        # spread.
+        self._tokens: dict[str, tuple[float, float]] = {}
         self.push_at: float | None = None  # when `push` must be called next
 
     def spread(self, statement: MemberRecord | OpenAccusation, now: float) -> None:
         """Spreads a new statement."""
-        if self._client or not self._may_tell(statement, now):
+        if self._client or not self._may_spread(statement, now):
             return
         self._packer.spread(statement)
         if self.push_at is None:
             self.push_at = max(now, self._pushed_at + self._config.push_interval_s)
 
-    def _may_tell(self, statement: MemberRecord | OpenAccusation, now: float) -> bool:
-        # A peer that signs new adverts all the time must not keep everybody busy: those not
-        # spread now are found by the next comparison of digests.
+    def _may_spread(self, statement: MemberRecord | OpenAccusation, now: float) -> bool:
+        # A peer that keeps signing new records must not keep everyone busy. Records that are not
+        # spread now are found by the next anti-entropy sync.
         if isinstance(statement, OpenAccusation):
             return True
-        left, at = self._allowed.get(statement.peer_id, (_BURST, now))
+        left, at = self._tokens.get(statement.peer_id, (_BURST, now))
         left = min(_BURST, left + _RECORDS_PER_S * (now - at))
-        may = left >= 1.0
-        keep_latest(self._allowed, statement.peer_id, (left - may, now), _TOLD_MAX)
-        return may
+        allowed = left >= 1.0
+        keep_latest(self._tokens, statement.peer_id, (left - allowed, now), _BUCKETS_MAX)
+        return allowed
 
     def push(self, now: float) -> list[ev.Send]:
         """Sends news to a few random members."""
@@ -159,23 +159,22 @@ class News(Sender):
         return sends
 
 
-# Anti-entropy: digests are compared with a random member from time to time
-#
-# This repairs what news missed (Demers et al., PODC 1987, section 1.3). The requester sends a
-# summary, the answer has the differences in the buckets that it covers, and a second message has
-# what the requester knows of those buckets and the other does not. If one summary does not cover
-# the ring, each round continues where the last one ended.
+# Anti-entropy: periodically compare digests with a random member, to repair what rumours missed
+# (Demers et al., PODC 1987, section 1.3). The requester sends a summary; the reply has the
+# responder's members in the buckets that differ; a second request has what only the requester knows
+# of those buckets. If one summary does not cover the ring, each round continues where the last one
+# ended.
 
 
 class Syncing(Sender):
-    """Decides when to sync, with whom, and from which bucket on."""
+    """Schedules anti-entropy rounds: when, with which peer, and from which bucket."""
 
     def __init__(self, shared: Shared, now: float) -> None:
         super().__init__(shared)
         self._rounds = 0
         self._pause_s = self._config.sync_interval_s
         self._cursor = 0  # the first bucket of the next sync
-        self._members_told = 0  # how many live members the last peer knew
+        self._peer_member_count = 0  # the number of live members that the last peer reported
         self.at = now + self._pause_s * self._rng.uniform(0.5, 1.5)  # when a round is due
 
     def soon(self, now: float) -> None:
@@ -183,7 +182,7 @@ class Syncing(Sender):
         self.at = min(self.at, now)
 
     def round(self, now: float, *, left: bool) -> list[ev.Send]:
-        """Does a due round; after leaving there are none."""
+        """Runs a round that is due. Sends nothing after this node has left."""
         self._pause_s = min(2 * self._pause_s, self._config.sync_interval_s)
         self.at = now + self._pause_s * self._rng.uniform(0.8, 1.2)
         if left or self._pending.full:
@@ -199,16 +198,18 @@ class Syncing(Sender):
     def sync(self, peer_id: str, now: float) -> ev.Send:
         """Starts a sync with one peer."""
         depth = depth_for(
-            max(self._table.roster.live, min(self._members_told, self._config.members_max))
+            max(self._table.roster.live, min(self._peer_member_count, self._config.members_max))
         )
         summary = self._packer.summary(self._cursor, depth)
         data = self._packer.sync(peer_id, summary)
         return self._pending.send(Purpose.SYNC, peer_id, data, now, summary)
 
-    def synced(self, asked: Asked, message: Message, now: float, *, grown: bool) -> list[ev.Effect]:
-        """Handles an answer after its statements are taken; `grown`: some members were new."""
-        effects: list[ev.Effect] = [ev.Synced(asked.peer_id)]
-        summary, result = asked.summary, message.result
+    def synced(
+        self, request: Asked, message: Message, now: float, *, grown: bool
+    ) -> list[ev.Effect]:
+        """Handles a sync reply whose statements were applied. `grown`: it had new members."""
+        effects: list[ev.Effect] = [ev.Synced(request.peer_id)]
+        summary, result = request.summary, message.result
         assert summary is not None
         buckets = 1 << summary.depth
         span = len(summary.digests)
@@ -223,12 +224,12 @@ class Syncing(Sender):
             {raw_of(s) for s in (*message.member_records, *message.accusations)},
         )
         if rest is not None:
-            effects.append(self._pending.send(Purpose.REST, asked.peer_id, rest, now))
-        self._members_told = result.members
+            effects.append(self._pending.send(Purpose.REST, request.peer_id, rest, now))
+        self._peer_member_count = result.members
         self._cursor = summary.first + span
         if result.more:
             self._cursor = told[-1] + 1 if told else summary.first
-        if grown:  # there may be more; if it is certain, sync again at once
+        if grown:  # there may be more; if that is certain, sync again immediately
             self._pause_s = self._config.sync_again_s
             self.soon(now if result.more else now + self._pause_s)
         return effects
@@ -238,14 +239,14 @@ class Syncing(Sender):
 
 
 class Accuser(Sender):
-    """Signs and sends accusations that the detector decides on."""
+    """Signs and sends the accusations that the failure detector decides on."""
 
     def __init__(self, shared: Shared, keypair: KeyPair, news: News) -> None:
         super().__init__(shared)
         self._keypair, self._news = keypair, news
 
     def accuse(self, peer_id: str, failed: bool, now: float) -> list[ev.Effect]:
-        """Accuses a member of having failed, or otherwise of being silent."""
+        """Accuses a member of having failed or, if not `failed`, of being unresponsive."""
         member = self._table.roster.member(peer_id)
         if member is None:
             return []
@@ -259,7 +260,7 @@ class Accuser(Sender):
         if failed:
             self._news.spread(accusation, now)
             return effects
-        # A suspicion only concerns other observers; the suspect hears of it when probed.
+        # A suspicion only concerns the other observers. The suspect learns of it when probed.
         data = self._packer.accusation(accusation)
         for observer in self._table.observers(peer_id):
             if observer != self._table.me and not self._pending.full:
@@ -267,13 +268,12 @@ class Accuser(Sender):
         return effects
 
 
-# Inquiries: a convicted member is probed before it is declared failed
-#
-# Not at once: most live members will have refuted by then, and one that all n members probe has n
-# probes to answer. An answer extends its time to refute; a refused connection ends it.
+# Inquiries: a convicted member is probed before it is declared failed. The probe is delayed,
+# because most live members will have refuted by then, and a member that all n others probe has n
+# probes to answer. A reply extends its time to refute; a refused connection ends it.
 
-_FULL_S = 0.1  # before trying again if too many requests are pending
-_SLACK_S = 0.2  # how much longer than its timeout an answer may take
+_FULL_S = 0.1  # the retry delay if too many requests are pending
+_SLACK_S = 0.2  # how much longer than its timeout a reply may take
 
 
 class Inquiries(Sender):
@@ -283,15 +283,15 @@ class Inquiries(Sender):
         super().__init__(shared)
         self._coordinates = coordinates
         self._due: list[tuple[float, str]] = []  # a heap
-        self._asked: dict[str, None] = {}  # convicted members that had a chance to answer
-        self._under_way: dict[str, None] = {}
+        self._asked: dict[str, None] = {}  # convicted members that have had a chance to reply
+        self._in_flight: dict[str, None] = {}
 
     def deadline(self) -> float | None:
-        """When `ask` must be called next."""
+        """When `probe` must be called next."""
         return self._due[0][0] if self._due else None
 
     def plan(self, now: float) -> None:
-        """Schedules new convicted members, each after about half of its time to refute."""
+        """Schedules a probe of each newly convicted member, at about half of its time to refute."""
         for until, peer_id in self._table.convicted:
             self._asked.pop(peer_id, None)
             wait_s = (until - now) * self._rng.uniform(0.4, 0.6)
@@ -304,8 +304,8 @@ class Inquiries(Sender):
         while self._due and self._due[0][0] <= now:
             peer_id = heapq.heappop(self._due)[1]
             entry = self._table.roster.get(peer_id)
-            if peer_id in self._under_way:
-                continue  # one question at a time
+            if peer_id in self._in_flight:
+                continue  # one probe at a time
             if entry is None or entry.refutes_until is None:
                 self._asked.pop(peer_id, None)
             elif self._pending.full:
@@ -315,30 +315,30 @@ class Inquiries(Sender):
                 if peer_id not in self._asked:
                     self._asked[peer_id] = None
                     self._table.being_probed(peer_id, now + self._config.probe_timeout_s + _SLACK_S)
-                self._under_way[peer_id] = None
+                self._in_flight[peer_id] = None
                 data = self._packer.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
                 sends.append(self._pending.send(Purpose.INQUIRY, peer_id, data, now))
         return sends
 
     def again(self, peer_id: str, at: float) -> None:
         """Schedules another probe."""
-        self._under_way.pop(peer_id, None)
+        self._in_flight.pop(peer_id, None)
         heapq.heappush(self._due, (at, peer_id))
 
     def answered(self, peer_id: str, now: float) -> None:
-        """A convicted member answered: it gets new time to refute, and another probe."""
+        """Gives a convicted member that replied more time to refute, and probes it again."""
         self._asked.pop(peer_id, None)
         self._table.answered(peer_id, now)
         self.again(peer_id, now + self._table.window_s / 2)
 
-    def unanswered(self, asked: Asked, now: float, *, cut_off: bool) -> list[ev.MemberChanged]:
-        """A probe failed: a refusing member has failed, a silent one is probed again.
+    def unanswered(self, request: Asked, now: float, *, cut_off: bool) -> list[ev.MemberChanged]:
+        """Handles a failed probe. A refused connection means failure; a timeout, another probe.
 
-        `cut_off`: we reach nobody, so a refusal may come from our own machine.
+        `cut_off` means that this node reaches nobody, so the refusal may come from our own machine.
         """
-        if now - asked.sent_at < self._config.fast_failure_s and not cut_off:
-            self._asked.pop(asked.peer_id, None)
-            self._under_way.pop(asked.peer_id, None)
-            return self._table.refused(asked.peer_id, now)
-        self.again(asked.peer_id, now + (_FULL_S if cut_off else 0.0))
+        if now - request.sent_at < self._config.fast_failure_s and not cut_off:
+            self._asked.pop(request.peer_id, None)
+            self._in_flight.pop(request.peer_id, None)
+            return self._table.refused(request.peer_id, now)
+        self.again(request.peer_id, now + (_FULL_S if cut_off else 0.0))
         return []

@@ -1,7 +1,7 @@
-"""The failure detector: which members to probe, suspect and accuse (Lifeguard).
+"""The failure detector, after SWIM and Lifeguard: which members to probe, suspect and accuse.
 
-It never declares a member failed. It only decides what this node accuses others of, which
-`MemberStates` counts as one vote.
+SWIM is by Das, Gupta and Motivala, DSN 2002. The detector never declares a member failed. It only
+decides on this node's accusations, each of which `MemberStates` counts as one vote.
 """
 
 from __future__ import annotations
@@ -13,42 +13,40 @@ from dataclasses import dataclass
 from p2pnet.gossip.gossip_events import GossipConfig
 from p2pnet.gossip.member_states import MemberStates
 
-# Two ways to an accusation
-#
-# A *silent* member is suspected after three missed probes, and accused of having failed once the
-# suspicion expires without a refutation. A member that *refuses* (its connection broke, and
-# reconnecting fails at once) is accused after two refusals in a row: its machine answers, but its
-# process does not.
+# There are two paths to an accusation. An *unresponsive* member is suspected after three missed
+# probes, and accused of having failed if the suspicion expires unrefuted. A member that *refuses*
+# connections (its connection broke, and reconnecting fails immediately) is accused after two
+# consecutive refusals: its machine is up, but its process is not.
 
 _BACKOFF_MAX = 3
 
 
 @dataclass(slots=True)
 class Watch:
-    """The state of one watched member between probes."""
+    """The probe state of one monitored member."""
 
     next_at: float
-    rpc_id: int | None = None  # the probe under way
+    rpc_id: int | None = None  # the probe in flight
     misses: int = 0  # in a row
     refusals: int = 0  # in a row
     missing_since: float = 0.0  # when the first of these missed probes was sent
     suspected_at: float | None = None  # when our own suspicion began
-    backoff: int = 0  # how often accusations were refuted without an answer to us
+    backoff: int = 0  # how often our accusations were refuted without a reply to us
 
     def answered(self) -> None:
-        """It answered. The probe told it of accusations, which it refutes itself."""
+        """Handles a reply. The probe has told the member of any accusations, which it refutes."""
         self.misses = self.refusals = self.backoff = 0
         self.suspected_at = None
 
     def refuted(self, now: float) -> None:
-        """It refuted with a new incarnation. We may be unable to reach it, so accuse it later."""
+        """Handles a refutation. We may just be unable to reach the member, so back off."""
         self.backoff = min(self.backoff + 1, _BACKOFF_MAX)
         self.misses = self.refusals = 0
         self.suspected_at = None
         self.next_at = max(self.next_at, now)
 
     def missed(self, sent_at: float, now: float, config: GossipConfig) -> None:
-        """A probe timed out or failed."""
+        """Handles a probe that timed out or failed."""
         if self.misses == 0:
             self.missing_since = sent_at
         self.misses += 1
@@ -63,41 +61,40 @@ class Watch:
             self.next_at = max(now, sent_at + config.probe_interval_s)
 
     def broken(self, now: float, config: GossipConfig) -> None:
-        """Its connection broke: probe at once, or after a moment if a probe was missed already."""
+        """Handles a broken connection: probe now, or shortly if a probe was already missed."""
         pause = config.fast_retry_s if self.misses else 0.0
         self.next_at = min(self.next_at, now + pause)
 
     def stalled(self, lateness_s: float, now: float) -> None:
-        """This node stalled: missed probes do not count."""
+        """Discards the missed probes, because this node stalled."""
         self.misses = self.refusals = 0
         self.next_at = now
         if self.suspected_at is not None:
             self.suspected_at += lateness_s
 
     def silent(self, now: float, config: GossipConfig, factor: float) -> bool:
-        """Whether it has missed enough probes for long enough to be suspected."""
+        """Whether the member has missed enough probes, for long enough, to be suspected."""
         scaled = config.misses << self.backoff
         lasting_s = scaled * config.probe_interval_s * factor
         return self.misses >= scaled and now - self.missing_since >= lasting_s
 
     def refusing(self, config: GossipConfig) -> bool:
-        """Whether it has refused often enough to be accused."""
+        """Whether the member has refused enough connections to be accused."""
         return self.refusals >= config.fast_failures << self.backoff
 
 
-# Lifeguard: doubt yourself first, and wait longer the fewer others confirm a suspicion
-#
-# Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure
+# Lifeguard: a node that may be slow itself waits longer, and so does a suspicion that few others
+# confirm. Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure
 # Detection", DSN 2018 (arXiv 1707.00788).
 
 _SCORE_MAX = 4
 
 
 class LocalHealth:
-    """How much this node distrusts its own observations.
+    """Lifeguard's local health multiplier: how much this node distrusts its own observations.
 
-    The score (Lifeguard's local health multiplier) grows when our own ticks are late or when
-    others accuse us wrongly, and shrinks by one in each quiet interval.
+    The score rises when our own ticks are late or others wrongly accuse us, and falls by one in
+    each quiet interval.
     """
 
     def __init__(self, interval_s: float) -> None:
@@ -106,18 +103,18 @@ class LocalHealth:
         self._at = 0.0
 
     def late(self, lateness_s: float, now: float) -> None:
-        """A tick of ours was late; each full interval counts once more."""
-        self._worse(1 + int(lateness_s / self._interval_s), now)
+        """Raises the score for a late tick, by one plus one per full interval of lateness."""
+        self._raise_score(1 + int(lateness_s / self._interval_s), now)
 
     def accused(self, now: float) -> None:
-        """We are accused although we are alive: we may have answered too late."""
-        self._worse(1, now)
+        """Raises the score for a false accusation, since we may have replied too late."""
+        self._raise_score(1, now)
 
     def score(self, now: float) -> int:
-        """0 (healthy) to 4."""
+        """The current score, from 0 (healthy) to 4."""
         return max(0, self._score - int((now - self._at) / self._interval_s))
 
-    def _worse(self, by: int, now: float) -> None:
+    def _raise_score(self, by: int, now: float) -> None:
         self._score = min(_SCORE_MAX, self.score(now) + by)
         self._at = now
 
@@ -141,7 +138,7 @@ _CONFIRMATIONS = 3  # Lifeguard's K: more confirmations do not shorten a suspici
 
 
 class Detector:
-    """Probes the members that this node must watch."""
+    """Probes the members that this node observes, and decides when to accuse them."""
 
     def __init__(self, config: GossipConfig, table: MemberStates, rng: random.Random) -> None:
         self._config = config
@@ -153,7 +150,7 @@ class Detector:
 
     @property
     def watched(self) -> list[str]:
-        """The watched peers."""
+        """The monitored peers."""
         return list(self._watches)
 
     @property
@@ -162,8 +159,8 @@ class Detector:
         return [watch.rpc_id for watch in self._watches.values() if watch.rpc_id is not None]
 
     def watch(self, subjects: list[str], now: float) -> None:
-        """Watches these from now on; keeps the state of those watched already."""
-        if subjects is not self._subjects:  # the table keeps one list until it changes
+        """Sets the members to monitor, keeping the state of those already monitored."""
+        if subjects is not self._subjects:  # the table reuses the list until it changes
             self._subjects = subjects
             spread_s = self._config.probe_interval_s
             self._watches = {
@@ -172,50 +169,50 @@ class Detector:
             }
 
     def late(self, lateness_s: float, now: float) -> None:
-        """Our own tick was late: distrust ourselves more, or after a stall start anew."""
+        """Handles a late tick: lowers our local health, and discards misses after a stall."""
         self._health.late(lateness_s, now)
         if lateness_s > self._config.stalled_s:
             for watch in self._watches.values():
                 watch.stalled(lateness_s, now)
 
     def accused(self, now: float) -> None:
-        """Others accuse this node, which is alive."""
+        """Notes that others have wrongly accused this node."""
         self._health.accused(now)
 
     def probe_now(self, peer_id: str, now: float) -> None:
-        """Others accuse a peer: probe it at once, which also tells it of the accusation."""
+        """Probes a peer that others accuse, which also informs it of the accusation."""
         watch = self._watches.get(peer_id)
         if watch is not None:
             watch.next_at = min(watch.next_at, now)
 
     def request_received(self, peer_id: str) -> None:
-        """A peer sent a request, so it is alive."""
+        """Counts a peer's request as proof that it is alive."""
         watch = self._watches.get(peer_id)
         if watch is not None:
             watch.answered()
 
     def broken(self, peer_id: str, now: float) -> None:
-        """The connection to a peer broke."""
+        """Notes that the connection to a peer broke."""
         watch = self._watches.get(peer_id)
         if watch is not None:
             watch.broken(now, self._config)
 
     def refuted(self, peer_id: str, now: float) -> None:
-        """A peer that we accused has a new incarnation."""
+        """Notes that a peer that we accused has a new incarnation."""
         watch = self._watches.get(peer_id)
         if watch is not None:
             watch.refuted(now)
 
     def to_probe(self, now: float) -> list[str]:
-        """Peers whose probe is due; call `probing` once it is sent."""
+        """The peers whose probes are due. Call `probing` for each probe that is sent."""
         return [p for p, w in self._watches.items() if w.rpc_id is None and w.next_at <= now]
 
     def probing(self, peer_id: str, rpc_id: int) -> None:
-        """A probe was sent."""
+        """Notes that a probe was sent."""
         self._watches[peer_id].rpc_id = rpc_id
 
     def answered(self, peer_id: str, rpc_id: int, sent_at: float, now: float) -> None:
-        """A peer answered a request, a probe or another."""
+        """Notes a peer's reply to a probe or any other request."""
         watch = self._watches.get(peer_id)
         if watch is None:
             return
@@ -225,16 +222,16 @@ class Detector:
             watch.next_at = max(now, sent_at + self._config.probe_interval_s)
 
     def unanswered(self, peer_id: str, rpc_id: int, sent_at: float, now: float) -> bool | None:
-        """A request failed or timed out. Returns whether to accuse the peer.
+        """Handles a request that failed or timed out; returns what to accuse the peer of.
 
-        True: of having failed; False: of being silent; None: do not accuse it.
+        True means having failed, False being unresponsive, and None nothing.
         """
         watch = self._watches.get(peer_id)
         if watch is None or watch.rpc_id != rpc_id:
             return None
         watch.rpc_id = None
         watch.missed(sent_at, now, self._config)
-        # If all watched members refuse at once, our own connectivity is probably gone.
+        # If all monitored members refuse at once, our own connectivity is probably lost.
         if watch.refusing(self._config) and not self.cut_off:
             return True
         if watch.suspected_at is None and watch.silent(now, self._config, self._factor(now)):
@@ -244,12 +241,12 @@ class Detector:
 
     @property
     def cut_off(self) -> bool:
-        """Whether all watched members missed probes: then probably we are disconnected."""
+        """Whether all monitored members missed probes, which suggests that we are offline."""
         missed = all(watch.misses for watch in self._watches.values())
         return self._config.local_health and len(self._watches) > 1 and missed
 
     def void(self, peer_id: str, rpc_id: int, now: float) -> None:
-        """A request from before a stall of ours ended: ignore its result."""
+        """Ends a probe from before a stall of this node, ignoring its result."""
         watch = self._watches.get(peer_id)
         if watch is not None and watch.rpc_id == rpc_id:
             watch.rpc_id = None
@@ -277,7 +274,7 @@ class Detector:
     def _expiry(self, peer_id: str, watch: Watch, now: float) -> float:
         assert watch.suspected_at is not None
         others = [p for p in self._table.observers(peer_id) if p != self._table.me]
-        # An observer that we miss as well cannot confirm anything.
+        # An observer that does not answer us either cannot confirm anything.
         possible = [p for p in others if p not in self._watches or not self._watches[p].misses]
         confirmed = [a for a in self._table.accusations(peer_id) if a.accuser != self._table.me]
         lasting_s = suspicion_s(
@@ -290,9 +287,9 @@ class Detector:
         return watch.suspected_at + lasting_s * self._factor(now)
 
     def _factor(self, now: float) -> float:
-        # How much longer than normal we wait, as we distrust ourselves.
+        # The factor by which poor local health stretches our timeouts.
         if not self._config.local_health:
             return 1.0
         missing = sum(1 for watch in self._watches.values() if watch.misses)
-        crowd = missing > 1 and 2 * missing > len(self._watches)
-        return 1.0 + self._health.score(now) + (1.0 if crowd else 0.0)
+        mostly_missing = missing > 1 and 2 * missing > len(self._watches)
+        return 1.0 + self._health.score(now) + (1.0 if mostly_missing else 0.0)

@@ -1,4 +1,4 @@
-"""Configuration, events and effects of the membership core (DESIGN D1)."""
+"""The configuration, events and effects of the membership core."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ from p2pnet.gossip.statements import Capabilities, MemberRecord
 class GossipConfig:
     """All constants of the membership protocol; durations in seconds."""
 
-    observers: int = 6  # K: how many watch each member
-    quorum: int = 3  # L: how many of them must agree, if there are as many
+    observers: int = 6  # K: the observers per member
+    quorum: int = 3  # L: how many of them must agree, if there are that many
     probe_interval_s: float = 1.0
     probe_timeout_s: float = 1.0
-    misses: int = 3  # in a row, before a silent member is suspected
+    misses: int = 3  # consecutive misses before an unresponsive member is suspected
     fast_failure_s: float = 0.5  # a probe that fails within this time was refused, not lost
-    fast_failures: int = 2  # in a row, before a member that refuses is accused of having failed
+    fast_failures: int = 2  # consecutive refusals before a member is accused of having failed
     fast_retry_s: float = 0.3
     suspicion_min_s: float = 2.0
     suspicion_max_s: float = 6.0
-    # An accused member may refute for this long times log2 of the members, unless we have
-    # found it gone ourselves.
+    # An accused member has this time, multiplied by log2 of the member count, to refute, unless
+    # this node has itself observed that it is gone.
     refutation_s: float = 0.4
-    # For this long, a broken connection counts as a sign that its peer is gone; not in larger
-    # swarms, where connections are also closed to save resources.
+    # For this long, a broken connection is evidence that its peer is gone. That does not apply in
+    # larger swarms, where connections are also closed to save resources.
     broken_s: float = 30.0
     broken_members_max: int = 256
-    local_health: bool = True  # Lifeguard's self-doubt; False only to measure its effect
-    late_s: float = 0.5  # own ticks later than this make us distrust ourselves
-    stalled_s: float = 2.0  # after longer stalls, probes missed meanwhile do not count
+    local_health: bool = True  # Lifeguard's local health; False only to measure its effect
+    late_s: float = 0.5  # our own ticks that are later than this lower our local health
+    stalled_s: float = 2.0  # probes missed during a longer stall do not count
     refute_interval_s: float = 0.5
     fanout: int = 4
     push_interval_s: float = 0.05  # batches news when much happens at once
@@ -40,15 +40,15 @@ class GossipConfig:
     sync_again_s: float = 0.5  # after a sync that brought new members; doubles each time
     request_timeout_s: float = 5.0
     digests_max: int = 512  # per message; a larger ring takes several
-    coordinate_s: float = 60.0  # minimum interval between new coordinates in our advert: this,
-    coordinate_member_s: float = 1.0  # or this times the number of members, if longer
+    coordinate_s: float = 60.0  # the minimum interval between coordinate updates in our record
+    coordinate_member_s: float = 1.0  # or this multiplied by the member count, if that is longer
     forget_s: float = 24 * 3600.0
     sweep_s: float = 60.0
     members_max: int = 100_000
     rumours_max: int = 4096
-    pending_max: int = 128  # our pending requests, probes not counted
+    pending_max: int = 128  # our pending requests, excluding probes
     statements_bytes_max: int = 64 << 10  # in one message
-    piggyback_bytes_max: int = 16 << 10  # of these, on a probe or its answer
+    piggyback_bytes_max: int = 16 << 10  # of those, on a probe or its reply
 
 
 class State(StrEnum):
@@ -61,13 +61,13 @@ class State(StrEnum):
 
     @property
     def live(self) -> bool:
-        """Whether such members watch and are watched."""
+        """Whether members in this state monitor others and are monitored."""
         return self is State.ALIVE or self is State.SUSPECT
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member, its newest advert, and since when (by this node's clock) it has this state."""
+    """A member with its newest record, its state, and the local time when that state began."""
 
     peer_id: str
     state: State
@@ -77,7 +77,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """The content of a node's own advert."""
+    """The content of this node's own member record."""
 
     addrs: tuple[str, ...] = ()
     grpc_targets: tuple[str, ...] = ()
@@ -90,7 +90,7 @@ class Description:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A peer's request; answered by exactly one `Reply`, unless handling raises a RemoteError."""
+    """A peer's request. The core emits exactly one `Reply`, or raises a RemoteError."""
 
     peer_id: str
     message: bytes
@@ -106,7 +106,7 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class Unanswered:
-    """A `Send` was refused, broke off or timed out; the core measures how fast."""
+    """A `Send` was refused, interrupted or timed out. The core measures how long that took."""
 
     rpc_id: int
 
@@ -128,21 +128,21 @@ class PeerDisconnected:
 
 @dataclass(frozen=True, slots=True)
 class SyncWith:
-    """Compare all members with this peer; followed by `Synced` if it succeeds."""
+    """Run anti-entropy with this peer. `Synced` follows on success."""
 
     peer_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Describe:
-    """This node's new description; spread at once if it differs from the old one."""
+    """Update this node's description; it is spread immediately if it has changed."""
 
     description: Description
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """This node leaves; `Departed` follows when all peers told have answered or failed to."""
+    """Leave the swarm. `Departed` follows once all notified peers have replied or timed out."""
 
 
 Event = (
@@ -173,17 +173,17 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """The answer to the `Request` being handled."""
+    """The reply to the `Request` being handled."""
 
     message: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class MemberChanged:
-    """A member's state or advert changed; `old` is None for a new member.
+    """A member's state or record changed. `old` is None for a new member.
 
-    If only the advert changed, `old == new`: a restart that was too quick to be detected shows
-    as a higher incarnation.
+    If only the record changed, `old == new`. A restart that was too quick to be detected shows as a
+    higher incarnation.
     """
 
     peer_id: str
@@ -194,7 +194,7 @@ class MemberChanged:
 
 @dataclass(frozen=True, slots=True)
 class Accused:
-    """This node accuses a member: of being silent, or of having failed."""
+    """This node accuses a member of having failed or, if not `failed`, of being unresponsive."""
 
     peer_id: str
     failed: bool
@@ -202,7 +202,7 @@ class Accused:
 
 @dataclass(frozen=True, slots=True)
 class PeerRefused:
-    """This peer and we have no protocol version in common; `detail` is for people."""
+    """A peer has no protocol version in common with us. `detail` is for display."""
 
     peer_id: str
     detail: str
@@ -210,7 +210,7 @@ class PeerRefused:
 
 @dataclass(frozen=True, slots=True)
 class Misbehaved:
-    """A peer sent an answer that no honest peer sends."""
+    """A peer sent a reply that no honest peer sends."""
 
     peer_id: str
     detail: str
@@ -218,21 +218,21 @@ class Misbehaved:
 
 @dataclass(frozen=True, slots=True)
 class Synced:
-    """A sync with a peer has finished: it sent what we lacked, as far as it fit a message."""
+    """A sync has finished: the peer sent what we lacked, up to the size of one message."""
 
     peer_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Copied:
-    """Another node, at these multiaddrs, is a member under our identity."""
+    """Another node, at these multiaddrs, is a member with our identity."""
 
     addrs: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Departed:
-    """Others know that this node leaves."""
+    """Other members have been told that this node is leaving."""
 
 
 Effect = (

@@ -1,7 +1,7 @@
-"""The shell of the membership core: runs it over a network, on trio.
+"""The I/O shell of the membership core: runs it over a `Network`, on trio.
 
-Everything happens on the trio thread, so the core is never entered twice: each event is handled
-and its effects carried out before the next.
+Everything happens on the trio thread, so the core is never re-entered: each event is handled and
+its effects executed before the next.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ if TYPE_CHECKING:
     from trio_typing import TaskStatus  # libp2p installs trio-stubs, which hides trio's own
 
 PROTOCOL = "/p2pnet/gossip/1.0.0"
-_TOLD_MAX = 1024
+_WARNED_MAX = 1024
 
 log = logging.getLogger(__name__)
 
 
 class Gossip:
-    """The membership of a node. Most methods need `run()` to be running, queries do not.
+    """A node's membership service. Most methods require `run()` to be running; queries do not.
 
-    `incarnation` is the wall clock's milliseconds at the start of this run; `now` gives seconds
-    and never goes back. A client learns of members but is not one.
+    `incarnation` is the wall-clock time in milliseconds at the start of this run. `now` returns
+    monotonic seconds. A client learns about members but is not one.
     """
 
     def __init__(
@@ -79,11 +79,11 @@ class Gossip:
         self._callbacks: list[Callable[[ev.MemberChanged], None]] = []
         self._recalled: dict[str, ev.Member] = {}
         self._forget_s = (config or ev.GossipConfig()).forget_s
-        self._told: dict[str, None] = {}  # peers that a warning was logged about
+        self._warned: dict[str, None] = {}  # peers about which a warning was logged
         self.synced = trio.Event()  # set by the first successful sync
 
     async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serves, probes and spreads news until cancelled; `started()` once it serves."""
+        """Serves, probes and gossips until cancelled. Calls `started()` once it is serving."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -98,12 +98,12 @@ class Gossip:
                 self._nursery = None
 
     async def sync_with(self, peer_id: str) -> None:
-        """Syncs with a peer that the network can reach.
+        """Runs anti-entropy with a peer that the network can reach.
 
         Raises:
-            UnreachableError: no answer.
-            VersionError: no protocol version in common; says which both speak.
-            MalformedError: an answer that no honest peer gives.
+            UnreachableError: the peer does not reply.
+            VersionError: there is no common protocol version; the message has both ranges.
+            MalformedError: the reply is one that no honest peer sends.
         """
         effects = self._core.handle(ev.SyncWith(peer_id), self._now())
         ours = next(e for e in effects if isinstance(e, ev.Send))  # timers may add others after it
@@ -118,7 +118,7 @@ class Gossip:
         raise UnreachableError(f"peer {short(peer_id)} did not send its list of members")
 
     async def member_record_received(self, peer_id: str, member_record: common_pb2.Signed) -> None:
-        """A peer sent its advert by another way than gossip."""
+        """Applies a member record that a peer sent outside the gossip protocol."""
         news = pb.GossipMessage(
             versions=common_pb2.VersionRange(min=Versions().min, max=Versions().max),
             kind=pb.GossipMessage.KIND_NEWS,
@@ -129,17 +129,17 @@ class Gossip:
     def recall(self, members: Iterable[ev.Member]) -> None:
         """Adds members remembered from before a restart.
 
-        They are listed as failed until something is heard of them. Until then they are neither
-        watched nor mentioned to others.
+        They are listed as failed until there is news of them. Until then they are neither monitored
+        nor gossiped about.
         """
         for member in members:
             if self._core.member(member.peer_id) is None:
                 self._recalled[member.peer_id] = replace(member, state=ev.State.FAILED)
 
     async def leave(self, timeout_s: float) -> None:
-        """Announces that we leave; returns when the peers told have answered, or on timeout.
+        """Announces that this node leaves; returns when the notified peers reply, or on timeout.
 
-        Afterwards this node still answers, but sends no probes and cannot return.
+        Afterwards this node still replies, but sends no probes and cannot rejoin.
         """
         self._feed(ev.Leave())
         with trio.move_on_after(timeout_s):
@@ -154,11 +154,11 @@ class Gossip:
         return members
 
     def member(self, peer_id: str) -> ev.Member | None:
-        """One member, or None."""
+        """The member with this peer id, or None."""
         return self._core.member(peer_id) or self._recall(peer_id)
 
     def member_record_of(self, peer_id: str) -> MemberRecord | None:
-        """A member's newest advert, or None; our own for our own peer id."""
+        """A member's newest record, which may be our own; None for an unknown peer."""
         member = self.member(peer_id)
         return member.member_record if member else None
 
@@ -170,15 +170,15 @@ class Gossip:
         return self._core.round_trip_s(a, b)
 
     def update_capabilities(self, capabilities: Capabilities) -> None:
-        """Advertises new capabilities and our present addresses, if anything changed."""
+        """Gossips new capabilities and our current addresses, if anything has changed."""
         self._feed(ev.Describe(self._description(capabilities)))
 
     def update_grpc_targets(self, targets: Sequence[str]) -> None:
-        """Where gRPC is reached from now on; advertised with the next capabilities."""
+        """Sets our gRPC targets, which are gossiped with the next `update_capabilities`."""
         self._grpc_targets = tuple(targets)
 
     def watch(self, callback: Callable[[ev.MemberChanged], None]) -> None:
-        """Calls back on the trio thread at each change, our own included; must not block."""
+        """Registers a non-blocking callback on trio for every change, including our own."""
         self._callbacks.append(callback)
 
     def _recall(self, peer_id: str) -> ev.Member | None:
@@ -231,12 +231,12 @@ class Gossip:
                 case ev.MemberChanged():
                     self._announce(effect)
                 case ev.Accused(peer_id, failed):
-                    said = "has failed" if failed else "is silent"
-                    log.info("member %s %s, as far as we can see", short(peer_id), said)
+                    verdict = "has failed" if failed else "is unresponsive"
+                    log.info("member %s %s, as far as we can see", short(peer_id), verdict)
                 case ev.PeerRefused(peer_id, detail):
                     self._warn_once(peer_id, f"cannot talk to peer {short(peer_id)}: {detail}")
                 case ev.Misbehaved(peer_id, detail) if detail == NO_MESSAGE:
-                    log.info("peer %s does not serve gossip, as while it starts", short(peer_id))
+                    log.info("peer %s does not serve gossip; it may be starting", short(peer_id))
                 case ev.Misbehaved(peer_id, detail):
                     self._warn_once(peer_id, f"peer {short(peer_id)} misbehaves: {detail}")
                 case ev.Copied(addrs):
@@ -261,11 +261,11 @@ class Gossip:
             event = ev.Answered(send.rpc_id, reply)
         except MalformedError as error:
             log.debug("an invalid answer from %s: %s", short(send.peer_id), error)
-            event = ev.Answered(send.rpc_id, b"")  # it is alive
+            event = ev.Answered(send.rpc_id, b"")  # the peer is alive nevertheless
         except RemoteError as error:
             log.debug("no answer from %s: %s", short(send.peer_id), error)
         finally:
-            effects = self._feed(event)  # also when cancelled, as the core counts pending requests
+            effects = self._feed(event)  # also on cancellation: the core counts pending requests
         return effects
 
     def _announce(self, change: ev.MemberChanged) -> None:
@@ -278,6 +278,6 @@ class Gossip:
                 log.exception("a callback for membership changes failed")
 
     def _warn_once(self, peer_id: str, text: str) -> None:
-        if peer_id not in self._told and len(self._told) < _TOLD_MAX:
-            self._told[peer_id] = None
+        if peer_id not in self._warned and len(self._warned) < _WARNED_MAX:
+            self._warned[peer_id] = None
             log.warning("%s", text)

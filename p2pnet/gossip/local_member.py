@@ -1,4 +1,4 @@
-"""This node as a member: its own advert, refutations, and leaving."""
+"""This node as a member: its own member record, refuting accusations, and leaving."""
 
 from __future__ import annotations
 
@@ -18,16 +18,17 @@ from p2pnet.gossip.statements import (
 )
 from p2pnet.gossip.vivaldi import Coordinate
 
-_COPIED = 3  # adverts that supersede ours in one run: so many are not left from earlier ones
-_SURE = 0.5  # a coordinate with a larger error is useless to others
-_STRANGER_S = 5.0  # minimum interval of refuting accusations that nobody counts; doubles each time
-_STRANGER_S_MAX = 600.0
-_MOVED_S = 0.005  # a move is worth telling if it exceeds this and
-_MOVED_SHARE = 0.25  # this share of the distance from the origin
+# this many superseding records in one run cannot all come from earlier runs
+_DUPLICATE_THRESHOLD = 3
+_COORDINATE_ERROR_MAX = 0.5  # a coordinate with a larger error is useless to others
+_PAUSE_S = 5.0  # the minimum pause between refutations of ineligible accusers; doubles
+_PAUSE_S_MAX = 600.0
+_MOVED_S = 0.005  # a coordinate change is gossiped if it exceeds both this
+_MOVED_SHARE = 0.25  # and this fraction of the distance from the origin
 
 
 class Presence(Sender):
-    """Our advert: updated, and spread whenever it changes. A client has none."""
+    """Maintains our own member record, and spreads it whenever it changes. A client has none."""
 
     def __init__(
         self,
@@ -48,14 +49,14 @@ class Presence(Sender):
         self._superseded = 0
         self._answer_at = -math.inf
         self._refuted_at = -math.inf
-        self._stranger_pause_s = _STRANGER_S
+        self._ineligible_pause_s = _PAUSE_S
         self._coordinate: Coordinate | None = None
-        self._place_at: float | None = None  # when our advert may have a new coordinate
-        self.left = False  # whether we have announced that we leave
+        self._coordinate_at: float | None = None  # when our record may next get a new coordinate
+        self.left = False  # whether we have announced that we are leaving
         self.refute_at: float | None = None  # when `refute` must be called next
 
     def member_record(self) -> MemberRecord:
-        """Our present advert, signed."""
+        """Signs our current member record."""
         return build_member_record(
             self._keypair,
             incarnation=self._incarnation,
@@ -70,7 +71,7 @@ class Presence(Sender):
         )
 
     def describe(self, description: Description, now: float) -> list[Effect]:
-        """Sets our new description."""
+        """Updates our description, and spreads the new record if it changed."""
         if description == self._description:
             return []
         self._description = description
@@ -78,64 +79,69 @@ class Presence(Sender):
         return self._spread(now)
 
     def moved(self, here: Coordinate, now: float) -> list[Effect]:
-        """We have a new coordinate; the advert gets it after a large enough move and some time.
+        """Puts a new Vivaldi coordinate into our record, if it moved enough and enough time passed.
 
-        The first one waits, too: otherwise a starting swarm would spread one for every member at
-        once.
+        The first coordinate is delayed too. Otherwise a starting swarm would gossip one for every
+        member at once.
         """
-        # All members together spread about one such change a second, however many they are.
+        # The whole swarm gossips about one such change per second, regardless of its size.
         pause_s = max(
             self._config.coordinate_s, self._config.coordinate_member_s * self._table.roster.live
         )
         pause_s *= self._rng.uniform(0.5, 1.5)
-        if self._place_at is None:
-            self._place_at = now + pause_s
-        if self._client or self.left or here.error > _SURE or now < self._place_at:
+        if self._coordinate_at is None:
+            self._coordinate_at = now + pause_s
+        if (
+            self._client
+            or self.left
+            or here.error > _COORDINATE_ERROR_MAX
+            or now < self._coordinate_at
+        ):
             return []
         old = self._coordinate
         if old is not None:
             moved_s = math.dist(old.axes, here.axes) + abs(old.height - here.height)
             if moved_s < max(_MOVED_S, _MOVED_SHARE * (math.hypot(*old.axes) + old.height)):
                 return []
-        self._coordinate, self._place_at = here, now + pause_s
+        self._coordinate, self._coordinate_at = here, now + pause_s
         self._sequence += 1
         return self._spread(now)
 
-    def met(self, member_record: MemberRecord, now: float) -> list[Effect]:
-        """Somebody sent an advert in our name, which ours must supersede if it is newer.
+    def met(self, record: MemberRecord, now: float) -> list[Effect]:
+        """Handles a received record with our own peer id; supersedes it if it is newer than ours.
 
-        It comes from an earlier run, if the clock has been set back since; or from a copy of this
-        node. That one does the same, so there are longer and longer pauses.
+        It comes from an earlier run, if the clock was set back since, or from a copy of this node.
+        A copy does the same as we do, so the pauses grow exponentially.
         """
         ours = (self._incarnation, self.left, self._sequence)
         if self._client or self.left or now < self._answer_at:
             return []
-        if member_record.order <= ours or member_record.incarnation >= INCARNATION_MAX:
+        if record.order <= ours or record.incarnation >= INCARNATION_MAX:
             return []
         self._superseded += 1
         copied: list[Effect] = []
-        if self._superseded >= _COPIED:
-            pause_s = _STRANGER_S * 2.0 ** min(self._superseded - _COPIED, 10)
-            self._answer_at = now + min(pause_s, _STRANGER_S_MAX)
-            copied = [Copied(member_record.addrs)]
-        self._incarnation, self._sequence = member_record.incarnation + 1, 0
+        if self._superseded >= _DUPLICATE_THRESHOLD:
+            pause_s = _PAUSE_S * 2.0 ** min(self._superseded - _DUPLICATE_THRESHOLD, 10)
+            self._answer_at = now + min(pause_s, _PAUSE_S_MAX)
+            copied = [Copied(record.addrs)]
+        self._incarnation, self._sequence = record.incarnation + 1, 0
         return [*self._spread(now), *copied]
 
     def accused(self, accusation: OpenAccusation, now: float) -> list[Effect]:
-        """We are accused, and refute that: at once, so that the answer carries it, or soon.
+        """Refutes an accusation against us: immediately, so that the reply carries it, or soon.
 
-        There is a pause between refutations, a longer one if we think that nobody counts the
-        accusation. We refute even that, as views may differ; but a liar must not make us flood the
-        others.
+        Refutations are rate-limited, more strictly if we think that nobody counts the accusation.
+        Even those are refuted, because views may differ, but an attacker must not make us flood the
+        swarm.
         """
         if self._client or self.left or accusation.incarnation != self._incarnation:
             return []
         pause_s = self._config.refute_interval_s
         counts = self._table.counts(accusation, now)
         if not counts:
-            # Double it each time, or one stranger could make all members spread refutations.
-            quiet = now - self._refuted_at > 2 * self._stranger_pause_s
-            pause_s = _STRANGER_S if quiet else min(2 * self._stranger_pause_s, _STRANGER_S_MAX)
+            # Double the pause each time, or one attacker could make all members spread refutations.
+            quiet = now - self._refuted_at > 2 * self._ineligible_pause_s
+            pause_s = _PAUSE_S if quiet else min(2 * self._ineligible_pause_s, _PAUSE_S_MAX)
         refute_at = max(now, self._refuted_at + pause_s)
         if self.refute_at is not None and self.refute_at <= refute_at:
             return []
@@ -143,7 +149,7 @@ class Presence(Sender):
         if counts:
             self._detector.accused(now)
         else:
-            self._stranger_pause_s = pause_s
+            self._ineligible_pause_s = pause_s
         self._table.refuted(accusation, now)
         return self.refute(now)
 
@@ -159,30 +165,30 @@ class Presence(Sender):
         return self._spread(now)
 
     def leave(self, now: float) -> list[Effect]:
-        """Tells our observers, those whom we watch, and some random members that we leave."""
+        """Tells our observers, our subjects and some random members that we are leaving."""
         me = self._table.me
-        told = [*self._table.observers(me), *self._table.subjects()]
-        told += self._table.sample(self._rng, self._config.fanout, State.ALIVE)
+        notified = [*self._table.observers(me), *self._table.subjects()]
+        notified += self._table.sample(self._rng, self._config.fanout, State.ALIVE)
         self.left, self.refute_at = True, None
         self._sequence += 1
         effects = self._spread(now)
-        for peer_id in dict.fromkeys(told):
+        for peer_id in dict.fromkeys(notified):
             data = self._packer.news(Kinds.KIND_NEWS, (me,))
             if data is not None:
                 effects.append(self._pending.send(Purpose.FAREWELL, peer_id, data, now))
         return [*effects, *self.departed()]
 
     def departed(self) -> list[Effect]:
-        """Called when a request ends; after the last farewell we have departed."""
+        """Called when a request ends. Emits `Departed` after the last leave notification."""
         waiting = not self.left or self._pending.any(Purpose.FAREWELL)
         return [] if waiting else [Departed()]
 
     def _spread(self, now: float) -> list[Effect]:
         if self._client:
             return []
-        member_record = self.member_record()
-        changes = self._table.add_member_record(member_record, now)
+        record = self.member_record()
+        changes = self._table.add_member_record(record, now)
         if changes is None:
             return []
-        self._news.spread(member_record, now)
+        self._news.spread(record, now)
         return list(changes)

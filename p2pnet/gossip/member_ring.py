@@ -1,7 +1,8 @@
-"""All known members on a ring, with a digest of each bucket.
+"""The table of all known members, ordered on a hash ring, with a digest of each bucket.
 
 A member's observers are its successors on the ring. Every node computes them from its own view, so
-no agreement on a view is needed. A peer cannot choose whom it watches, except by a new identity.
+no agreement on a view is needed. A peer cannot choose whom it observes, except by taking a new
+identity.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def position(peer_id: str) -> bytes:
 
 
 def bucket(peer_id: str, depth: int) -> int:
-    """The bucket of a peer, with the ring in 2**depth equal parts; depth up to 16."""
+    """A peer's bucket when the ring is split into 2**depth equal parts; `depth` is at most 16."""
     return int.from_bytes(position(peer_id)[:2]) >> (16 - depth)
 
 
@@ -49,7 +50,7 @@ class Ring:
     def __init__(self, base: Sequence[Point] = ()) -> None:
         self.base = base
         self._added: list[Point] = []
-        self._removed: set[Point] = set()  # of the base
+        self._removed: set[Point] = set()  # points of the base
 
     def __len__(self) -> int:
         return len(self.base) + len(self._added) - len(self._removed)
@@ -72,7 +73,7 @@ class Ring:
             self._removed.add(point)
 
     def pick(self, rng: random.Random) -> str | None:
-        """A random peer, or None: try again."""
+        """A random peer; None if the draw hit a removed one and must be repeated."""
         index = rng.randrange(len(self.base) + len(self._added))
         if index >= len(self.base):
             return self._added[index - len(self.base)][1]
@@ -121,44 +122,42 @@ def _span(points: Sequence[Point], low: bytes, high: bytes, backwards: bool) -> 
     return (points[index] for index in indexes)
 
 
-# Digests
-#
-# If two nodes have the same digest of a bucket, they know the same about its members, and need not
-# send them (anti-entropy by digests, as in Merkle trees: Demers et al., PODC 1987, section 1.3;
-# DeCandia et al., "Dynamo", SOSP 2007, section 4.7). Digests cover only *live* members. News of
-# one that left or failed goes only to nodes that hold it to be live, so a member that one node
-# has forgotten does not return from another.
+# Digests: if two nodes have the same digest of a bucket, they know the same about its members and
+# need not send them (anti-entropy with Merkle-style digests: Demers et al., PODC 1987, section 1.3;
+# DeCandia et al., "Dynamo", SOSP 2007, section 4.7). Digests cover only *live* members. News of a
+# member that left or failed goes only to nodes that consider it live, so a member that one node has
+# forgotten does not return from another.
 
 DEPTH_MAX = 12  # 4,096 buckets
 DIGEST_BYTES = 8
 EMPTY = bytes(DIGEST_BYTES)
-_MEMBERS_A_BUCKET = 8
+_MEMBERS_PER_BUCKET = 8
 
 
 def depth_for(members: int) -> int:
     """The depth for a ring of this many members: it has 2**depth buckets."""
-    return min(DEPTH_MAX, (members // _MEMBERS_A_BUCKET).bit_length())
+    return min(DEPTH_MAX, (members // _MEMBERS_PER_BUCKET).bit_length())
 
 
 class Digests:
     """Digests by (depth, bucket), computed on demand and cached until a member changes.
 
     Args:
-        content: all that is known of a bucket's members, as bytes; b"" for an empty one.
-        base: shared digests, valid for every bucket without changes here.
+        content: serialises all that is known of a bucket's members; b"" for an empty bucket.
+        base: shared digests, valid for every bucket that has no local changes.
     """
 
     def __init__(self, content: Callable[[int, int], bytes], base: Digests | None = None) -> None:
         self._content = content
         self._base = base
-        self._kept: dict[int, bytes] = {}
+        self._cache: dict[int, bytes] = {}
         self._changed: set[int] = set()
 
     def changed(self, peer_id: str) -> None:
         """Invalidates the digests of a member that changed."""
         node = _node(DEPTH_MAX, bucket(peer_id, DEPTH_MAX))
         while node:
-            self._kept.pop(node, None)
+            self._cache.pop(node, None)
             if self._base is not None:
                 self._changed.add(node)
             node >>= 1
@@ -168,26 +167,26 @@ class Digests:
         node = _node(depth, index)
         if self._base is not None and node not in self._changed:
             return self._base.get(depth, index)
-        kept = self._kept.get(node)
-        if kept is None:
+        cached = self._cache.get(node)
+        if cached is None:
             content = self._content(depth, index)
-            kept = self._kept[node] = sha256(content)[:DIGEST_BYTES] if content else EMPTY
-        return kept
+            cached = self._cache[node] = sha256(content)[:DIGEST_BYTES] if content else EMPTY
+        return cached
 
     def check(self, depth: int) -> None:
         """Raises AssertionError if a cached digest of at least this depth is outdated."""
-        for node, kept in self._kept.items():
+        for node, cached in self._cache.items():
             at = node.bit_length() - 1
             if at >= depth:
                 content = self._content(at, node - (1 << at))
-                assert kept == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
+                assert cached == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
 
     def check_of(self, peer_id: str) -> None:
-        """The same for the finest bucket of one member."""
+        """Like `check`, for only the deepest bucket of one member."""
         index = bucket(peer_id, DEPTH_MAX)
-        kept = self._kept.get(_node(DEPTH_MAX, index))
-        content = self._content(DEPTH_MAX, index) if kept is not None else b""
-        assert kept is None or kept == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
+        cached = self._cache.get(_node(DEPTH_MAX, index))
+        content = self._content(DEPTH_MAX, index) if cached is not None else b""
+        assert cached is None or cached == (sha256(content)[:DIGEST_BYTES] if content else EMPTY)
 
 
 def _node(depth: int, index: int) -> int:
@@ -195,32 +194,30 @@ def _node(depth: int, index: int) -> int:
     return 1 << depth | index
 
 
-# Members
-#
-# A roster may start from a shared one that no longer changes, and then stores only the
-# differences: so a simulator can hold 10,000 rosters of 10,000 members.
+# A roster may be a copy-on-write layer over a shared, immutable one, and then stores only the
+# differences. So the simulator can hold 10,000 rosters of 10,000 members.
 
 _SAMPLE_LISTS_UP_TO = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The state of one member. `accusations` are of its present incarnation."""
+    """The state of one member. `accusations` concern its current incarnation."""
 
     member_record: MemberRecord
     state: State
     since: float
     accusations: tuple[OpenAccusation, ...] = ()
-    refutes_until: float | None = None  # if convicted: until when it may refute
+    refutes_until: float | None = None  # if convicted, its deadline for refuting
 
 
 class Roster:
-    """Entries by peer id, on a ring, with digests."""
+    """The member table: entries by peer id, with their ring and digests."""
 
     def __init__(self, base: Roster | None = None) -> None:
         self._base = base
         self._entries: dict[str, Entry] = {}
-        self._dropped: set[str] = set()  # of the base
+        self._dropped: set[str] = set()  # members of the base
         self._gone: dict[str, None] = {}  # members that left or failed, earliest first
         self._live = base.live if base else 0
         self.ring: Ring = Ring(base.ring.base if base else ())
@@ -228,7 +225,7 @@ class Roster:
 
     @classmethod
     def shared(cls, member_records: Iterable[MemberRecord], since: float) -> Roster:
-        """A base for other rosters: these members, all alive."""
+        """Builds a base for other rosters, in which all these members are alive."""
         roster = cls()
         roster._entries = {a.peer_id: Entry(a, State.ALIVE, since) for a in member_records}
         roster._live = len(roster._entries)
@@ -297,15 +294,15 @@ class Roster:
         """Up to `count` different members of these states, at random; never `me`."""
         if State.FAILED in states and len(self._gone) < len(self) // 4:
             # Too few to be found by random draws from all members.
-            few = [p for p in self._gone if self._is(p, me, states)]
+            few = [p for p in self._gone if self._matches(p, me, states)]
             return rng.sample(few, min(count, len(few)))
         if len(self) <= _SAMPLE_LISTS_UP_TO:
-            fitting = [p for p in self.ring.all() if self._is(p, me, states)]
+            fitting = [p for p in self.ring.all() if self._matches(p, me, states)]
             return rng.sample(fitting, min(count, len(fitting)))
         picked: list[str] = []
         for _ in range(8 * count):
             peer_id = self.ring.pick(rng)
-            if peer_id is not None and peer_id not in picked and self._is(peer_id, me, states):
+            if peer_id is not None and peer_id not in picked and self._matches(peer_id, me, states):
                 picked.append(peer_id)
                 if len(picked) == count:
                     break
@@ -346,7 +343,7 @@ class Roster:
             assert accusation.incarnation == entry.member_record.incarnation
         assert entry.refutes_until is None or entry.state is State.SUSPECT
 
-    def _is(self, peer_id: str, me: str, states: tuple[State, ...]) -> bool:
+    def _matches(self, peer_id: str, me: str, states: tuple[State, ...]) -> bool:
         entry = self.get(peer_id)
         return peer_id != me and entry is not None and entry.state in states
 

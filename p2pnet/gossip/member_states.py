@@ -1,9 +1,9 @@
-"""The state of each member, decided from adverts and accusations. Pure.
+"""Decides each member's state from member records and accusations. Sans-I/O.
 
-Each accepted statement leads to a new verdict on all members that it may affect (`verdicts`). A
-member with enough accusers is *convicted*: it has some time to refute, and is probed before that
-ends (`Inquiries`). Every live member refutes, so accusers alone, however many, cannot evict it.
-Accusers that were refuted are ignored for a while (`Mutes`).
+Each accepted statement triggers a new verdict on all members that it may affect (`accusations`). A
+member with a quorum of accusers is *convicted*: it has some time to refute, and is probed before
+that time ends (`Inquiries`). Every live member refutes, so accusers alone, however many, cannot
+evict it. Refuted accusers are ignored for a while (`Mutes`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from p2pnet.net.multiaddr import GroupOf
 
 
 class MemberStates:
-    """Members by peer id. `me` is this node, whose accusations count like those of others."""
+    """The members' states by peer id. This node (`me`) counts as an accuser like any other."""
 
     def __init__(
         self, me: str, config: GossipConfig, group_of: GroupOf, base: Roster | None = None
@@ -36,39 +36,39 @@ class MemberStates:
         self._due: list[tuple[float, str]] = []  # a heap: (end of the time to refute, peer id)
         self._touched: list[str] = []  # changed since the last `event_began`
         self._mutes = Mutes()
-        self.convicted: list[tuple[float, str]] = []  # the same, since the last `event_began`
+        self.convicted: list[tuple[float, str]] = []  # like `_due`, since the last `event_began`
 
     def accusations(self, peer_id: str) -> tuple[OpenAccusation, ...]:
-        """The accusations of a member's present incarnation."""
+        """The accusations against a member's current incarnation."""
         entry = self.roster.get(peer_id)
         return entry.accusations if entry is not None else ()
 
     def observers(self, peer_id: str) -> list[str]:
-        """The live members that watch a member."""
+        """The live members that monitor a member."""
         return self._watchers.observers(peer_id)
 
     def subjects(self) -> list[str]:
-        """The live members that this node watches."""
+        """The live members that this node monitors."""
         return self._watchers.subjects()
 
     def sample(self, rng: random.Random, count: int, *states: State) -> list[str]:
         """Up to `count` different members of these states, at random; never this node."""
         return self.roster.sample(rng, count, self.me, *states)
 
-    # Changes from outside
+    # Inputs
 
     def event_began(self) -> None:
-        """A new event: `check` looks at the members that change from now on."""
+        """Marks the start of an event, so that `check` only covers the members that it changes."""
         self._touched.clear()
         self.convicted.clear()
 
     def connected(self, peer_id: str, addr: str) -> None:
-        """A connection to a peer opened."""
+        """Notes that a connection to a peer opened."""
         self._judge.mended(peer_id)
         self._watchers.seen(peer_id, addr)
 
     def disconnected(self, peer_id: str, now: float, *, telling: bool) -> list[MemberChanged]:
-        """The last connection to a peer closed; `telling`: this may mean that the peer is gone.
+        """Notes that the last connection to a peer closed; `telling` if that suggests a failure.
 
         A member's observed address is kept as long as the member.
         """
@@ -81,38 +81,36 @@ class MemberStates:
             self._judge.mended(peer_id)
         return self._settle([peer_id], now)
 
-    def add_member_record(
-        self, member_record: MemberRecord, now: float
-    ) -> list[MemberChanged] | None:
-        """Adds an advert; returns the resulting changes, or None if it is not new."""
-        old = self.roster.get(member_record.peer_id)
+    def add_member_record(self, record: MemberRecord, now: float) -> list[MemberChanged] | None:
+        """Adds a member record; returns the resulting changes, or None if it is not newer."""
+        old = self.roster.get(record.peer_id)
         if old is None:
-            if not self._room():
+            if not self._make_room():
                 return None
-            state = State.LEFT if member_record.left else State.ALIVE
-            change = self._put(member_record.peer_id, Entry(member_record, state, now), None)
-        elif member_record.order <= old.member_record.order:
+            state = State.LEFT if record.left else State.ALIVE
+            change = self._put(record.peer_id, Entry(record, state, now), None)
+        elif record.order <= old.member_record.order:
             return None
         else:
-            refuted = member_record.incarnation > old.member_record.incarnation  # or restarted
+            refuted = record.incarnation > old.member_record.incarnation  # or restarted
             if refuted and old.state.live:
-                group = self._watchers.group(member_record.peer_id)
+                group = self._watchers.group(record.peer_id)
                 for accusation in old.accusations:
                     if accusation.failed:
-                        self._mutes.refuted(accusation.accuser, member_record.peer_id, group, now)
-            state = State.LEFT if member_record.left else State.ALIVE if refuted else old.state
+                        self._mutes.refuted(accusation.accuser, record.peer_id, group, now)
+            state = State.LEFT if record.left else State.ALIVE if refuted else old.state
             entry = Entry(
-                member_record,
+                record,
                 state,
                 old.since if state is old.state else now,
                 () if refuted else old.accusations,
                 None if refuted or not state.live else old.refutes_until,
             )
-            change = self._put(member_record.peer_id, entry, old)
+            change = self._put(record.peer_id, entry, old)
         return [change, *self._settle(self._affected(change), now)]
 
     def add_accusation(self, accusation: OpenAccusation, now: float) -> list[MemberChanged] | None:
-        """Adds an accusation; returns the resulting changes, or None if known or not valid."""
+        """Adds an accusation; returns the resulting changes, or None if it is known or invalid."""
         subject = accusation.subject
         entry = self.roster.get(subject)
         if (
@@ -144,28 +142,28 @@ class MemberStates:
 
     def counts(self, accusation: OpenAccusation, now: float) -> bool:
         """Whether others with the same view count this accusation against us."""
-        may = self._watchers.may_accuse(self.me)
-        return accusation.accuser in may and not self._is_muted(accusation, now)
+        eligible = self._watchers.may_accuse(self.me)
+        return accusation.accuser in eligible and not self._is_muted(accusation, now)
 
     def refuted(self, accusation: OpenAccusation, now: float) -> None:
-        """We refute an accusation against us."""
+        """Notes that this node refutes an accusation, and mutes the accuser."""
         if accusation.failed:
             self._mutes.refuted(accusation.accuser, self.me, self._watchers.group(self.me), now)
 
     def being_probed(self, peer_id: str, until: float) -> None:
-        """A convicted member is being probed: no verdict before it could have answered."""
+        """Delays the verdict on a convicted member until it could have answered our probe."""
         entry = self.roster.get(peer_id)
         if entry is not None and entry.refutes_until is not None and entry.refutes_until < until:
             self._convict(peer_id, entry, until)
 
     def answered(self, peer_id: str, now: float) -> None:
-        """A convicted member answered us: give its refutation time to arrive."""
+        """Extends the deadline of a convicted member that replied, so its refutation can arrive."""
         entry = self.roster.get(peer_id)
         if entry is not None and entry.refutes_until is not None:
             self._convict(peer_id, entry, now + self._judge.window_s())
 
     def refused(self, peer_id: str, now: float) -> list[MemberChanged]:
-        """A convicted member's machine refused our connection: it has failed."""
+        """Declares a convicted member failed, because its machine refused our connection."""
         entry = self.roster.get(peer_id)
         if entry is None or entry.refutes_until is None:
             return []
@@ -173,7 +171,7 @@ class MemberStates:
         return self._settle([peer_id], now)
 
     def expire(self, now: float) -> list[MemberChanged]:
-        """Decides on members whose time to refute is over."""
+        """Decides on the members whose deadlines for refuting have passed."""
         changes: list[MemberChanged] = []
         while self._due and self._due[0][0] <= now:
             changes += self._settle([heapq.heappop(self._due)[1]], now)
@@ -190,7 +188,7 @@ class MemberStates:
         return None
 
     def stalled(self, lateness_s: float) -> None:
-        """This node stalled: refutations may be waiting to be read."""
+        """Extends all deadlines after a stall of this node: refutations may be waiting unread."""
         self._judge.stalled()
         for peer_id in tuple(self._accused):
             entry = self.roster.get(peer_id)
@@ -248,7 +246,7 @@ class MemberStates:
                 peer_id, replace(entry, state=state, since=now, refutes_until=None), entry
             )
             if until is not None:
-                self._convict(peer_id, self._held(peer_id), until)
+                self._convict(peer_id, self._entry_of(peer_id), until)
             changes.append(change)
             queue.extend(self._affected(change))
         return changes
@@ -262,7 +260,7 @@ class MemberStates:
 
     # Changes
 
-    def _held(self, peer_id: str) -> Entry:
+    def _entry_of(self, peer_id: str) -> Entry:
         entry = self.roster.get(peer_id)
         assert entry is not None
         return entry
@@ -289,7 +287,7 @@ class MemberStates:
             return []
         return [p for p in self._watchers.before(change.peer_id) if p in self._accused]
 
-    def _room(self) -> bool:
+    def _make_room(self) -> bool:
         if len(self.roster) < self._config.members_max:
             return True
         longest = self.roster.longest_gone()

@@ -1,11 +1,13 @@
-"""The membership core: which members are alive, and how far apart they are.
+"""The membership core: SWIM-style gossip with Lifeguard, and Vivaldi coordinates. Sans-I/O.
 
-Each member is watched by K others, its successors on a ring (`roster`), which accuse it when it
-does not answer (`detector`). Every node counts accusations by itself (`member_states`,
-`verdicts`), and probes members before it declares them failed; the accused refutes with a higher
-incarnation (`presence`). News is pushed at once to a few random members, and rides on probes and
-answers for a while (`messages`); a periodic comparison of digests with a random member finds what
-was missed (`sending`). This file handles each event in the right order.
+Each member is monitored by K observers, its successors on a hash ring (`member_ring`), which accuse
+it if it does not answer probes (`failure_detector`). Every node counts the accusations
+independently (`member_states`, `accusations`), and probes a member before declaring it failed. An
+accused member refutes with a higher incarnation number (`local_member`).
+
+News is pushed immediately to a few random members, and piggybacked on probes and replies for a
+while (`messages`). Periodic anti-entropy with a random member repairs what was missed
+(`dissemination`). This module dispatches each event to these parts in the right order.
 """
 
 from __future__ import annotations
@@ -31,10 +33,13 @@ from p2pnet.net.multiaddr import GroupOf, ip_group
 
 
 class Membership:
-    """The core of one node. `incarnation` must be higher than in any earlier run of its key.
+    """One node's membership state machine.
 
-    A client (`client=True`) learns of members but is not one: it has no advert, watches nobody,
-    and others do not know it. `base` is a shared initial roster.
+    Args:
+        incarnation: must be higher than in any earlier run with this key.
+        client: a client learns about members but is not one. It has no member record, monitors
+            nobody, and is unknown to others.
+        base: a shared initial roster.
     """
 
     def __init__(
@@ -58,9 +63,9 @@ class Membership:
         self._table = table = MemberStates(self._me, config, group_of, base)
         self._detector = detector = Detector(config, table, rng)
         self._coordinates = coordinates = Coordinates(rng)
-        self._packer = packer = Packer(config, table, rng, versions, client=client)
+        self._builder = builder = Packer(config, table, rng, versions, client=client)
         self._pending = pending = Pending(config, table)
-        shared = Shared(config, table, packer, pending, rng)
+        shared = Shared(config, table, builder, pending, rng)
         news = News(shared, client=client)
         described = description or ev.Description()
         self._news = news
@@ -73,16 +78,16 @@ class Membership:
         self._inquiries = Inquiries(shared, coordinates)
         self._syncing = Syncing(shared, now)
         self._sweep_at = now + config.sweep_s
-        self._awake_at = -math.inf  # when we last came back from a stall
+        self._awake_at = -math.inf  # when this node last resumed after a stall
         if not client:
             table.add_member_record(presence.member_record(), now)
         self._watch(now)
         self._due = self._next(now)
 
-    # Asked by the shell
+    # Queries
 
     def member(self, peer_id: str) -> ev.Member | None:
-        """One member, or None."""
+        """The member with this peer id, or None."""
         return self._table.roster.member(peer_id)
 
     def members(self) -> list[ev.Member]:
@@ -90,7 +95,7 @@ class Membership:
         return sorted(self._table.roster.members(), key=lambda member: member.peer_id)
 
     def accusations(self, peer_id: str) -> tuple[OpenAccusation, ...]:
-        """The accusations of a member's present incarnation, at most one per IP group."""
+        """The accusations against a member's current incarnation, at most one per IP group."""
         return self._table.accusations(peer_id)
 
     def round_trip_s(self, a: str, b: str) -> float | None:
@@ -105,15 +110,15 @@ class Membership:
             measured_s = self._coordinates.measured_s(b if a == self._me else a)
             if measured_s is not None:
                 return measured_s
-        one, other = self._where(a), self._where(b)
+        one, other = self._coordinate_of(a), self._coordinate_of(b)
         return one.round_trip_s(other) if one is not None and other is not None else None
 
-    def _where(self, peer_id: str) -> Coordinate | None:
+    def _coordinate_of(self, peer_id: str) -> Coordinate | None:
         if peer_id == self._me:
             return self._coordinates.here
-        heard = self._coordinates.coordinate_of(peer_id)  # newer than its advert
+        received = self._coordinates.coordinate_of(peer_id)  # newer than the one in its record
         entry = self._table.roster.get(peer_id)
-        return heard if heard is not None or entry is None else entry.member_record.coordinate
+        return received if received is not None or entry is None else entry.member_record.coordinate
 
     # Core
 
@@ -121,14 +126,13 @@ class Membership:
         """Handles one event.
 
         Raises:
-            MalformedError, ForgedError: a `Request` that no honest peer sends; nothing of it was
-                taken.
+            MalformedError, ForgedError: no honest peer sends this `Request`; it was not applied.
         """
         self._table.event_began()
-        self._doubt_ourselves(now)
+        self._check_own_lateness(now)
         try:
-            effects = self._on(event, now)
-            effects += self._act(now)
+            effects = self._dispatch(event, now)
+            effects += self._run_timers(now)
         finally:
             self._watch(now)
             self._inquiries.plan(now)
@@ -136,7 +140,7 @@ class Membership:
         return effects
 
     def deadline(self) -> float:
-        """When a `Tick` must follow."""
+        """When the next `Tick` is due."""
         return self._due
 
     def check(self, *, full: bool = False) -> None:
@@ -155,7 +159,7 @@ class Membership:
 
     # Events
 
-    def _on(self, event: ev.Event, now: float) -> list[ev.Effect]:
+    def _dispatch(self, event: ev.Event, now: float) -> list[ev.Effect]:
         match event:
             case ev.Request(peer_id, message):
                 return self._intake.asked(peer_id, message, now)
@@ -167,7 +171,7 @@ class Membership:
                 self._table.connected(peer_id, addr)
             case ev.PeerDisconnected(peer_id):
                 self._detector.broken(peer_id, now)
-                # After a stall of ours, peers have closed connections because of us.
+                # After a stall of this node, peers have closed connections because of the stall.
                 telling = now - self._awake_at > self._config.stalled_s
                 return list(self._table.disconnected(peer_id, now, telling=telling))
             case ev.SyncWith(peer_id):
@@ -229,7 +233,7 @@ class Membership:
                 effects += self._accuser.accuse(peer_id, failed, now)
         return effects
 
-    def _doubt_ourselves(self, now: float) -> None:
+    def _check_own_lateness(self, now: float) -> None:
         lateness_s = now - self._due
         if lateness_s <= self._config.late_s or not self._config.local_health:
             return
@@ -257,7 +261,7 @@ class Membership:
         )
         return min([at for at in due if at is not None])
 
-    def _act(self, now: float) -> list[ev.Effect]:
+    def _run_timers(self, now: float) -> list[ev.Effect]:
         effects = self._presence.refute(now)
         effects += self._table.expire(now)
         effects += self._inquiries.probe(now)
@@ -268,7 +272,7 @@ class Membership:
         if run_out:
             self._watch(now)
         for peer_id in self._detector.to_probe(now):
-            data = self._packer.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
+            data = self._builder.probe(Kinds.KIND_PROBE, peer_id, self._coordinates.here)
             send = self._pending.send(Purpose.PROBE, peer_id, data, now)
             self._detector.probing(peer_id, send.rpc_id)
             effects.append(send)

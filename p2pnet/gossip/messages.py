@@ -1,4 +1,4 @@
-"""Gossip messages: parsing, writing, and choosing the statements that go into each."""
+"""Gossip messages: parsing, serialising, and choosing the statements that go into each."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _REQUESTS = (Kinds.KIND_PROBE, Kinds.KIND_SYNC, Kinds.KIND_NEWS, Kinds.KIND_SYNC
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The live members that the sender knows: one digest per bucket of the ring, from `first`."""
+    """A summary of the sender's live members: one digest per bucket, starting at `first`."""
 
     depth: int
     first: int
@@ -46,7 +46,7 @@ _NO_SUMMARY = Summary(0, 0, ())
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message within its limits; its statements are not verified yet."""
+    """A parsed message within its size limits. Its statements are not verified yet."""
 
     kind: Kind
     versions: Versions
@@ -63,7 +63,7 @@ def read_message(data: bytes) -> Message:
     """Parses a message; raises MalformedError if it is invalid or beyond its limits."""
     if len(data) > MESSAGE_BYTES_MAX:
         raise MalformedError(f"a gossip message of {len(data)} bytes is too long")
-    if not data:  # of a peer that is about to begin or to end, too
+    if not data:  # also sent by a peer that is starting or stopping
         raise MalformedError(NO_MESSAGE)
     message = parse_message(pb.GossipMessage, data)
     if len(message.adverts) + len(message.accusations) > STATEMENTS_MAX:
@@ -121,9 +121,9 @@ def write_message(
     result: SyncResult | None = None,
     coordinate: Coordinate | None = None,
 ) -> bytes:
-    """The bytes of a message; the caller observes the size limit (see `Parcel`).
+    """Serialises a message. The caller enforces the size limit (see `Parcel`).
 
-    Statements are raw, as returned by `statements.raw_of`.
+    Statements are raw bytes, as returned by `statements.raw_of`.
     """
     head = pb.GossipMessage(
         kind=kind,
@@ -156,11 +156,11 @@ class Parcel:
         self._seen: set[bytes] = set()
 
     def member_record(self, raw: bytes) -> bool:
-        """Adds an advert; False if it does not fit."""
+        """Adds a member record; returns False if it does not fit."""
         return self._pack(self.member_records, raw)
 
     def accusation(self, raw: bytes) -> bool:
-        """Adds an accusation; False if it does not fit."""
+        """Adds an accusation; returns False if it does not fit."""
         return self._pack(self.accusations, raw)
 
     def room(self, statements: list[bytes]) -> bool:
@@ -182,12 +182,12 @@ class Parcel:
 
 # Rumours: news that is sent a limited number of times
 
-# (subject, "") for an advert, (subject, accuser) for an accusation
+# (subject, "") for a member record, (subject, accuser) for an accusation
 Key = tuple[str, str]
 
 
 class Rumours:
-    """A bounded set of raw statements; a newer one replaces its predecessor."""
+    """A bounded retransmission queue of raw statements. A newer one replaces its predecessor."""
 
     def __init__(self, count_max: int) -> None:
         self._count_max = count_max
@@ -212,7 +212,7 @@ class Rumours:
             self._drop(key, left)
 
     def next_statements(self, budget_bytes: int) -> list[tuple[Key, bytes]]:
-        """Statements for one message, least sent first; they count as sent."""
+        """Takes the statements for one message, least sent first, and counts them as sent."""
         taken: list[tuple[Key, bytes]] = []
         for left in sorted(self._levels, reverse=True):
             for key, raw in tuple(self._levels[left].items()):
@@ -244,11 +244,11 @@ class Rumours:
 # Composing messages from known members and rumours, within limits
 
 _MORE_SENDS = 4
-_COARSE = 4  # compare digests for at most this many of our buckets in one of the peer's
+_COARSE = 4  # compare digests only if a peer's bucket spans at most this many of ours
 
 
 class Packer:
-    """Writes messages of each kind."""
+    """Builds each kind of gossip message from the member table and the rumours."""
 
     def __init__(
         self,
@@ -267,7 +267,7 @@ class Packer:
         self._rumours = Rumours(config.rumours_max)
 
     def spread(self, statement: MemberRecord | OpenAccusation) -> None:
-        """Puts a statement into the following messages, a number of times."""
+        """Queues a statement as a rumour, to be included in a number of later messages."""
         # If each member sends it ln n + c times, some member misses it with a probability of
         # e**-c (Kermarrec, Massoulie, Ganesh, TPDS 2003); syncs repair that.
         sends = math.ceil(math.log(self._table.roster.live + 1)) + _MORE_SENDS
@@ -288,31 +288,31 @@ class Packer:
         here: Coordinate | None = None,
         newer: Iterable[str] = (),
     ) -> bytes:
-        """A probe or its answer, with the accusations against its receiver, and news.
+        """A probe or its reply, with the accusations against the receiver and piggybacked news.
 
-        `newer`: members of which the receiver has outdated adverts.
+        `newer` lists the members whose records the receiver has in outdated versions.
         """
         parcel = Parcel(self._config.statements_bytes_max)
-        self._member(parcel, peer_id)
-        for known_better in newer:
-            self._member(parcel, known_better, member_record=True)
-        self._news(parcel, self._config.piggyback_bytes_max)
-        return self._written(kind, parcel, coordinate=here)
+        self._add_member(parcel, peer_id)
+        for outdated in newer:
+            self._add_member(parcel, outdated, member_record=True)
+        self._add_news(parcel, self._config.piggyback_bytes_max)
+        return self._serialise(kind, parcel, coordinate=here)
 
     def news(self, kind: Kind, first: Iterable[str] = ()) -> bytes | None:
-        """The members `first` and as much news as fits; None if there is nothing to send."""
+        """A message with the members `first` and as much news as fits; None if it is empty."""
         parcel = Parcel(self._config.statements_bytes_max)
         for peer_id in first:
-            self._member(parcel, peer_id, member_record=True)
-        self._news(parcel, parcel.left_bytes)
-        something = parcel.member_records or parcel.accusations
-        return self._written(kind, parcel) if something else None
+            self._add_member(parcel, peer_id, member_record=True)
+        self._add_news(parcel, parcel.left_bytes)
+        has_content = parcel.member_records or parcel.accusations
+        return self._serialise(kind, parcel) if has_content else None
 
     def accusation(self, accusation: OpenAccusation) -> bytes:
         """A message with one accusation."""
         parcel = Parcel(self._config.statements_bytes_max)
         parcel.accusation(accusation.raw)
-        return self._written(Kinds.KIND_NEWS, parcel)
+        return self._serialise(Kinds.KIND_NEWS, parcel)
 
     def summary(self, first: int, depth: int) -> Summary:
         """Digests of the buckets from `first` on, as many as fit into a message."""
@@ -323,26 +323,26 @@ class Packer:
         return Summary(depth, first, tuple(digests.get(depth, index) for index in indexes))
 
     def sync(self, peer_id: str, summary: Summary) -> bytes:
-        """A request for differences, with our advert and what is known of the receiver."""
+        """An anti-entropy request, with our own record and what we know about the receiver."""
         parcel = Parcel(self._config.statements_bytes_max)
         for first in (self._table.me, peer_id):
-            self._member(parcel, first, member_record=True)
-        return self._written(Kinds.KIND_SYNC, parcel, summary=summary)
+            self._add_member(parcel, first, member_record=True)
+        return self._serialise(Kinds.KIND_SYNC, parcel, summary=summary)
 
     def sync_reply(self, peer_id: str, theirs: Summary, older: Iterable[str]) -> bytes:
-        """What we know in the buckets that differ from the peer's, bucket by bucket."""
+        """An anti-entropy reply, with our members in the buckets whose digests differ."""
         parcel = Parcel(self._config.statements_bytes_max)
         for first in (self._table.me, peer_id, *older):
-            self._member(parcel, first, member_record=True)
+            self._add_member(parcel, first, member_record=True)
         result = self._add_differences(parcel, theirs)
-        return self._written(Kinds.KIND_SYNC_REPLY, parcel, result=result)
+        return self._serialise(Kinds.KIND_SYNC_REPLY, parcel, result=result)
 
     def missing_statements(
         self, depth: int, told: Iterable[int], theirs: set[bytes]
     ) -> bytes | None:
-        """What the peer lacks in these buckets, after it sent all it has; None if nothing.
+        """A message with the statements that the peer lacks in these buckets; None if none.
 
-        `theirs` are the statements that it sent.
+        `theirs` are all the statements that the peer has sent for these buckets.
         """
         parcel = Parcel(self._config.statements_bytes_max)
         for index in told:
@@ -352,49 +352,49 @@ class Packer:
                 for accusation in entry.accusations:
                     if accusation.failed and accusation.raw not in theirs:
                         parcel.accusation(accusation.raw)
-        something = (parcel.member_records or parcel.accusations) and not self._client
-        return self._written(Kinds.KIND_SYNC_REST, parcel) if something else None
+        has_content = (parcel.member_records or parcel.accusations) and not self._client
+        return self._serialise(Kinds.KIND_SYNC_REST, parcel) if has_content else None
 
     def _add_differences(self, parcel: Parcel, theirs: Summary) -> SyncResult:
         live = self._table.roster.live
         if self._client:
             return SyncResult(members=live)
-        # A peer that knows few members has coarse buckets: split them, so that each part fits.
+        # A peer that knows few members has coarse buckets; split them so that each part fits.
         depth = max(theirs.depth, depth_for(live))
         finer = 1 << (depth - theirs.depth)
         told: list[int] = []
         for index, digest in zip(_indexes(theirs), theirs.digests, strict=True):
-            if self._alike(theirs.depth, index, digest, finer):
+            if self._digest_matches(theirs.depth, index, digest, finer):
                 continue
             for part in range(index * finer, (index + 1) * finer):
-                if not self._bucket(parcel, depth, part):
+                if not self._add_bucket(parcel, depth, part):
                     return SyncResult(told=told, more=True, members=live)
             told.append(index)
         return SyncResult(told=told, members=live)
 
-    def _alike(self, depth: int, index: int, digest: bytes, finer: int) -> bool:
-        # A digest of a large part of a large ring is expensive, and will hardly be equal.
+    def _digest_matches(self, depth: int, index: int, digest: bytes, finer: int) -> bool:
+        # The digest of a large part of a large ring is expensive, and unlikely to match.
         if finer > _COARSE:
             return False
         return self._table.roster.digests.get(depth, index) == digest
 
-    def _bucket(self, parcel: Parcel, depth: int, index: int) -> bool:
-        """Adds a bucket; from one larger than a message, the newest members and random ones."""
+    def _add_bucket(self, parcel: Parcel, depth: int, index: int) -> bool:
+        """Adds a bucket's members. If they exceed a message, adds the newest and random ones."""
         entries = [entry for _, entry in self._table.roster.live_within(depth, index)]
         statements = [s for entry in entries for s in _statements(entry)]
-        whole = parcel.room(statements)
-        if not whole and parcel.left_bytes > self._config.statements_bytes_max // 2:
+        fits = parcel.room(statements)
+        if not fits and parcel.left_bytes > self._config.statements_bytes_max // 2:
             newest = sorted(entries, key=lambda entry: -entry.since)[: len(entries) // 4]
             entries = newest + self._rng.sample(entries, len(entries))
-        elif not whole:
+        elif not fits:
             return False
         for entry in entries:
             parcel.member_record(entry.member_record.raw)
             for raw in _statements(entry)[1:]:
                 parcel.accusation(raw)
-        return whole
+        return fits
 
-    def _news(self, parcel: Parcel, budget_bytes: int) -> None:
+    def _add_news(self, parcel: Parcel, budget_bytes: int) -> None:
         for (_, accuser), raw in self._rumours.next_statements(
             min(budget_bytes, parcel.left_bytes)
         ):
@@ -403,19 +403,19 @@ class Packer:
             else:
                 parcel.member_record(raw)
 
-    def _member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
-        # A member's accusations, and its advert if requested or if it has left.
+    def _add_member(self, parcel: Parcel, peer_id: str, *, member_record: bool = False) -> None:
+        # Adds a member's accusations, and its record if requested or if it has left.
         entry = self._table.roster.get(peer_id)
         if entry is not None:
-            self._entry(parcel, entry, member_record=member_record or entry.state is State.LEFT)
+            self._add_entry(parcel, entry, member_record=member_record or entry.state is State.LEFT)
 
-    def _entry(self, parcel: Parcel, entry: Entry, *, member_record: bool = True) -> None:
+    def _add_entry(self, parcel: Parcel, entry: Entry, *, member_record: bool = True) -> None:
         if member_record:
             parcel.member_record(entry.member_record.raw)
         for accusation in entry.accusations:
             parcel.accusation(accusation.raw)
 
-    def _written(
+    def _serialise(
         self,
         kind: Kind,
         parcel: Parcel,
@@ -424,7 +424,7 @@ class Packer:
         result: SyncResult | None = None,
         coordinate: Coordinate | None = None,
     ) -> bytes:
-        silent = self._client  # a client tells nothing
+        silent = self._client  # a client sends no statements
         return write_message(
             kind,
             self._versions,

@@ -1,4 +1,4 @@
-"""Handles statements and requests from other peers."""
+"""Handles the gossip requests and statements that other peers send."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from p2pnet.gossip.vivaldi import Coordinates
 
 
 class Intake(Sender):
-    """Verifies statements and applies them; those about this node go to `Presence`.
+    """Verifies and applies received statements. Those about this node go to `LocalMember`.
 
-    A request is answered with what its sender lacks.
+    A request is answered with the statements that its sender lacks.
     """
 
     def __init__(
@@ -39,16 +39,17 @@ class Intake(Sender):
         self._news, self._presence = news, presence
 
     def verified(self, message: Message) -> tuple[list[MemberRecord], list[OpenAccusation]]:
-        """The verified statements of a message, without adverts that are known already.
+        """Verifies a message's statements, skipping member records that are already known.
 
         Raises:
-            MalformedError, ForgedError: one of them is invalid.
+            MalformedError, ForgedError: a statement is invalid.
         """
         member_records = []
         for signed in message.member_records:
-            held = self._table.roster.get(peer_id_of(signed.public_key))
-            # Known adverts are verified already; those of gone members may need correction.
-            if held is None or not held.state.live or held.member_record.raw != raw_of(signed):
+            known = self._table.roster.get(peer_id_of(signed.public_key))
+            # Known records are already verified; a sender's view of a departed member may need
+            # correcting.
+            if known is None or not known.state.live or known.member_record.raw != raw_of(signed):
                 member_records.append(open_member_record(signed))
         return member_records, [open_accusation(signed) for signed in message.accusations]
 
@@ -60,26 +61,25 @@ class Intake(Sender):
         *,
         news: bool,
     ) -> tuple[list[str], list[Effect]]:
-        """Returns members of which we know newer adverts, and the effects.
+        """Applies statements; returns the members whose records the sender has outdated, and
+        effects.
 
-        News is passed on. From a sync, only changes to known members are: members that are new to
-        this node are not new to others.
+        News is forwarded. From a sync, only changes to known members are forwarded, because members
+        that are new to this node are not new to others.
         """
         effects: list[Effect] = []
         older: list[str] = []
-        for member_record in member_records:
-            held = self._table.roster.get(member_record.peer_id)
-            if member_record.peer_id == self._table.me:
-                effects += self._presence.met(member_record, now)
-            elif held is not None and held.member_record.order > member_record.order:
-                older.append(member_record.peer_id)
-            elif held is not None and held.member_record.order == member_record.order:
-                if not held.state.live:  # the sender does not know that it is gone
-                    older.append(member_record.peer_id)
+        for record in member_records:
+            known = self._table.roster.get(record.peer_id)
+            if record.peer_id == self._table.me:
+                effects += self._presence.met(record, now)
+            elif known is not None and known.member_record.order > record.order:
+                older.append(record.peer_id)
+            elif known is not None and known.member_record.order == record.order:
+                if not known.state.live:  # the sender does not know that this member is gone
+                    older.append(record.peer_id)
             else:
-                effects += self._apply_member_record(
-                    member_record, now, spread=news or held is not None
-                )
+                effects += self._apply_member_record(record, now, spread=news or known is not None)
         for accusation in accusations:
             if accusation.subject == self._table.me:
                 effects += self._presence.accused(accusation, now)
@@ -88,19 +88,19 @@ class Intake(Sender):
         return older, effects
 
     def _apply_member_record(
-        self, member_record: MemberRecord, now: float, *, spread: bool
+        self, record: MemberRecord, now: float, *, spread: bool
     ) -> list[Effect]:
-        held = self._table.roster.get(member_record.peer_id)
-        accusations = self._table.accusations(member_record.peer_id)
-        changes = self._table.add_member_record(member_record, now)
+        known = self._table.roster.get(record.peer_id)
+        accusations = self._table.accusations(record.peer_id)
+        changes = self._table.add_member_record(record, now)
         if changes is None:
             return []
-        if held is not None and member_record.incarnation > held.member_record.incarnation:
+        if known is not None and record.incarnation > known.member_record.incarnation:
             self._packer.refuted(accusations)
             if any(a.accuser == self._table.me for a in accusations):
-                self._detector.refuted(member_record.peer_id, now)
+                self._detector.refuted(record.peer_id, now)
         if spread:
-            self._news.spread(member_record, now)
+            self._news.spread(record, now)
         return list(changes)
 
     def _apply_accusation(self, accusation: OpenAccusation, now: float) -> list[Effect]:

@@ -1,7 +1,7 @@
-"""Saves members' signed adverts to disk, to find the swarm again after a restart. Pure.
+"""Serialises members' signed records, to find the swarm again after a restart. Sans-I/O.
 
-Adverts are verified when they are read. So somebody who changes the file can make a node forget
-members, but not send it to false addresses.
+Records are verified when they are read. So tampering with the file can make a node forget members,
+but cannot send it to false addresses.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from p2pnet.v1 import kept_pb2 as pb
 KIND = b"peer"
 VERSION = 1
 KNOWN_MAX = 256
-GONE_MS = 30 * 24 * 3600 * 1000  # for which a member that left or failed is remembered
+GONE_MS = 30 * 24 * 3600 * 1000  # how long a member that left or failed is remembered
 FILE_BYTES_MAX = KNOWN_MAX * (MEMBER_RECORD_BYTES_MAX + 256)
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """A remembered member. `heard_at_ms`: when it was last alive, by the wall clock."""
+    """A remembered member. `heard_at_ms` is the wall-clock time when it was last alive."""
 
     member_record: MemberRecord
     heard_at_ms: int
@@ -40,16 +40,16 @@ def choose(
     earlier: Iterable[Known] = (),
     group_of: GroupOf = ip_group,
 ) -> list[Known]:
-    """The members to remember for a restart, best first, at most 256.
+    """Chooses up to 256 members to remember for a restart, best first.
 
-    Live members come before those that failed or left: a server that was shut down before this
-    node may be the only one that it can dial. Within these, one of each IP group comes before a
-    second of any, as the peers of a subnet often fail together. Within a group, those come first
-    that have been alive for longest, and so will probably stay (Maymounkov and Mazieres 2002,
-    section 2.2), or that went last.
+    Live members come first, then those that failed or left, since a server that was shut down
+    before this node may be the only one that it can dial. Within each class, one member of every IP
+    group comes before a second of any, because the peers of a subnet often fail together. Within a
+    group, the longest-lived come first, being likely to stay (Maymounkov and Mazieres 2002, section
+    2.2), or else the most recently departed.
 
     Args:
-        earlier: those chosen before. The membership forgets them sooner than this list.
+        earlier: the previous choice. The member table forgets members sooner than this list.
     """
     others = {m.peer_id: m for m in members if m.peer_id != me and m.member_record.addrs}
     live = sorted((m for m in others.values() if m.state.live), key=lambda m: (m.since, m.peer_id))
@@ -71,13 +71,13 @@ def choose(
 
 
 def recalled(known: Known, now: float, wall_ms: int) -> Member:
-    """A remembered member, as failed since it was last alive."""
+    """Converts a remembered member to one that has been failed since it was last alive."""
     since = now - max(0, wall_ms - known.heard_at_ms) / 1000
     return Member(known.member_record.peer_id, State.FAILED, known.member_record, since)
 
 
 def serialise(peers: Sequence[Known]) -> bytes:
-    """The content of a file with at most 256 of them."""
+    """Serialises up to 256 members for a file."""
     out = pb.KeptPeers()
     for peer in peers[:KNOWN_MAX]:
         out.peers.add(heard_at_ms=peer.heard_at_ms).advert.CopyFrom(peer.member_record.signed)
@@ -85,19 +85,19 @@ def serialise(peers: Sequence[Known]) -> bytes:
 
 
 def parse(data: bytes) -> tuple[list[Known], int]:
-    """The members with valid adverts in a file, in order, and the number of invalid ones.
+    """Parses a file; returns its members with valid records, and the number of invalid ones.
 
     Raises:
-        LocalError: says whether it is another kind of file or damaged.
+        LocalError: the file is of another kind or damaged.
     """
     kept = unseal_message(pb.KeptPeers, KIND, VERSION, data, FILE_BYTES_MAX)
     found: dict[str, Known] = {}
     for peer in kept.peers[:KNOWN_MAX]:
         try:
-            member_record = open_member_record(peer.advert)
+            record = open_member_record(peer.advert)
         except RemoteError:
             continue
-        found.setdefault(member_record.peer_id, Known(member_record, peer.heard_at_ms))
+        found.setdefault(record.peer_id, Known(record, peer.heard_at_ms))
     return list(found.values()), len(kept.peers) - len(found)
 
 

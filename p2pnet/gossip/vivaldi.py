@@ -1,11 +1,11 @@
-"""Network coordinates: predict the round-trip time between any two peers. Pure.
+"""Vivaldi network coordinates, which predict the round-trip time between two peers. Sans-I/O.
 
 Vivaldi: Dabek, Cox, Kaashoek, Morris, "Vivaldi: A Decentralized Network Coordinate System",
 SIGCOMM 2004, with its height vectors (section 5.4), and the gravity of Ledlie, Gardner,
 Seltzer, "Network Coordinates in the Wild", NSDI 2007, without which all coordinates drift
 together. The constants are those of serf.
 
-Peers may lie about their coordinates. Values are checked when read, one measurement moves us only
+Peers may report false coordinates. Values are checked when read, one measurement moves us only
 a limited distance, and coordinates only affect estimates.
 """
 
@@ -25,8 +25,8 @@ AXES = 4
 ROUND_TRIP_S_MAX = 10.0
 ERROR_MAX = 1.5
 _HEIGHT_MIN_S = 1e-5
-_ERROR_SHARE = 0.25  # c_e of the paper: how fast the error follows
-_MOVE_SHARE = 0.25  # c_c of the paper: how far one measurement moves us
+_ERROR_SHARE = 0.25  # c_e in the paper: the gain of the error estimate
+_MOVE_SHARE = 0.25  # c_c in the paper: the gain of the position update
 _MOVE_S_MAX = 0.1  # the maximum per measurement
 _GRAVITY_RHO_S = 150.0  # Ledlie et al.: the pull to the origin is (length / rho)^2
 _RECENT = 3  # use the median of this many measurements per peer (Ledlie et al.)
@@ -35,11 +35,13 @@ _PEERS_MAX = 256
 
 @dataclass(frozen=True, slots=True)
 class Coordinate:
-    """A point and a height above it, in seconds; `error` is relative, from 0 (exact) to 1.5.
+    """A Euclidean point plus a height, in seconds.
 
-    `hidden`: how much of a peer its router hides. Others can dial it (0), or it can meet those that
-    do as much (1), or only relays lead to it from others that are hidden (2). `relayed`: bytes a
-    second that its relays lend; 0: not said.
+    Attributes:
+        error: the relative error, from 0 (exact) to 1.5.
+        hidden: the peer's reachability. 0: dialable. 1: behind NAT, but can hole-punch with others
+            of that kind. 2: reachable from other peers behind NAT only through relays.
+        relayed: the bandwidth of its relays in bytes per second; 0 if unknown.
     """
 
     axes: tuple[float, ...] = (0.0,) * AXES
@@ -72,13 +74,13 @@ def read_coordinate(message: pb.Coordinate) -> Coordinate:
 
 
 class Coordinates:
-    """This node's coordinate, and measured round trips to other peers."""
+    """This node's Vivaldi coordinate, and its measured round-trip times to other peers."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self.here = Coordinate()
         self._measured: dict[str, deque[float]] = {}
-        self._heard: dict[str, Coordinate] = {}
+        self._received: dict[str, Coordinate] = {}
 
     def measured_s(self, peer_id: str) -> float | None:
         """The median of the last measured round trips to a peer, if any."""
@@ -87,14 +89,14 @@ class Coordinates:
 
     def coordinate_of(self, peer_id: str) -> Coordinate | None:
         """The coordinate that a peer last sent us directly."""
-        return self._heard.get(peer_id)
+        return self._received.get(peer_id)
 
     def coordinate_received(self, peer_id: str, there: Coordinate) -> None:
-        """A peer sent us its coordinate directly."""
-        keep_latest(self._heard, peer_id, there, _PEERS_MAX)
+        """Stores the coordinate that a peer sent us directly."""
+        keep_latest(self._received, peer_id, there, _PEERS_MAX)
 
     def measure(self, peer_id: str, round_trip_s: float, there: Coordinate | None) -> None:
-        """Adjusts ours by a measured round trip; `there`: the peer's coordinate, if it sent one."""
+        """Updates our coordinate from an RTT sample. `there` is the peer's coordinate, if known."""
         if not 0.0 < round_trip_s <= ROUND_TRIP_S_MAX:
             return
         recent = self._measured.get(peer_id)
@@ -107,19 +109,19 @@ class Coordinates:
             self._move(there, median(recent))
 
     def _move(self, there: Coordinate, round_trip_s: float) -> None:
-        # Figure 3 of the paper. weight: the less certain of the two moves further.
+        # Figure 3 of the paper. `weight` makes the less certain of the two move further.
         here = self.here
         weight = here.error / max(here.error + there.error, 1e-9)
-        foretold_s = here.round_trip_s(there)
-        wrong = abs(foretold_s - round_trip_s) / round_trip_s
+        predicted_s = here.round_trip_s(there)
+        sample_error = abs(predicted_s - round_trip_s) / round_trip_s
         share = _ERROR_SHARE * weight
-        error = min(ERROR_MAX, wrong * share + here.error * (1 - share))
-        force_s = _MOVE_SHARE * weight * (round_trip_s - foretold_s)
+        error = min(ERROR_MAX, sample_error * share + here.error * (1 - share))
+        force_s = _MOVE_SHARE * weight * (round_trip_s - predicted_s)
         force_s = max(-_MOVE_S_MAX, min(_MOVE_S_MAX, force_s))
         height, unit = here.height, self._away_from(there)
-        apart = math.dist(here.axes, there.axes)
-        if apart > 1e-9:  # the height takes its share of the force (section 5.4)
-            height += (here.height + there.height) * force_s / apart
+        distance = math.dist(here.axes, there.axes)
+        if distance > 1e-9:  # the height takes its share of the force (section 5.4)
+            height += (here.height + there.height) * force_s / distance
             height = min(ROUND_TRIP_S_MAX / 2, max(_HEIGHT_MIN_S, height))
         axes = tuple(a + u * force_s for a, u in zip(here.axes, unit, strict=True))
         kept = max(0.0, 1.0 - math.hypot(*axes) / _GRAVITY_RHO_S**2)
@@ -130,7 +132,7 @@ class Coordinates:
     def _away_from(self, there: Coordinate) -> tuple[float, ...]:
         away = tuple(a - b for a, b in zip(self.here.axes, there.axes, strict=True))
         length = math.hypot(*away)
-        if length <= 1e-9:  # on top of each other: any way out is good
+        if length <= 1e-9:  # identical positions: pick a random direction
             away = tuple(self._rng.uniform(-1, 1) for _ in range(AXES))
             length = math.hypot(*away) or 1.0
         return tuple(axis / length for axis in away)

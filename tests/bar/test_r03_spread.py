@@ -44,7 +44,7 @@ def test_r03(scale: Scale, figure: Callable[[str], None]) -> None:
 
 @pytest.mark.parametrize(
     ("method", "instead"),
-    [("spread", lambda *_: None), ("_alike", lambda *_: False)],
+    [("spread", lambda *_: None), ("_digest_matches", lambda *_: False)],
     ids=["no news", "no digests"],
 )
 def test_r03_mutant(

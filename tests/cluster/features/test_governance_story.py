@@ -126,7 +126,7 @@ def test_a_year_in_the_life_of_a_model(year: Year) -> None:
     assert charter["contradiction"] is None
     assert "one key must not decide" in said["object PROPOSAL"]
     refused = year.swarm.cli("propose", "--threshold", "1", node=year.at["Cleo"])
-    assert "is none of theirs" in refused.sentence()
+    assert "is not a governor's" in refused.sentence()
     forked = year.asks("Bob", "charter", "show")
     assert (forked["name"], forked["governors"]) == ("bobs-digits", [year.names["BOB"]])
     told = [row["name"] for row in year.asks("Bob", "charter", "history")]
