@@ -18,8 +18,26 @@ T = TypeVar("T")
 
 #: For each slot, its implementations by name, as "module:attribute".
 TABLE: Mapping[str, Mapping[str, str]] = {
-    # What a node does for its peers.
-    "node role": {},
+    # What a node does for its peers and its user, in the order in which the roles are created.
+    "node role": {
+        "peers": "p2pnet.storage.peers_role:PeersRole",
+        "log replica": "p2pnet.log.role:LogRole",
+        "storage": "p2pnet.storage.role:StorageRole",
+        "gateways": "p2pnet.features.hivemind.role:GatewayRole",
+        "host": "p2pnet.vnode.hosting.role:HostRole",
+        "orchestrator": "p2pnet.orchestrator.role:OrchestratorRole",
+        "drain": "p2pnet.vnode.hosting.role:DrainRole",
+        "job feeder": "p2pnet.client.training.job_role:JobFeederRole",
+        "trace": "p2pnet.client.inspection.trace_role:TraceRole",
+        "publisher": "p2pnet.features.governance.service_policy:PublisherRole",
+        "api": "p2pnet.features.language.api.in_node:ApiRole",
+        "dashboard": "p2pnet.features.dashboard.role:DashboardRole",
+    },
+    # Smaller hooks of `join` and `purge`.
+    "bootstrap lookup": {"hivemind": "p2pnet.features.hivemind.bootstrap:look_up"},
+    "fault injector": {"faults": "p2pnet.features.demo.faults:Faults"},
+    "live view": {"join": "p2pnet.features.dashboard.terminal.live:live_view"},
+    "purge check": {"hivemind": "p2pnet.features.hivemind.datadir:check_stopped"},
     # Layer types that the core lacks, and quantized layers.
     "layer type": {"language": "p2pnet.features.language.layers.layer_types:LAYERS"},
     # How a host runs the sessions of a sequence model.
@@ -43,7 +61,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},
     "remote layer": {"hivemind": "p2pnet.features.hivemind.remote_stages:RemoteStages"},
     # Which networks a node hosts.
-    "host policy": {},
+    "host policy": {"service": "p2pnet.features.governance.service_policy:restrict_to"},
     # What the client's methods delegate to.
     "client extension": {},
     # Subcommands of `p2pnet`.

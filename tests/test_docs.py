@@ -137,7 +137,7 @@ def test_every_spec_is_valid(text: str) -> None:
 
 
 def test_the_configuration_is_valid(tmp_path: Path) -> None:
-    [text] = blocks(ROOT / "docs" / "lending.md", "toml")
+    [text] = blocks(ROOT / "docs" / "resources.md", "toml")
     (tmp_path / "config.toml").write_text(text)
     assert read_config(tmp_path / "config.toml", join)["memory"] == "4GiB"
 

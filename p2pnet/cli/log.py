@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 import click
 
 from p2pnet.base.text import printable
-from p2pnet.cli.options import Debug, F
+from p2pnet.cli.options import Debug, F, option
 from p2pnet.cli.output import finite
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -28,12 +28,12 @@ _FIELDS = "p2pnet_fields"  # of a record that is an event
 
 def log_options(command: F) -> F:
     """--log-level and --log-format."""
-    command = click.option(
-        "--log-format", type=click.Choice((TEXT, JSON)),
+    command = option(
+        "--log-format", advanced=True, type=click.Choice((TEXT, JSON)),
         help="Log a sentence or a JSON object a line, on standard error.",
     )(command)  # fmt: skip
-    return click.option(
-        "--log-level", type=click.Choice(LEVELS),
+    return option(
+        "--log-level", advanced=True, type=click.Choice(LEVELS),
         help="Log events and problems from this level on. Default: info with --log-format, else "
         "problems alone.",
     )(command)  # fmt: skip

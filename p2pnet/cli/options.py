@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -297,6 +297,15 @@ def release_option(command: F) -> F:
         "--step", type=Integer(1), help="If NAME is a charter's id: its release of this step, not "
         "the last one.",
     )(ask)  # type: ignore[return-value]  # fmt: skip
+
+
+allow_origin_option = partial(
+    option,
+    "--allow-origin", "origins", multiple=True, envvar="P2PNET_API_ALLOW_ORIGIN", show_envvar=True,
+    metavar="ORIGIN",
+    help="Let programs in a browser use the API from this origin, such as http://localhost:3000; "
+    "repeatable. '*' is every origin, and needs an API key.",
+)  # fmt: skip
 
 
 def traces_option(command: F, **more: Any) -> F:

@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 
 from aiohttp import web
 
 from p2pnet.errors import UsageError
-from p2pnet.net.bridge import AsyncioThread
 from p2pnet.net.multiaddr import in_url, is_loopback
 
 
@@ -74,32 +71,3 @@ async def run_app(app: web.Application, door: socket.socket, stop: asyncio.Event
         await stop.wait()
     finally:
         await runner.cleanup()
-
-
-class InNode:
-    """An HTTP server in a node's process, on a thread of its own; `begin` once the node is ready.
-
-    Attributes:
-        url: its address, without a path.
-    """
-
-    def __init__(
-        self, name: str, door: socket.socket, serve: Callable[[socket.socket], Awaitable[None]]
-    ) -> None:
-        self._door, self._serve = door, serve
-        self.url = url_of(door)
-        self._serving: Future[None] | None = None  # a task that nobody refers to is dropped
-        self._thread = AsyncioThread(name)
-
-    def begin(self) -> None:
-        """Starts to answer."""
-        self._thread.start()
-        self._serving = self._thread.submit(self._run)
-
-    def close(self) -> None:
-        """Ends all answers."""
-        self._thread.stop()
-        self._door.close()
-
-    async def _run(self) -> None:
-        await self._serve(self._door)

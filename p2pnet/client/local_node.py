@@ -69,7 +69,7 @@ def _introduced(
     import trio
 
     from p2pnet.dht.wire import KAD_PROTOCOL
-    from p2pnet.features.hivemind.bootstrap import look_up
+    from p2pnet.node.discovery import LOOKUPS
 
     addrs: list[str] = []
     failed: list[RemoteError] = []
@@ -77,7 +77,7 @@ def _introduced(
     for way in ways_in:
         try:
             with waiting("the hivemind swarm"):
-                found = trio.run(look_up, way, kad_protocol or KAD_PROTOCOL, rng)
+                found = trio.run(LOOKUPS["hivemind"], way, kad_protocol or KAD_PROTOCOL, rng)
         except RemoteError as error:
             failed.append(error)
         else:

@@ -8,6 +8,7 @@ the whole message in memory.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import MutableSequence
 from dataclasses import dataclass, field, fields
 from functools import lru_cache
@@ -32,6 +33,10 @@ SERVING_MAX = 16
 CREDENTIALS_MAX = 4
 RELAYS_MAX = 4
 NETWORK_ID_CHARS = 32
+NAME_CHARS_MAX = 32
+# Older peers reject signed fields that they do not know. So a machine's name, which is only its own
+# claim, travels in the free-text `agent`, like a comment in HTTP's User-Agent: "p2pnet (attic)".
+_AGENT = re.compile(rf"p2pnet \((.{{1,{NAME_CHARS_MAX}}})\)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,9 +81,11 @@ class Capabilities:
     up_bytes_per_s: int = 0
     down_bytes_per_s: int = 0
     near_bytes_per_s: int = 0
+    name: str = ""
 
 
-_LENT = tuple(it.name for it in fields(Capabilities))  # a message of the protocol has the same
+# The fields that the protobuf message has under the same names.
+_LENT = tuple(each.name for each in fields(Capabilities) if each.name != "name")
 
 
 def write_capabilities(capabilities: Capabilities) -> pb.Capabilities:
@@ -86,7 +93,7 @@ def write_capabilities(capabilities: Capabilities) -> pb.Capabilities:
     return pb.Capabilities(**{name: getattr(capabilities, name) for name in _LENT})
 
 
-def read_capabilities(message: pb.Capabilities) -> Capabilities:
+def read_capabilities(message: pb.Capabilities, machine_name: str = "") -> Capabilities:
     """Parses the capabilities of an advert.
 
     Raises:
@@ -120,7 +127,13 @@ def read_capabilities(message: pb.Capabilities) -> Capabilities:
     for name, it in found.items():
         if isinstance(it, MutableSequence):
             found[name] = tuple(it)
-    return Capabilities(**found)
+    return Capabilities(**found, name=machine_name)
+
+
+def name_in(agent: str) -> str:
+    """Returns the machine's name from a member record's `agent`, or "" if there is none."""
+    match = _AGENT.fullmatch(agent)
+    return match[1] if match else ""
 
 
 def check_text(name: str, text: str, chars_max: int) -> None:
@@ -258,7 +271,7 @@ def build_member_record(
         grpc_certificate=grpc_certificate,
         capabilities=write_capabilities(capabilities or Capabilities()),
         versions=common_pb2.VersionRange(min=spoken.min, max=spoken.max),
-        agent="p2pnet",
+        agent=f"p2pnet ({capabilities.name})" if capabilities and capabilities.name else "p2pnet",
         coordinate=write_coordinate(coordinate) if coordinate else None,
     )
     return open_member_record(
@@ -328,7 +341,7 @@ def _read(member_record: gossip_pb2.Advert) -> Contents:
     return Contents(
         grpc_targets=tuple(member_record.grpc_targets),
         grpc_certificate=member_record.grpc_certificate,
-        capabilities=read_capabilities(member_record.capabilities),
+        capabilities=read_capabilities(member_record.capabilities, name_in(member_record.agent)),
         coordinate=read_coordinate(member_record.coordinate)
         if member_record.HasField("coordinate")
         else None,

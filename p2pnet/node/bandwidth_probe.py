@@ -13,26 +13,20 @@ import time
 from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import trio
 
 from p2pnet.errors import MalformedError, P2PNetError
 from p2pnet.gossip.statements import Capabilities
-from p2pnet.net.rpc.bandwidth_limit import Bandwidth
 from p2pnet.net.rpc.server import Caller, Method, served
-from p2pnet.node.peers import NodePeers
-from p2pnet.orchestrator.placement.cost_model import NEAR_NS
+from p2pnet.node.context import NodeContext
 from p2pnet.v1 import line_pb2
-
-if TYPE_CHECKING:
-    from p2pnet.node.pnode import PNode
 
 logger = logging.getLogger(__name__)
 
 SIZES = (64 << 10, 256 << 10, 1 << 20, 4 << 20)  # bytes of the messages
 LONG_S = 0.25  # a message that takes so long tells enough
-NEAR_S = NEAR_NS / 1e9
+NEAR_S = 0.01  # a shorter round trip means the same site; placement uses the same threshold
 CALL_S = 20.0
 AT_FIRST = 3  # measurements, some seconds apart, in case others measure at the same time
 SOON_S, LOOK_S, LATER_S = 2.0, 30.0, 3600.0
@@ -81,20 +75,52 @@ class BandwidthEstimate:
 class BandwidthProbe:
     """Echoes messages of peers that measure theirs, and times its own. On the gRPC thread."""
 
-    def __init__(self, peers: NodePeers, bandwidth: Bandwidth | None) -> None:
-        self._peers = peers
-        self._bandwidth = bandwidth
+    def __init__(self, node: NodeContext) -> None:
+        self._node = node
 
     def services(self) -> Mapping[str, Mapping[str, Method]]:
         """What peers may call."""
         return {"Line": served(self._echo)}
+
+    async def run(self) -> None:
+        """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
+        node = self._node
+        config, gossip, record, rng = node.config, node.gossip, node.record, node.rng
+        line, me = (
+            BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s),
+            node.keypair.peer_id,
+        )
+        choice, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
+        while True:
+            await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
+            others = [it.peer_id for it in gossip.members() if it.state.live and it.peer_id != me]
+            if not others or not record.accepts_vnodes:
+                continue
+            now = trio.current_time()
+            peer_id = choice.peer(
+                {it: gossip.round_trip_s(me, it) for it in others}, now >= again_at
+            )
+            pause_s = SOON_S if peer_id else LOOK_S
+            if not peer_id:
+                continue
+            again_at = now + rng.uniform(0.5, 1.5) * LATER_S
+            try:
+                found = await node.bridge.to_asyncio(
+                    self._measure, peer_id, timeout_s=len(SIZES) * CALL_S
+                )
+            except (P2PNetError, TimeoutError) as error:
+                logger.info("the line to a peer could not be measured: %s", error)
+                continue
+            line.timed(found)
+            if (said := line.said(record.capabilities)) != record.capabilities:
+                record.change(said)
 
     async def _echo(self, request: line_pb2.EchoRequest, caller: Caller) -> line_pb2.EchoReply:
         if len(request.data) > SIZES[-1]:
             raise MalformedError(f"an echo is for at most {SIZES[-1]} bytes")
         return line_pb2.EchoReply(data=request.data if request.back else b"")
 
-    async def measure(self, peer_id: str) -> Measurement:
+    async def _measure(self, peer_id: str) -> Measurement:
         """Raises RemoteError if the peer cannot be reached, or knows no echo."""
         await self._took_s(peer_id, 0, back=False)  # connects
         empty_s = min([await self._took_s(peer_id, 0, back=False) for _ in range(3)])
@@ -105,43 +131,12 @@ class BandwidthProbe:
         return Measurement(empty_s, size, sent_s, await self._took_s(peer_id, size, back=True))
 
     async def _took_s(self, peer_id: str, size: int, *, back: bool) -> float:
-        if self._bandwidth is not None:
-            await self._bandwidth.send(size)
+        if self._node.bandwidth is not None:
+            await self._node.bandwidth.send(size)
         request = line_pb2.EchoRequest(data=random.randbytes(size), back=back)
         began = time.perf_counter()
-        await self._peers.call(peer_id, request, timeout_s=CALL_S)
+        await self._node.peers.call(peer_id, request, timeout_s=CALL_S)
         return time.perf_counter() - began
-
-
-async def keep_measured(node: PNode) -> None:
-    """Measures the line now and then, and says in the advert what came of it. Runs on trio."""
-    config, gossip, member_record, rng = node.config, node.gossip, node.member_record, node.rng
-    line, me = (
-        BandwidthEstimate(config.up_bytes_per_s, config.down_bytes_per_s),
-        node.keypair.peer_id,
-    )
-    choice, pause_s, again_at = ProbeTargets(rng), SOON_S, 0.0
-    while True:
-        await trio.sleep(rng.uniform(0.5, 1.5) * pause_s)
-        others = [it.peer_id for it in gossip.members() if it.state.live and it.peer_id != me]
-        if not others or not member_record.lends:
-            continue
-        now = trio.current_time()
-        peer_id = choice.peer({it: gossip.round_trip_s(me, it) for it in others}, now >= again_at)
-        pause_s = SOON_S if peer_id else LOOK_S
-        if not peer_id:
-            continue
-        again_at = now + rng.uniform(0.5, 1.5) * LATER_S
-        try:
-            found = await node.bridge.to_asyncio(
-                node.roles.line.measure, peer_id, timeout_s=len(SIZES) * CALL_S
-            )
-        except (P2PNetError, TimeoutError) as error:
-            logger.info("the line to a peer could not be measured: %s", error)
-            continue
-        line.timed(found)
-        if (said := line.said(member_record.capabilities)) != member_record.capabilities:
-            member_record.change(said)
 
 
 class ProbeTargets:

@@ -9,17 +9,22 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
+import trio
+
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import short
 from p2pnet.errors import RemoteError, UsageError
 from p2pnet.net.allowlist import MemberList, Refuses
-from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential
+from p2pnet.node.host_policy import refresh_list
+from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.records.credentials import CREDENTIALS_MAX, open_credential, revocations_id
 
 logger = logging.getLogger(__name__)
 
 REMEMBERED = 10_000  # peers
 SAID_MAX = 1000
+REVOCATIONS_EVERY_S = 5.0
 
 
 class ClosedSwarm:
@@ -118,3 +123,29 @@ class ClosedSwarm:
             else:
                 return ""
         return why
+
+
+class Revocations:
+    """Polls the DHT for the revocation lists of a closed swarm's authorities. Runs on trio.
+
+    Raises:
+        LocalError: the saved copy of a list is unreadable; the node must not start without it.
+    """
+
+    def __init__(self, dht: NodeDht, authorities: Sequence[str]) -> None:
+        self._dht = dht
+        self._list_ids = {authority: revocations_id(authority) for authority in authorities}
+        for list_id in self._list_ids.values():
+            if error := dht.lists.unreadable.get(list_id):
+                raise error
+
+    def revoked(self, authority: str) -> frozenset[str]:
+        """The peers that an authority is known to have revoked. Thread-safe."""
+        return self._dht.lists.known.owners(self._list_ids[authority])
+
+    async def run(self) -> None:
+        """Polls until cancelled."""
+        while self._list_ids:
+            for list_id in self._list_ids.values():
+                await refresh_list(self._dht, list_id)
+            await trio.sleep(REVOCATIONS_EVERY_S)

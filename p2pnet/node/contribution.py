@@ -8,6 +8,7 @@ broken pauses, too.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from p2pnet.base.core import Tick
@@ -37,6 +38,31 @@ class MachineState:
     minute: int  # of the day, local time
     others: bool = True
     metered: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DrainResult:
+    """How many VNodes were moved or are left, and which networks were handed over or are left.
+
+    `alone` means that there was no other peer to move them to.
+    """
+
+    moved: int = 0
+    left: int = 0
+    handed_over: tuple[str, ...] = ()
+    left_behind: tuple[str, ...] = ()
+    alone: bool = False
+
+    def warnings(self) -> Iterator[str]:
+        """Describes what a leaving node leaves behind."""
+        if self.alone:
+            if self.left or self.left_behind:
+                yield "there is no other peer: the networks on this machine resume when it is back"
+            return
+        if self.left:
+            yield f"{self.left} VNodes of this node were not moved away"
+        for name in self.left_behind:
+            yield f"no other peer has taken over the orchestration of {name} yet"
 
 
 # Events
@@ -141,7 +167,7 @@ class Contribution:
     def _reasons_to_pause(self, machine: MachineState, now: float) -> tuple[str, ...]:
         reasons = []
         if self._hours is not None and not self._hours.has(machine.minute):
-            reasons.append(f"it lends only at {self._hours}")
+            reasons.append(f"it contributes only at {self._hours}")
         if not self._dedicated:
             self._update_busy(machine.busy, now)
             own = {ON_BATTERY: machine.on_battery, METERED: machine.metered, BUSY: self._busy}

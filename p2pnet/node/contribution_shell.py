@@ -1,15 +1,16 @@
-"""Carries out what `Contribution` decides: moves everything away from this node, or hosts again."""
+"""Carries out the decisions of `Contribution`: drains this node, or resumes hosting."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
 
 from p2pnet.base.driver import Driver, TaskSet
+from p2pnet.node.context import NodeContext
 from p2pnet.node.contribution import (
     Broken,
     Contribution,
+    DrainResult,
     Event,
     MachineObserved,
     Pause,
@@ -17,90 +18,103 @@ from p2pnet.node.contribution import (
     Resume,
     ResumeRequested,
 )
+from p2pnet.node.roles import Drainer, Roles
 from p2pnet.node.system_load import MachineMonitor
-from p2pnet.vnode.hosting.draining import DrainResult
 
-if TYPE_CHECKING:
-    from p2pnet.node.pnode import PNode
-
-
-LOOK_EVERY_S = 5.0
-# How long VNodes may go on until they have moved. An owner who asks has the CPU within a second.
+POLL_EVERY_S = 5.0
+# How long VNodes may keep computing while they are moved. After `p2pnet pause` the machine's owner
+# gets the CPU back within a second.
 PATIENCE_S, PATIENCE_AT_ONCE_S = 10.0, 0.8
 
 
 class ContributionShell:
-    """Pauses and resumes a node. Runs on the gRPC thread."""
+    """Pauses and resumes a node. Runs on the gRPC thread.
 
-    def __init__(self, node: PNode) -> None:
-        self._node = node
+    Args:
+        on_change: called with the reason for a pause, or with "" when the node resumes.
+    """
+
+    def __init__(self, node: NodeContext, roles: Roles, on_change: Callable[[str], None]) -> None:
+        self._node, self._roles, self._on_change = node, roles, on_change
         self._core = Contribution(node.config.hours, dedicated=node.config.dedicated)
         self._driver: Driver[Event, Pause | Resume, None] = Driver(self._core, self._carry_out)
         self._tasks = TaskSet("pausing")
-        self._drained = DrainResult(0, 0, (), ())  # by the last pause
-        self._under_way: asyncio.Task[None] | None = None
+        self._drained = DrainResult()  # by the latest pause
+        self._transition: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Begins to look at the machine, unless only its owner pauses it."""
-        config = self._node.config
+        """Starts polling the machine's state, unless that can never cause a pause."""
+        config, peers = self._node.config, self._node.peers
         if not (config.client or (config.dedicated and config.hours is None)):
-            self._tasks.spawn(self._watch(MachineMonitor(self._node.peers.members)))
+            self._tasks.spawn(self._poll(MachineMonitor(lambda: peers.members)))
 
     async def close(self) -> None:
-        """Stops looking."""
+        """Stops polling."""
         self._driver.close()
         await self._tasks.close()
 
+    async def drainer(self) -> Drainer:
+        """Returns the role that drains. Loads the runtime, which must then refuse new work."""
+        await self._roles.load_runtime()
+        return self._roles.find(Drainer)
+
     async def pause(self, for_s: float) -> DrainResult:
-        """Frees the machine for its owner, and returns once everything has moved away."""
-        self._drained = DrainResult(0, 0, (), ())
+        """Frees the machine for its owner, and returns once all work has moved away."""
+        self._drained = DrainResult()
         self._driver.feed(PauseRequested(for_s))
-        await self._done()
+        await self._wait_for_transition()
         return self._drained
 
     async def resume(self) -> None:
-        """Hosts again, also after `drain`."""
+        """Resumes hosting after a pause or a drain."""
         if self._core.why:
             self._driver.feed(ResumeRequested())
         else:
-            self._start(self._host_again())
-        await self._done()
+            self._transition = self._tasks.spawn(self._resume_hosting())
+        await self._wait_for_transition()
 
     def broken(self, why: str) -> None:
-        """Pauses, because this node cannot compute."""
+        """Pauses because this node cannot compute."""
         self._driver.feed(Broken(why))
 
-    async def _done(self) -> None:
-        if self._under_way is not None:
-            await asyncio.wait([self._under_way])
+    def advertise_usage(self) -> None:
+        """Puts the roles' current usage into the member record. Runs on the trio thread."""
+        record = self._node.record
+        capabilities = record.capabilities
+        for role in self._roles:
+            capabilities = role.advertise(capabilities)
+        if capabilities != record.capabilities:
+            record.change(capabilities)
 
-    async def _watch(self, look: MachineMonitor) -> None:
+    async def _wait_for_transition(self) -> None:
+        if self._transition is not None:
+            await asyncio.wait([self._transition])
+
+    async def _poll(self, observe: MachineMonitor) -> None:
         while True:
-            self._driver.feed(MachineObserved(await asyncio.to_thread(look)))
-            await asyncio.sleep(LOOK_EVERY_S)
+            self._driver.feed(MachineObserved(await asyncio.to_thread(observe)))
+            await asyncio.sleep(POLL_EVERY_S)
 
     def _carry_out(self, effect: Pause | Resume) -> None:
         if isinstance(effect, Pause):
-            self._announce(False, True)
+            self._announce(hosting=False)
             self._node.events.emit("paused", reason=effect.why)
-            self._start(self._move_away(PATIENCE_AT_ONCE_S if effect.at_once else PATIENCE_S))
+            work = self._drain(PATIENCE_AT_ONCE_S if effect.at_once else PATIENCE_S)
         else:
             self._node.events.emit("resumed")
-            self._start(self._host_again())
-        self._node.notices.lending_changed(self._core.why)
+            work = self._resume_hosting()
+        self._transition = self._tasks.spawn(work)
+        self._on_change(self._core.why)
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        self._under_way = self._tasks.spawn(work)
+    async def _drain(self, patience_s: float) -> None:
+        self._drained = await (await self.drainer()).pause(patience_s)
 
-    async def _move_away(self, patience_s: float) -> None:
-        self._drained = await self._node.draining.pause(patience_s)
-
-    async def _host_again(self) -> None:
-        await self._node.draining.resume()
+    async def _resume_hosting(self) -> None:
+        await (await self.drainer()).resume()
         if not self._core.why:  # it may have paused again meanwhile
-            self._announce(True, False)
+            self._announce(hosting=True)
 
-    def _announce(self, hosting: bool, paused: bool) -> None:
-        # First, or a node that resumes would seem to be as full as before its pause.
-        self._node.advertise(self._node.advertise_usage)
-        self._node.advertise(self._node.member_record.hosting_changed, hosting, paused)
+    def _announce(self, *, hosting: bool) -> None:
+        # Usage first, or a resuming node would look as full as it was before the pause.
+        self._node.advertise(self.advertise_usage)
+        self._node.advertise(self._node.record.hosting_changed, hosting, not hosting)

@@ -3,32 +3,48 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import random
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TypeVar
 
 import trio
 
 from p2pnet.base.backoff import Backoff
+from p2pnet.base.keys import KeyPair
+from p2pnet.bootstrap.introduction import OpenIntroduction
 from p2pnet.bootstrap.joining import NEAR_MAX, Joining, Rendezvous
 from p2pnet.bootstrap.probe import probe
-from p2pnet.bootstrap.sources import read_all
+from p2pnet.bootstrap.sources import WayIn, read_all
 from p2pnet.dht.wire import KAD_PROTOCOL
-from p2pnet.errors import RemoteError
-from p2pnet.features.hivemind.bootstrap import look_up
+from p2pnet.errors import RemoteError, UnreachableError
+from p2pnet.gossip.gossip_shell import Gossip
 from p2pnet.gossip.snapshot import Known
 from p2pnet.net.interfaces import reachable_addrs
+from p2pnet.net.libp2p import Libp2pNetwork
 from p2pnet.net.mdns import Lan
 from p2pnet.net.multiaddr import parse
 from p2pnet.net.network import PeerInfo
+from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.node_config import NodeConfig
 from p2pnet.node.persistence import SavedState
+from p2pnet.records.record import OpenRecord
+from p2pnet.wiring import Slot
 
-if TYPE_CHECKING:
-    from p2pnet.node.pnode import PNode
+T = TypeVar("T")
 
 NEIGHBOURS_S = 2.0  # for others on the local network to answer before a node begins a new swarm
 REREAD_FIRST_S, REREAD_LONGEST_S = 10.0, 600.0  # between readings of the sources while alone
 PROBES_MAX = 4
+SETTLE_S_MAX = 10.0  # how long a query waits for the first attempt to join
+DHT_TIMEOUT_S, QUERY_TIMEOUT_S = 10.0, 25.0  # per attempt, and in total
+TRIES, RETRY_S = 3, 1.0
+
+#: Finds bootstrap peers in another system, given the DHT's protocol id.
+LOOKUPS: Slot[Callable[[WayIn, str, random.Random], Awaitable[list[OpenIntroduction]]]] = Slot(
+    "bootstrap lookup"
+)
 
 logger = logging.getLogger(__name__)
 
@@ -36,16 +52,25 @@ logger = logging.getLogger(__name__)
 class Discovery:
     """Starts `Joining` with all that a node knows. Runs on trio."""
 
-    def __init__(self, node: PNode) -> None:
-        self._node, self._config, self._network = node, node.config, node.network
-        config, rng, gossip, dht = node.config, node.rng, node.gossip, node.dht
+    def __init__(
+        self,
+        config: NodeConfig,
+        directory: Path,
+        keypair: KeyPair,
+        network: Libp2pNetwork,
+        gossip: Gossip,
+        dht: NodeDht,
+        rng: random.Random,
+    ) -> None:
+        self._config, self._keypair, self._rng = config, keypair, rng
+        self._network, self._gossip, self._dht = network, gossip, dht
         shared = config.kad_protocol != KAD_PROTOCOL
         self._rendezvous = Rendezvous(
-            node.network, gossip, dht, rng=rng, provides=not config.client, shared=shared
+            network, gossip, dht, rng=rng, provides=not config.client, shared=shared
         )
         joined, self._neighbours = trio.open_memory_channel[str](NEAR_MAX)
         self.joining = Joining(
-            node.network,
+            network,
             gossip,
             dht,
             self._rendezvous,
@@ -53,21 +78,21 @@ class Discovery:
             client=config.client,
             joined_near=joined.send_nowait,
         )
-        self.remembered = SavedState(node.data.path, node.network.peer_id, gossip, dht, rng=rng)
+        self.saved = SavedState(directory, network.peer_id, gossip, dht, rng=rng)
         self._known: Sequence[Known] = ()
         self._lan: Lan | None = None
 
-    async def recall(self, nursery: trio.Nursery) -> None:
+    async def restore(self, nursery: trio.Nursery) -> None:
         """Lists the members of the last run, and gives the DHT its records back."""
-        self._known = await self.remembered.members()
+        self._known = await self.saved.read_members()
         self.joining.recall(self._known)
-        await nursery.start(self.remembered.restore)
+        await nursery.start(self.saved.restore_records)
 
     async def start(self, nursery: trio.Nursery) -> tuple[bool, str]:
         """Tries everybody; returns whether there is nobody, and whom we joined nearby if so."""
         config = self._config
         ways_in = {
-            way.name: partial(look_up, way, config.kad_protocol, self._node.rng)
+            way.name: partial(LOOKUPS["hivemind"], way, config.kad_protocol, self._rng)
             for way in config.ways_in
         }
         nursery.start_soon(self.joining.run, config.bootstrap, ways_in)
@@ -89,22 +114,49 @@ class Discovery:
         if self._lan is not None:
             self._lan.addrs_changed()
 
+    async def settle(self) -> None:
+        """Waits for the first attempt to join. Raises UnreachableError if a client found nobody."""
+        with trio.move_on_after(SETTLE_S_MAX):
+            await self.joining.tried.wait()
+        if self._config.client and not any(member.state.live for member in self._gossip.members()):
+            raise UnreachableError(
+                f"none of the {self.joining.progress.wanted} bootstrap peers can be reached: check "
+                "their addresses and this machine's connection"
+            )
+
+    async def query(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Runs a DHT operation for the user, with retries. Times out before the user's call."""
+        with trio.move_on_after(QUERY_TIMEOUT_S):
+            await self.settle()
+            for _ in range(TRIES - 1):
+                try:
+                    return await operation()
+                except UnreachableError:  # the swarm is busy, or has just lost many peers
+                    await trio.sleep(RETRY_S)
+                    self.joining.refresh()
+            return await operation()
+        raise UnreachableError("the DHT did not answer in time: try again in a moment")
+
+    async def get(self, key: bytes) -> list[OpenRecord]:
+        """Looks up the records under a key, as a `query`."""
+        return await self.query(lambda: self._dht.get(key, DHT_TIMEOUT_S))
+
     @property
     def _is_alone(self) -> bool:
         me = self._network.peer_id
         return not any(
-            member.state.live and member.peer_id != me for member in self._node.gossip.members()
+            member.state.live and member.peer_id != me for member in self._gossip.members()
         )
 
     async def _reread_sources(self) -> None:
         """Reads the sources again while alone: a list may have been unreachable, or outdated."""
         await self.joining.tried.wait()
-        backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._node.rng)
+        backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._rng)
         sources = self._config.bootstrap_sources
         while sources is not None:
             await trio.sleep(backoff.failed())
             if not self._is_alone:
-                backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._node.rng)
+                backoff = Backoff(REREAD_FIRST_S, REREAD_LONGEST_S, rng=self._rng)
                 continue
             read = partial(read_all, sources, optional="all")
             found = await trio.to_thread.run_sync(read, abandon_on_cancel=True)  # type: ignore[call-arg]
@@ -115,7 +167,7 @@ class Discovery:
         """Says so if nobody could be joined because large packets are lost."""
         await self.joining.tried.wait()
         config = self._config
-        keypair = self._node.keypair if config.members or config.authorities else None
+        keypair = self._keypair if config.members or config.authorities else None
         for addr in config.bootstrap[:PROBES_MAX]:
             if self.joining.progress.reached or parse(addr).peer_id == self._network.peer_id:
                 continue

@@ -14,6 +14,8 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +36,15 @@ _NVIDIA_PROC = Path("/proc/driver/nvidia/gpus")
 log = logging.getLogger(__name__)
 
 
+NEEDS_TORCH = "a light install cannot compute: run `pip install .` in the p2pnet clone to add torch"
+
+
+@cache
+def can_compute() -> bool:
+    """Whether torch is installed. A light install lacks it."""
+    return find_spec("torch") is not None
+
+
 async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     """What a node with this configuration lends, and the device that it computes on.
 
@@ -43,6 +54,10 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
     """
     if config.client:
         return Capabilities(), Device()
+    if not can_compute():
+        if config.memory_bytes or config.device not in (AUTO, CPU):
+            raise UsageError(NEEDS_TORCH)
+        config = replace(config, memory_bytes=0, device=CPU)
     found = await trio.to_thread.run_sync(
         lambda: local_capabilities(cpus=config.cpus, memory_bytes=config.memory_bytes)
     )
@@ -62,6 +77,7 @@ async def detect_resources(config: NodeConfig) -> tuple[Capabilities, Device]:
         device=device.title,
         threads=config.threads,
         credentials=config.credentials,
+        name=config.name,
     ), device
 
 

@@ -22,10 +22,10 @@ class LocalRecord:
         self._network = network
         self._gossip = gossip
         self._reach: Reachability | None = None
-        self._grpc = ""
+        self.grpc = ""
 
     @property
-    def lends(self) -> bool:
+    def accepts_vnodes(self) -> bool:
         """Whether others may place VNodes here."""
         return self.capabilities.hosting and self.capabilities.memory_bytes > 0
 
@@ -36,13 +36,13 @@ class LocalRecord:
 
     def grpc_started(self, grpc: str) -> None:
         """gRPC listens at this "host:port"."""
-        self._grpc = grpc
+        self.grpc = grpc
         self.addrs_changed()
 
     def addrs_changed(self) -> None:
         """This machine has other addresses."""
         relayed = () if self._reach is None else self._reach.targets()
-        own = grpc_targets(self._network.own_addrs(), self._grpc)
+        own = grpc_targets(self._network.own_addrs(), self.grpc)
         self._gossip.update_grpc_targets((*relayed, *own))
         self.change(self.capabilities)
 

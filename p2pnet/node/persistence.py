@@ -61,7 +61,7 @@ class Ports:
             logger.warning("%s; the node picks new ports", error)
             self._known = {}
 
-    async def again(self, what: str, addr: str) -> str:
+    async def reuse(self, what: str, addr: str) -> str:
         """A multiaddr to listen on. Port 0 becomes that which the node had for `what`, if free."""
         known = self._known.get(what, "")
         try:
@@ -85,7 +85,7 @@ class Ports:
         self._taken[wanted] = None
         return wanted
 
-    async def keep(self, ports: Mapping[str, int]) -> None:
+    async def save(self, ports: Mapping[str, int]) -> None:
         """Writes down which ports the node has now, by what for."""
         now = {what: str(port) for what, port in ports.items()}
         if now == self._known:
@@ -166,7 +166,7 @@ class SavedState:
 
     # At the start
 
-    async def members(self) -> list[Known]:
+    async def read_members(self) -> list[Known]:
         """The members of the last run, best first."""
         try:
             data = await trio.to_thread.run_sync(read_whole, self._peers_file, known.FILE_BYTES_MAX)
@@ -183,7 +183,9 @@ class SavedState:
         self._known = found
         return found
 
-    async def restore(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def restore_records(
+        self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
         """Restores the DHT's records; calls `started()` once it has those nearest to us.
 
         Verifying a record takes about a millisecond, and there may be many thousands.
@@ -219,7 +221,7 @@ class SavedState:
 
     # While running
 
-    async def keep(self) -> None:
+    async def run(self) -> None:
         """Writes changes from time to time, until cancelled."""
         while True:
             await trio.sleep(QUIET_S)

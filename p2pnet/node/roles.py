@@ -1,91 +1,218 @@
-"""What a node does for others: it hosts VNodes, orchestrates networks, and keeps logs and data."""
+"""Node roles: everything that a node does beyond membership, the DHT and relaying.
+
+Hosting, orchestrating, replicating logs and storing blobs are roles; `p2pnet.wiring` lists them
+all. They are implemented in higher rings, and a node sees them only as `Role`.
+
+A node that contributes no memory loads these runtime roles on demand. Until then their gRPC
+methods are stubs: the first call of any stub loads all of them, because they depend on each other.
+The HTTP servers are roles too, but are loaded only if configured.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar, cast
 
-from p2pnet.features.hivemind.gateway_calls import AttachedGateways
-from p2pnet.log.jobs import OpenJob
-from p2pnet.log.replication.replica_shell import LogReplicaService
-from p2pnet.net.rpc.server import Method
-from p2pnet.node.bandwidth_probe import BandwidthProbe
-from p2pnet.node.event_bus import TraceCollector
-from p2pnet.orchestrator.leader_takeover import known_networks
-from p2pnet.orchestrator.orchestrator_shell import Orchestrator
-from p2pnet.storage.blob_service import BlobService
-from p2pnet.storage.blob_store import BlobStore
-from p2pnet.storage.dataset_service import DatasetService
-from p2pnet.vnode.hosting.breakpoints import Breakpoints
-from p2pnet.vnode.hosting.host_shell import Host
+from p2pnet.errors import UsageError
+from p2pnet.gossip.statements import Capabilities
+from p2pnet.net.rpc.server import Caller, Method, RawRequests, Write
+from p2pnet.node.context import NodeContext
+from p2pnet.node.contribution import DrainResult
+from p2pnet.v1 import (
+    common_pb2,
+    control_pb2,
+    data_pb2,
+    log_pb2,
+    orchestrator_pb2,
+    pnode_pb2,
+    vnode_pb2,
+)
+from p2pnet.wiring import Slot
 
-if TYPE_CHECKING:
-    from p2pnet.node.pnode import PNode
+T = TypeVar("T")
+Services = Mapping[str, Mapping[str, Method]]  # gRPC methods by service and method name
+
+_HTTP_SERVERS = ("api", "dashboard")
+_PROTOCOLS = (control_pb2, data_pb2, log_pb2, orchestrator_pb2, pnode_pb2, vnode_pb2)
+# A file in one of these folders of the data dir is an obligation that outlasts a restart.
+_STATE_FOLDERS = ("blobs", "datasets", "hosting", "keeper", "promised")
+_STUB_TIMEOUT_S = 24 * 3600.0  # the real method's timeout applies once it is loaded
+
+
+class Role:
+    """One thing that a node does for its peers or its user. Override what applies.
+
+    The constructor may run on any thread, and all methods run on the gRPC thread unless they say
+    otherwise. `roles.find` returns the roles that precede this one in `p2pnet.wiring`.
+    """
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        pass
+
+    def services(self) -> Services:
+        """The gRPC methods to serve. Those of "Control" go on the control socket."""
+        return {}
+
+    def start(self) -> None:
+        """Starts background work, once membership and DHT run. Not called in a client."""
+
+    def member_changed(self, peer_id: str, alive: bool, why: str) -> None:
+        """Called when a member joins, resumes hosting, fails or leaves."""
+
+    def reconnect(self) -> None:
+        """Called when this machine has lost an address, which breaks open connections."""
+
+    def advertise(self, capabilities: Capabilities) -> Capabilities:
+        """Adds this role's current usage to the member record. Called on the trio thread."""
+        return capabilities
+
+    def report(self, figures: control_pb2.FiguresReply) -> None:
+        """Adds this role's monitoring figures."""
+
+    def totals(self) -> Mapping[str, float]:
+        """Counters of the work done since the node's start. Called on the trio thread."""
+        return {}
+
+    def stored_bytes(self) -> int:
+        """The disk space used for other peers. Called on a worker thread, and may block."""
+        return 0
+
+    async def close(self) -> None:
+        """Stops all work. Roles are closed in reverse order."""
+
+
+class Drainer(Protocol):
+    """The role that moves all work away from this node; see `vnode.hosting.draining`."""
+
+    async def drain(self) -> DrainResult:
+        """Moves VNodes and networks to other peers, as far as possible."""
+
+    async def pause(self, patience_s: float) -> DrainResult:
+        """Like `drain`, but stops computing after `patience_s` and drops what has not moved."""
+
+    async def resume(self) -> None:
+        """Accepts VNodes and networks again."""
+
+
+# Hosting and orchestrating do not import each other, so they meet through these two interfaces.
+
+
+class LocalHost(Protocol):
+    """What the orchestrator needs from the host in the same node."""
+
+    def claims(self) -> Iterable[tuple[common_pb2.Signed, bool]]:
+        """For each network, the newest claim verified here and whether the network is closed."""
+
+
+class LocalOrchestrator(Protocol):
+    """What draining needs from the orchestrator in the same node."""
+
+    def names(self) -> list[str]:
+        """The names of the networks that it orchestrates."""
+
+    async def move_away(self, peer_id: str) -> int:
+        """Moves all VNodes off a host, and returns their number."""
+
+    async def resign(self) -> list[str]:
+        """Hands over all networks, and returns the names of those without a successor."""
+
+    def accept_again(self) -> None:
+        """Accepts networks again after `resign`."""
+
+
+ROLES: Slot[type[Role]] = Slot("node role")
 
 
 class Roles:
-    """All that serves gRPC, on its thread. A client has them, too, but does nothing for others."""
+    """Loads a node's roles, and iterates over those that are loaded.
 
-    def __init__(self, node: PNode) -> None:
-        config, directory, peers = node.config, node.data.path, node.peers
-        scope, events = node.scope, node.events
-        no_faults = partial(Breakpoints, False)
-        self.faults = (config.faults or no_faults)(events.emit)
-        self.gateways = AttachedGateways(node.gateways_changed)
-        self.store = BlobStore(directory / "blobs", config.disk_bytes)
-        self.blobs = BlobService(self.store, peers, directory / "guards", directory / "blob_owners")
-        self.host = Host(
-            peers,
-            node.compute,
-            self.blobs,
-            self.faults,
-            memory_bytes=node.member_record.capabilities.memory_bytes,
-            hosting=not config.client,
-            state_url=config.state_url,
-            directory=directory / "hosting",
-            serves=scope.serves,
-            service=lambda: str((scope.describe() or {"id": ""})["id"]),
-            neighbours=self.gateways,
-        )
-        self.log_replica = LogReplicaService(peers.keypair, directory / "keeper", events.emit)
-        self.orchestrator = Orchestrator(
-            peers,
-            config.state_url,
-            sightings=lambda: known_networks(self.log_replica, self.host),
-            serves=scope.serves,
-            records=None if config.client else directory / "hosts",
-        )
-        self.datasets = DatasetService(
-            peers,
-            self.blobs,
-            directory / "datasets",
-            lends=not config.client and config.memory_bytes != 0,
-            serves=scope.serves,
-        )
-        self.tracing = TraceCollector(peers, events)
-        self.line = BandwidthProbe(peers, node.bandwidth)
+    Args:
+        serve: adds methods to the node's gRPC servers, replacing any of the same name.
+    """
 
-    def services(self) -> Iterator[tuple[str, Mapping[str, Method]]]:
-        """The methods that peers may call, by service."""
-        serving = (self.host, self.blobs, self.datasets, self.orchestrator, self.log_replica)
-        for role in (*serving, self.tracing, self.line):
-            yield from role.services().items()
+    def __init__(self, node: NodeContext, serve: Callable[[Services], None]) -> None:
+        self._node, self._serve = node, serve
+        self._roles: dict[str, Role] = {}
+        self._methods: dict[tuple[str, str], Method] = {}
+        self._started: list[Role] | None = None  # None until the node has started
+        self._loading: asyncio.Task[None] | None = None
+        self.has_runtime = False
+        self._serve_stubs()
+        config = node.config
+        has_state = any(any((node.directory / name).glob("*")) for name in _STATE_FOLDERS)
+        if node.record.capabilities.memory_bytes or has_state or config.state_url or config.faults:
+            self._create(name for name in ROLES if name not in _HTTP_SERVERS)
+            self.has_runtime = True
+        self._create(name for name in _HTTP_SERVERS if getattr(config, name))
+        self._activate()
 
-    async def start(self, jobs_changed: Callable[[Sequence[OpenJob]], None]) -> None:
-        """Looks for peers and records from now on, so membership and DHT have to run."""
-        self.orchestrator.start()
-        self.datasets.start()
-        self.blobs.reclaimer.start()
-        self.orchestrator.feeds(jobs_changed)
+    def __iter__(self) -> Iterator[Role]:
+        return iter(list(self._roles.values()))  # a copy, since another thread may be loading
 
-    def orchestrators(self) -> Iterator[str]:
-        """The orchestrators of the networks whose logs this node keeps."""
-        return (log.orchestrator for log in self.log_replica.histories() if log.closing is None)
+    def find(self, kind: Callable[..., T]) -> T:
+        """Returns the loaded role that inherits from the class `kind`; raises StopIteration."""
+        return cast(T, next(role for role in self if kind in type(role).__mro__))
+
+    async def start(self) -> None:
+        """Starts the roles that are loaded. Those loaded later start at once."""
+        self._started = []
+        if self._loading is None or self._loading.done():
+            self._activate()
+
+    async def load_runtime(self) -> None:
+        """Loads the runtime roles if necessary. Loading continues if the caller is cancelled."""
+        if not self.has_runtime:
+            if self._loading is None or self._loading.done():  # done: it failed, so retry
+                self._loading = asyncio.create_task(self._load_runtime())
+            await asyncio.shield(self._loading)
 
     async def close(self) -> None:
-        """Ends everything under way."""
-        await self.datasets.close()
-        await self.orchestrator.close()
-        await self.host.close()
-        await self.blobs.reclaimer.close()
+        """Closes all roles."""
+        if self._loading is not None:
+            self._loading.cancel()
+        for role in reversed(list(self)):
+            await role.close()
+
+    async def _load_runtime(self) -> None:
+        await asyncio.to_thread(self._create, (n for n in ROLES if n not in _HTTP_SERVERS))
+        self.has_runtime = True
+        self._activate()
+
+    def _create(self, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self._roles:
+                self._roles[name] = ROLES[name](self._node, self)
+
+    def _activate(self) -> None:
+        """Serves the methods of all roles and, if the node has started, starts the new roles."""
+        for role in self:
+            self._serve(services := role.services())
+            for service, methods in services.items():
+                self._methods |= {(service, name): method for name, method in methods.items()}
+            if self._started is not None and role not in self._started:
+                self._started.append(role)
+                role.start()
+
+    def _serve_stubs(self) -> None:
+        for protocol in _PROTOCOLS:
+            for service in protocol.DESCRIPTOR.services_by_name.values():
+                for method in service.methods:
+                    is_unary = not (method.client_streaming or method.server_streaming)
+                    run = partial(self._run_stub, service.name, method.name)
+                    self._serve(
+                        {service.name: {method.name: Method(run, is_unary, _STUB_TIMEOUT_S)}}
+                    )
+
+    async def _run_stub(
+        self, service: str, name: str, requests: RawRequests, caller: Caller, write: Write
+    ) -> bytes | None:
+        await self.load_runtime()
+        method = self._methods.get((service, name))
+        if method is None:
+            raise UsageError(f"this node lacks the feature for {name}: install a complete p2pnet")
+        caller = replace(caller, timeout_s=min(caller.timeout_s, method.timeout_s))
+        async with asyncio.timeout(caller.timeout_s):
+            return await method.run(requests, caller, write)

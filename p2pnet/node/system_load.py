@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 
 from p2pnet.base import system
-from p2pnet.hops.peers import MemberView
+from p2pnet.gossip.gossip_events import Member
 from p2pnet.net import multiaddr
 from p2pnet.net.interfaces import is_our_host
 from p2pnet.node.contribution import MachineState
@@ -42,7 +42,7 @@ class MachineMonitor:
     Programs of a low priority, such as this one, do not count as busy. `members`: of the swarm.
     """
 
-    def __init__(self, members: Callable[[], Sequence[MemberView]]) -> None:
+    def __init__(self, members: Callable[[], Sequence[Member]]) -> None:
         self._members = members
         self._line = _Line()
         self._before = _cpu_s()
@@ -58,14 +58,16 @@ class MachineMonitor:
             busy=min(1.0, max(0.0, others) / passed) if passed > 0 else 0.0,
             minute=60 * at.tm_hour + at.tm_min,
             metered=self._line.is_metered(),
-            others=any(it.alive and it.hosting and not _is_here(it) for it in self._members()),
+            others=any(map(_hosts_elsewhere, self._members())),
         )
 
 
-def _is_here(member: MemberView) -> bool:
-    """Whether a node runs on this machine: it has no address that this machine lacks."""
-    addrs = filter(multiaddr.can_dial, member.addrs)  # a peer may announce anything
-    return all(is_our_host(multiaddr.parse(addr).host) for addr in addrs)
+def _hosts_elsewhere(member: Member) -> bool:
+    """Whether a member is a live host with an address that this machine does not have."""
+    record = member.member_record
+    addrs = filter(multiaddr.can_dial, record.addrs)  # a peer may announce anything
+    is_remote = (not is_our_host(multiaddr.parse(addr).host) for addr in addrs)
+    return member.state.live and record.capabilities.hosting and any(is_remote)
 
 
 def _cpu_s() -> tuple[float, float]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[2] / "docs" / "lending.md"
+DOCS = Path(__file__).parents[2] / "docs" / "resources.md"
 P2PNET = [sys.executable, "-m", "p2pnet"]
 
 

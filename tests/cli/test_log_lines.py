@@ -32,7 +32,7 @@ def as_before() -> Iterator[None]:
 
 def told(capsys: Stderr, level: str | None, form: str | None) -> str:
     """What is logged of three events, a problem and an error."""
-    events = EventBus(tell=begin_log(level, form))
+    events = EventBus(on_event=begin_log(level, form))
     events.emit("decided", network="n", step=3, loss=float("nan"))
     events.emit("member_failed", peer=FORGED)
     events.emit("rolled_back", network="n", step=2, reason=FORGED)

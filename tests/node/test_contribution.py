@@ -11,9 +11,11 @@ import psutil
 import pytest
 
 from p2pnet.base.core import Tick
+from p2pnet.base.keys import KeyPair
 from p2pnet.base.units import Hours, parse_hours
 from p2pnet.errors import UsageError
-from p2pnet.hops.peers import MemberView
+from p2pnet.gossip.gossip_events import Member, State
+from p2pnet.gossip.statements import Capabilities, build_member_record
 from p2pnet.node.contribution import (
     BUSY,
     BUSY_S,
@@ -225,7 +227,7 @@ def test_a_dedicated_machine_keeps_only_its_hours() -> None:
     night = looked(on_battery=True, busy=1.0, minute=3 * 60)
     assert play(core, (0, night), (BUSY_S, night)) == []
     (pause,) = play(core, (100, looked(minute=NOON)))
-    assert pause == Pause("it lends only at 22:00-07:00", at_once=False)
+    assert pause == Pause("it contributes only at 22:00-07:00", at_once=False)
 
 
 @pytest.mark.parametrize(
@@ -254,8 +256,12 @@ def test_hours_until_midnight_are_printed_as_such() -> None:
 
 
 def test_this_machine_can_be_looked_at() -> None:
-    def member(*addrs: str) -> MemberView:
-        return MemberView("peer", True, True, addrs, 1.0, 0, 0, 0.0, 0)
+    def member(*addrs: str) -> Member:
+        key, hosting = KeyPair.from_seed(bytes(32)), Capabilities(hosting=True)
+        record = build_member_record(
+            key, incarnation=1, sequence=1, addrs=addrs, capabilities=hosting
+        )
+        return Member(key.peer_id, State.ALIVE, record, since=0.0)
 
     members = [member("/ip4/127.0.0.1/tcp/4001", "/ip6/::1/tcp/4001")]
     watch = MachineMonitor(lambda: members)
@@ -270,13 +276,13 @@ def test_this_machine_can_be_looked_at() -> None:
 
 _PRIORITIES = """
 import asyncio, os, threading, psutil, torch
-from p2pnet.node.system_load import NICENESS_MAX, let_others_go_first
+from p2pnet.node.system_load import NICENESS_MAX, lower_priority
 from p2pnet.vnode.executor import ComputeThread
 
 def own() -> int:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id())
 
-let_others_go_first()
+lower_priority()
 compute = ComputeThread(niceness=NICENESS_MAX)
 print(own(), asyncio.run(compute.run(own)), int(psutil.Process().ionice().ioclass))
 compute.close()

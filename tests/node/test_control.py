@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -27,7 +28,7 @@ async def test_a_lookup_that_the_end_interrupts_is_no_bug() -> None:
     async def leaving(key: bytes) -> None:
         raise CancelledByUs("the DHT is not running")
 
-    control: Any = SimpleNamespace(_get=leaving)
+    control: Any = SimpleNamespace(node=SimpleNamespace(discovery=SimpleNamespace(get=leaving)))
     found, failed = await Control._get_all(control, [b"name", b"id"])
     assert found == {}
     assert list(map(type, failed)) == [CancelledByUs] * 2
@@ -41,11 +42,10 @@ async def test_whoever_is_told_of_a_member_can_place_on_it_at_once() -> None:
     new = Member(KEY.peer_id, State.ALIVE, member_record, since=0.0)
     gossip = SimpleNamespace(members=lambda: [new], round_trip_s=lambda one, other: None)
     joining = SimpleNamespace(tried=trio.Event())
-    finder = SimpleNamespace(joining=joining)
-    node: Any = SimpleNamespace(gossip=gossip, finder=finder, keypair=KEY, dialer=None)
-    peers = node.peers = NodePeers(node)
-    assert not peers.members()
-    control: Any = SimpleNamespace(_node=node)
+    discovery, peers = SimpleNamespace(joining=joining), NodePeers(KEY.peer_id, Mock())
+    node = SimpleNamespace(gossip=gossip, discovery=discovery, keypair=KEY, peers=peers)
+    assert not peers.members
+    control: Any = SimpleNamespace(node=node)
     (row,) = (await Control._members(control, MembersRequest(), control)).members
     assert row.state == "alive"
-    assert [it.peer_id for it in peers.members() if it.hosting] == [KEY.peer_id]
+    assert peers.members == (new,)

@@ -82,8 +82,8 @@ class Life:
 
     async def begin(self) -> list[Known]:
         """Takes back what there is."""
-        members = await self.remembered.members()
-        await self.remembered.restore()
+        members = await self.remembered.read_members()
+        await self.remembered.restore_records()
         return members
 
     async def put(self, *vnodes: str) -> None:
@@ -219,7 +219,7 @@ async def test_what_is_not_all_read_back_is_not_overwritten(
     monkeypatch.setattr(persistence, "RESTORED_AT_ONCE", 1)
     second = Life(tmp_path)
     async with trio.open_nursery() as nursery:
-        await nursery.start(second.remembered.restore)
+        await nursery.start(second.remembered.restore_records)
         some = second.dht.stats()["records"]
         await second.put("d")
         await second.remembered.save()
@@ -305,22 +305,22 @@ async def test_a_node_takes_its_ports_again_if_they_are_free(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ports = Ports(tmp_path / "ports")
-    assert await ports.again(ANY, ANY) == ANY
+    assert await ports.reuse(ANY, ANY) == ANY
     first = await listen(ANY)
     port = first.socket.getsockname()[1]
-    await ports.keep({ANY: port, "grpc": port, ANY_6: port})
+    await ports.save({ANY: port, "grpc": port, ANY_6: port})
     again = Ports(tmp_path / "ports")
-    assert await again.again(ANY, ANY) == ANY  # somebody listens there
+    assert await again.reuse(ANY, ANY) == ANY  # somebody listens there
     assert str(port) in caplog.records[0].message
     await first.aclose()
-    assert await again.again(ANY, "/ip4/127.0.0.1/tcp/4001") == "/ip4/127.0.0.1/tcp/4001"
-    assert await again.again(ANY, ANY) == f"/ip4/127.0.0.1/tcp/{port}"
-    assert await again.again("grpc", ANY) == ANY  # not one port for both
-    assert await again.again(ANY_6, ANY_6) == f"/ip6/::1/tcp/{port}"
+    assert await again.reuse(ANY, "/ip4/127.0.0.1/tcp/4001") == "/ip4/127.0.0.1/tcp/4001"
+    assert await again.reuse(ANY, ANY) == f"/ip4/127.0.0.1/tcp/{port}"
+    assert await again.reuse("grpc", ANY) == ANY  # not one port for both
+    assert await again.reuse(ANY_6, ANY_6) == f"/ip6/::1/tcp/{port}"
     await (await listen(f"/ip4/127.0.0.1/tcp/{port}")).aclose()
 
 
 @pytest.mark.parametrize("content", ["", "[1]", "{", '{"grpc": 7}', '{"grpc": "-1"}'])
 async def test_damaged_ports_are_other_ports(tmp_path: Path, content: str) -> None:
     (tmp_path / "ports").write_text(content)
-    assert await Ports(tmp_path / "ports").again("grpc", ANY) == ANY
+    assert await Ports(tmp_path / "ports").reuse("grpc", ANY) == ANY

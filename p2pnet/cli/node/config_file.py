@@ -20,7 +20,8 @@ from click.core import ParameterSource
 from p2pnet.base.datadir import default_data_dir, read_whole
 from p2pnet.base.text import decode_text
 from p2pnet.cli.node import saved_flags
-from p2pnet.cli.options import AnyPath, F
+from p2pnet.cli.options import AnyPath, F, shows_all
+from p2pnet.cli.options import option as cli_option
 from p2pnet.errors import MalformedError, P2PNetError, UsageError
 
 NAME = "config.toml"
@@ -33,13 +34,13 @@ _SOURCES = "p2pnet.sources"  # in a context's `meta`
 
 def config_option(command: F) -> F:
     """--config and --forget, for a `ConfigurableCommand` command."""
-    command = click.option(
+    command = cli_option(
         "--forget", type=click.Choice([saved_flags.ALL, *saved_flags.KEYS]), multiple=True,
-        metavar="FLAG|all", expose_value=False,
+        metavar="FLAG|all", advanced=True, expose_value=False,
         help="Drop a flag that is remembered from the last run, such as service. Repeatable.",
     )(command)  # fmt: skip
-    return click.option(
-        "--config", type=AnyPath(dir_okay=False), metavar="FILE", expose_value=False,
+    return cli_option(
+        "--config", type=AnyPath(dir_okay=False), metavar="FILE", advanced=True, expose_value=False,
         help="A TOML file with values for these flags, such as memory = \"4GiB\". "
         f"Default: {NAME} in the data directory, if it exists.",
     )(command)  # fmt: skip
@@ -65,8 +66,9 @@ class ConfigurableCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """See click."""
         given, _, _ = self.make_parser(ctx).parse_args(args=list(args))
-        asks_for_help = self.get_help_option(ctx)
-        if ctx.resilient_parsing or (asks_for_help and given.get(str(asks_for_help.name))):
+        help_option = self.get_help_option(ctx)
+        wants_help = given.get("help_all") or (help_option and given.get(str(help_option.name)))
+        if ctx.resilient_parsing or wants_help:
             return super().parse_args(ctx, args)
         sources = ctx.meta[_SOURCES] = self._read_sources(given)
         options = {_key(option): option for option in _options(self)}
@@ -102,6 +104,11 @@ class ConfigurableCommand(click.Command):
                     error.args = (f"{error}{_how_to_forget(setting.key)}",)
                     break
             raise
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Prints the epilog only for --help-all."""
+        if shows_all(ctx):
+            super().format_epilog(ctx, formatter)
 
     def _read_sources(self, given: Mapping[str, Any]) -> _Sources:
         if "config" in given:  # an empty name is refused by click
@@ -207,7 +214,7 @@ class Setting:
 
 
 def settings_of(context: click.Context) -> list[Setting]:
-    """The value of each flag of a `ConfigurableCommand` command; of --config only if there is one."""
+    """Returns the value of each flag of a `ConfigurableCommand`; --config only if it is set."""
     sources: _Sources = context.meta[_SOURCES]
     found = []
     if "config" in sources.given or "config" in sources.last_run:
@@ -236,8 +243,8 @@ def settings_of(context: click.Context) -> list[Setting]:
 
 def _options(command: click.Command) -> list[click.Option]:
     """Those that the file may have."""
-    options = (it for it in command.params if isinstance(it, click.Option) and not it.hidden)
-    return [option for option in options if option.name not in ("config", "forget")]
+    options = (param for param in command.params if isinstance(param, click.Option))
+    return [param for param in options if param.expose_value and not param.hidden]
 
 
 def _key(param: click.Parameter) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,10 +15,18 @@ from click.core import ParameterSource
 from p2pnet.base.units import Hours, format_size, parse_device, parse_hours, parse_rate, parse_size
 from p2pnet.cli.log import begin_log, log_options
 from p2pnet.cli.node.config_file import ConfigurableCommand, config_option, settings_of
-from p2pnet.cli.options import AnyPath, FiniteFloat, Integer, Parsed, data_dir_option, traces_option
+from p2pnet.cli.options import (
+    AnyPath,
+    FiniteFloat,
+    Integer,
+    Parsed,
+    allow_origin_option,
+    data_dir_option,
+    option,
+    traces_option,
+)
 from p2pnet.cli.terminal import print_last, stop_requested, stop_signals
 from p2pnet.errors import UsageError, root_of
-from p2pnet.features.language.commands.api import allow_origin_option
 
 if TYPE_CHECKING:
     from p2pnet.cli.node.join_output import JoinOutput
@@ -25,160 +34,173 @@ if TYPE_CHECKING:
     from p2pnet.node.node_config import NodeConfig
 
 MEMORY_BYTES_MIN = 64 << 10
-RATE_MIN = 1e6 / 8  # bytes a second
+RATE_MIN = 1e6 / 8  # bytes per second
+_SIZE, _RATE = Parsed("size", parse_size), Parsed("rate", parse_rate)
+
+_DETAILS = """
+The node also leaves at SIGTERM, at `p2pnet leave`, and when its terminal closes (except under
+`nohup`). A second Ctrl-C stops it at once. In a terminal it shows live status rows; with --json, in
+a pipe, or with TERM=dumb or CI set, it prints only lines.
+
+A bootstrap SOURCE is a multiaddr, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, or a join
+command in quotes. hivemind:MULTIADDR[#NAME] finds peers through a hivemind swarm. The default is
+$P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of the clone or the package. Peers
+from the last run are always tried too.
+
+The node remembers the flags that select its name, its swarm, whom it serves and its resource
+limits, but not --dedicated, --api, --dashboard or the output flags. `p2pnet config show` lists the
+values in effect.
+
+Behind port forwarding or in a container, fix the ports and announce the public address:
+
+\b
+p2pnet join --listen /ip4/0.0.0.0/tcp/4001 --grpc-port 4002 \\
+    --announce /ip4/PUBLIC_IP/tcp/4001
+
+\b
+JSON, one object per line:
+{"event": "ready", "peer_id", "name", "addrs", "grpc", "data_dir", "new_network", "device",
+ "service", "api", "dashboard", "metrics", "remembered"}
+{"event": "joined", "peer_id"}: it joined this peer on the local network
+{"event": "moved", "addrs"}: the machine's addresses changed
+{"event": "relayed", "relays", "invitation"}: it is reachable only through these relays
+{"event": "paused", "reason"}, {"event": "resumed"}
+{"event": "left"}
+
+`new_network` is true if it started a new swarm. `service` and the URLs `api`, `dashboard` and
+`metrics` are null without their flags. `remembered` has the flags taken from the last run.
+`invitation` has public multiaddrs through which others can join.
+"""
 
 
-@click.command(cls=ConfigurableCommand)
+def _parse_name(text: str) -> str:
+    from p2pnet.gossip.statements import NAME_CHARS_MAX
+
+    if len(text) > NAME_CHARS_MAX or not text.isprintable():
+        raise UsageError(f"a name has at most {NAME_CHARS_MAX} printable characters")
+    return text.strip()
+
+
+@click.command(cls=ConfigurableCommand, epilog=_DETAILS)
 @config_option
-@click.option(
-    "--bootstrap",
-    multiple=True,
-    metavar="SOURCE",
-    help="Peers to start from: a multiaddr, /dnsaddr/NAME, a list in a file or at an HTTP(S) URL, "
-    "or a join command in quotes; repeatable. hivemind:MULTIADDR[#NAME] finds them through a "
-    "hivemind swarm. Default: $P2PNET_BOOTSTRAP (comma-separated), else bootstrap_peers.txt of "
-    "the clone or the package. Peers known from the last run are always tried too.",
-)
-@click.option(
-    "--listen",
-    multiple=True,
-    metavar="MULTIADDR",
-    show_default="all addresses, of IPv4 and IPv6, at a free port",
-    help="Address to listen on; port 0 picks a free one, and takes it again after a restart. "
-    "Repeatable. gRPC has the same IP address.",
-)
-@click.option(
-    "--announce",
-    multiple=True,
-    metavar="MULTIADDR",
-    help="Where others reach this node, if not where it listens: the address of a router that "
-    "forwards ports, or of a container's machine; /dns4/NAME/tcp/4001 works, too. gRPC's port must "
-    "be the same outside. Repeatable.",
-)
-@click.option(
-    "--grpc-port", type=Integer(0, 65535), default=0,
-    help="Port for gRPC. Default: a free one, the same after a restart.",
+@option(
+    "--bootstrap", multiple=True, metavar="SOURCE",
+    help="A peer's multiaddr, or a file or URL with a list of them. Default: bootstrap_peers.txt.",
+)  # fmt: skip
+@option(
+    "--name", type=Parsed("name", _parse_name), default="",
+    help="This machine's name, which all members see.",
+)  # fmt: skip
+@option(
+    "--listen", multiple=True, metavar="MULTIADDR", advanced=True,
+    show_default="all IPv4 and IPv6 addresses, on a free port",
+    help="Address to listen on; repeatable. Port 0 picks a free port and reuses it after a "
+    "restart. gRPC listens on the same IP address.",
+)  # fmt: skip
+@option(
+    "--announce", multiple=True, metavar="MULTIADDR", advanced=True,
+    help="Public address of this node, if it differs from --listen, as behind port forwarding or "
+    "in a container; repeatable. /dns4/NAME/tcp/4001 also works. The gRPC port must be the same "
+    "inside and outside.",
+)  # fmt: skip
+@option(
+    "--grpc-port", type=Integer(0, 65535), default=0, advanced=True,
+    help="Port for gRPC. Default: a free port, reused after a restart.",
 )  # fmt: skip
 @data_dir_option
-@click.option(
-    "--memory",
-    type=Parsed("size", parse_size),
-    help="Memory to lend, such as 4GiB; 0: host nothing. At most what the machine or the container "
-    "has. Default: half of what is free.",
-)
-@click.option(
-    "--cpus",
-    type=FiniteFloat(0.1),
-    help="CPUs to lend for computing; encryption and communication come on top. Default: all, or "
-    "a container's share.",
-)
-@click.option(
-    "--threads",
-    type=Integer(1, 256),
-    default=1,
-    show_default=True,
+@option(
+    "--memory", type=_SIZE,
+    help="Memory to contribute, such as 4GiB; 0 hosts nothing. Default: half of the free memory.",
+)  # fmt: skip
+@option("--cpus", type=FiniteFloat(0.1), help="CPUs for computing. Default: all.")
+@option(
+    "--threads", type=Integer(1, 256), default=1, show_default=True, advanced=True,
     help="Threads per operation, at most --cpus. Use the same number on all nodes, or results "
-    "differ in last bits.",
-)
-@click.option(
-    "--disk", type=Parsed("size", parse_size), default="64GiB", show_default=True,
-    help="Disk space to lend for states and training data, such as 10GiB.",
+    "differ in their last bits.",
 )  # fmt: skip
-@click.option(
-    "--bandwidth-up", type=Parsed("rate", parse_rate), metavar="RATE",
-    help="What to send at most, such as 20Mbit; at least 1Mbit. Default: no limit.",
+@option(
+    "--disk", type=_SIZE, default="64GiB", show_default=True, advanced=True,
+    help="Disk space for other peers' states and training data, such as 10GiB.",
 )  # fmt: skip
-@click.option(
-    "--bandwidth-down", type=Parsed("rate", parse_rate), metavar="RATE",
-    help="What to receive at most; at least 1Mbit. Default: no limit.",
+@option(
+    "--bandwidth-up", type=_RATE, metavar="RATE", advanced=True,
+    help="Upload limit, such as 20Mbit; at least 1Mbit. Default: no limit.",
 )  # fmt: skip
-@click.option(
+@option(
+    "--bandwidth-down", type=_RATE, metavar="RATE", advanced=True,
+    help="Download limit; at least 1Mbit. Default: no limit.",
+)  # fmt: skip
+@option(
     "--hours", type=Parsed("hours", parse_hours), metavar="FROM-TO",
-    help="When to lend, in local time, such as 22:00-07:00. Default: all day.",
+    help="Host only at these hours, such as 22:00-07:00.",
 )  # fmt: skip
-@click.option(
-    "--dedicated", is_flag=True, envvar="P2PNET_DEDICATED", show_envvar=True,
-    help="Nobody works on this machine: lend also on battery, by a metered connection and while "
-    "other programs are busy, and at normal priority.",
+@option(
+    "--dedicated", is_flag=True, envvar="P2PNET_DEDICATED", show_envvar=True, advanced=True,
+    help="For a machine that nobody works on: run at normal priority, and also host on battery, "
+    "on a metered connection and while other programs are busy.",
 )  # fmt: skip
-@click.option(
-    "--device",
-    type=Parsed("device", parse_device),
-    default="auto",
-    show_default="a GPU if torch can use one",
-    help="Where to compute: auto, cpu, cuda or cuda:N.",
-)
-@click.option(
-    "--state",
-    "state_url",
-    default="",
-    metavar="URL",
-    help="Where networks submitted through this node store their log and states, such as "
-    "file:///mnt/shared, a directory that all hosts see, or s3://bucket/prefix. For S3 each host "
-    "needs keys, region and, for MinIO and others, AWS_ENDPOINT_URL: as variables, or as a profile "
-    "in ~/.aws. The store must honour `If-None-Match: *`; the object p2pnet-probe in it is for "
-    "finding that out. Default: on other peers.",
-)
-@click.option(
-    "--service",
-    default="",
-    metavar="FILE|ID",
+@option(
+    "--device", type=Parsed("device", parse_device), default="auto", advanced=True,
+    show_default="a GPU if torch can use one", help="Compute device: auto, cpu, cuda or cuda:N.",
+)  # fmt: skip
+@option(
+    "--state", "state_url", default="", metavar="URL", advanced=True,
+    help="Where networks submitted through this node store their logs and states: a directory "
+    "that all hosts share, such as file:///mnt/shared, or s3://bucket/prefix. For S3 each host "
+    "needs keys, a region and, for MinIO and similar stores, AWS_ENDPOINT_URL, from environment "
+    "variables or a profile in ~/.aws. The store must honour `If-None-Match: *`; the node tests "
+    "that with the object p2pnet-probe. Default: on other peers.",
+)  # fmt: skip
+@option(
+    "--service", default="", metavar="FILE|ID", advanced=True,
     help="Host and orchestrate only the networks of this service. Default: any network.",
-)
-@click.option(
-    "--members", metavar="FILE|AUTHORITY", multiple=True,
-    help="A closed swarm: connect only to the peers whose ids, as `join` prints them, are in this "
-    "file, one a line; # starts a comment; or to those with a credential of this authority, who "
-    "else hear why not. Repeatable. Give every node the same; changes count within seconds. "
-    "Default: anybody.",
 )  # fmt: skip
-@click.option(
+@option(
+    "--members", metavar="FILE|AUTHORITY", multiple=True, advanced=True,
+    help="Run a closed swarm: connect only to the peers listed in this file (one peer id per line; "
+    "# starts a comment), or to peers with a credential from this authority. Repeatable. Give all "
+    "nodes the same values; changes to the file apply within seconds. Default: any peer.",
+)  # fmt: skip
+@option(
     "--credential", "credentials", type=AnyPath(dir_okay=False, path_type=Path), multiple=True,
-    metavar="FILE",
-    help="What `p2pnet trust issue` printed for this node: closed swarms let it in, and networks "
-    "check it less; up to 4.",
+    metavar="FILE", advanced=True,
+    help="A credential that `p2pnet trust issue` printed for this node; up to 4. It admits the "
+    "node to closed swarms, and networks verify its results less often.",
 )  # fmt: skip
-@click.option(
-    "--relay", "relay_rate", type=Parsed("rate", parse_rate), default="10Mbit", metavar="RATE",
-    show_default=True,
-    help="What to lend to peers that nobody can dial, as behind a home router; 0: nothing.",
+@option(
+    "--relay", "relay_rate", type=_RATE, default="10Mbit", metavar="RATE", show_default=True,
+    advanced=True, help="Bandwidth for relaying to peers behind NAT; 0 disables relaying.",
 )  # fmt: skip
-@click.option(
-    "--no-lan", is_flag=True,
-    help="Neither look for machines on the local network, nor be found there. With --bootstrap or "
-    "$P2PNET_BOOTSTRAP a node is found, but joins nobody there.",
+@option(
+    "--no-lan", is_flag=True, advanced=True,
+    help="Neither discover peers on the local network nor be discoverable there. With --bootstrap "
+    "or $P2PNET_BOOTSTRAP, a node is discoverable but does not join peers that it discovers.",
 )  # fmt: skip
-@click.option(
-    "--no-port-mapping", is_flag=True,
-    help="Do not ask the router to let others in (UPnP), if nobody can dial this machine.",
+@option(
+    "--no-port-mapping", is_flag=True, advanced=True,
+    help="Do not request port mappings (UPnP) from the router if this machine cannot be dialled.",
 )  # fmt: skip
-@click.option(
-    "--api", "api_address", is_flag=False, flag_value="127.0.0.1:8000", default="",
-    metavar="[HOST:PORT]",
-    help="Also serve language models over HTTP, as `p2pnet api` does; without a value at "
-    "127.0.0.1:8000. $P2PNET_API_TOKEN is the key.",
+@option(
+    "--api", is_flag=False, flag_value="127.0.0.1:8000", default="", metavar="[HOST:PORT]",
+    help="Also serve language models over HTTP (default 127.0.0.1:8000; key: $P2PNET_API_TOKEN).",
 )  # fmt: skip
-@allow_origin_option
-@click.option(
-    "--dashboard", "dashboard_address", is_flag=False, flag_value="127.0.0.1:8010", default="",
-    metavar="[HOST:PORT]",
-    help="Also serve a dashboard, metrics and health to this machine; without a value at "
-    "127.0.0.1:8010.",
+@allow_origin_option(advanced=True)
+@option(
+    "--dashboard", is_flag=False, flag_value="127.0.0.1:8010", default="", metavar="[HOST:PORT]",
+    help="Also serve the dashboard, metrics and health checks (default 127.0.0.1:8010).",
 )  # fmt: skip
 @log_options
-@traces_option
-@click.option(
-    "--kad-protocol",
-    envvar="P2PNET_KAD_PROTOCOL",
-    show_envvar=True,
-    metavar="ID",
+@partial(traces_option, advanced=True)
+@option(
+    "--kad-protocol", envvar="P2PNET_KAD_PROTOCOL", show_envvar=True, metavar="ID", advanced=True,
     help="Protocol id of the DHT, the same on all nodes of a swarm. Default: /p2pnet/kad/1.0.0.",
-)
-@click.option("--faults", is_flag=True, hidden=True, help="Allow fault injection, for tests.")
-@click.option("--until-eof", is_flag=True, hidden=True, help="Stop when standard input ends.")
-@click.option("--json", "as_json", is_flag=True, help="Print events as JSON.")
+)  # fmt: skip
+@option("--faults", is_flag=True, hidden=True, help="Allow fault injection, for tests.")
+@option("--until-eof", is_flag=True, hidden=True, help="Stop when standard input ends.")
+@option("--json", "as_json", is_flag=True, help="Print events as JSON.")
 def join(
     bootstrap: tuple[str, ...],
+    name: str,
     listen: tuple[str, ...],
     announce: tuple[str, ...],
     grpc_port: int,
@@ -199,9 +221,9 @@ def join(
     relay_rate: float,
     no_lan: bool,
     no_port_mapping: bool,
-    api_address: str,
+    api: str,
     origins: tuple[str, ...],
-    dashboard_address: str,
+    dashboard: str,
     log_level: str | None,
     log_format: str | None,
     traces: str,
@@ -210,38 +232,10 @@ def join(
     until_eof: bool,
     as_json: bool,
 ) -> None:
-    """Run a node on this machine until Ctrl-C, then leave the swarm gracefully.
+    """Add this machine to a swarm, until Ctrl-C.
 
-    It also leaves at SIGTERM, at the end of its terminal (but for `nohup`) and at `p2pnet leave`.
-    A second Ctrl-C ends it at once. Without anybody to start from, it looks on the local network,
-    and begins a new swarm if nobody is there.
-
-    A plain `join` runs the node as before: it remembers the flags that say which swarm it joins,
-    whom it serves and what it contributes, but not --dedicated, --api, --dashboard and those for
-    output. `p2pnet config show` says what applies.
-
-    In a terminal it also shows what this machine does; with --json, in a pipe, or with TERM=dumb or
-    CI set, it only prints lines.
-
-    Behind a port forward, or in a container, fix the ports and say where others reach them:
-
-    \b
-    p2pnet join --listen /ip4/0.0.0.0/tcp/4001 --grpc-port 4002 \\
-        --announce /ip4/PUBLIC_IP/tcp/4001
-
-    \b
-    JSON, one line each:
-    {"event": "ready", "peer_id", "addrs", "grpc", "data_dir", "new_network", "device",
-     "service", "api", "dashboard", "metrics", "remembered"}
-    {"event": "joined", "peer_id"}: whom it has met on the local network
-    {"event": "moved", "addrs"}: the machine has other addresses, as when its network is there
-    {"event": "relayed", "relays", "invitation"}: nobody can dial it, but by these members
-    {"event": "paused", "reason"}, {"event": "resumed"}
-    {"event": "left"}
-
-    `new_network`: it began a new swarm. `service`, `api`, `dashboard` and `metrics` (URLs) are null
-    without these flags. `remembered`: the flags of the last run that apply, by name. `invitation`:
-    multiaddrs through which others can join from anywhere.
+    Without bootstrap peers, the node looks for a swarm on the local network, and otherwise starts a
+    new one. It remembers most flags, so a plain `p2pnet join` runs it as before.
     """
     import trio
 
@@ -250,8 +244,6 @@ def join(
     from p2pnet.cli.node.join_output import JoinOutput
     from p2pnet.client import tickets
     from p2pnet.dht.wire import KAD_PROTOCOL
-    from p2pnet.features.demo.faults import Faults
-    from p2pnet.features.governance.service_file import read_pin
     from p2pnet.hops.otlp import begin_tracing
     from p2pnet.net.interfaces import everywhere
     from p2pnet.node.node_config import NodeConfig
@@ -266,12 +258,13 @@ def join(
     flags = JoinFlags(settings_of(context), bootstrap, data_dir)
     _check(announce, grpc_port, memory, state_url)
     in_environment = context.get_parameter_source("origins") is ParameterSource.ENVIRONMENT
-    if origins and not (api_address or in_environment):
+    if origins and not (api or in_environment):
         raise UsageError("--allow-origin is for the HTTP API: add --api")
     peers = flags.read_peers()
     authorities = tuple(filter(is_authority, members))
     config = NodeConfig(
         data_dir=data_dir,
+        name=name,
         listen=listen or everywhere(),
         announce=announce,
         grpc_port=grpc_port,
@@ -282,16 +275,16 @@ def join(
         cpus=cpus,
         threads=threads,
         disk_bytes=disk,
-        up_bytes_per_s=_lent_rate("--bandwidth-up", bandwidth_up),
-        down_bytes_per_s=_lent_rate("--bandwidth-down", bandwidth_down),
+        up_bytes_per_s=_rate_limit("--bandwidth-up", bandwidth_up),
+        down_bytes_per_s=_rate_limit("--bandwidth-down", bandwidth_down),
         hours=hours,
         dedicated=dedicated,
         device=device,
         memory_bytes=memory,
         kad_protocol=kad_protocol or KAD_PROTOCOL,
         state_url=state_url,
-        service=read_pin(service) if service else None,
-        members=tuple(_member_list(it) for it in members if it not in authorities),
+        service=service,
+        members=tuple(_member_list(path) for path in members if path not in authorities),
         authorities=authorities,
         credentials=tuple(map(read_credential, credentials)),
         tickets=lambda: tuple(tickets.kept(data_dir, wall_ms())),
@@ -299,17 +292,12 @@ def join(
         lan=not no_lan,
         maps_ports=not no_port_mapping,
         joins_lan=not flags.sources,
-        faults=Faults if faults else None,
-    )
-    output = JoinOutput(
-        config,
-        flags,
-        as_json=as_json,
-        api_address=api_address,
+        faults=faults,
+        api=api,
         api_origins=origins,
-        dashboard_address=dashboard_address,
-        log_event=log_event,
+        dashboard=dashboard,
     )
+    output = JoinOutput(config, flags, as_json, log_event)
     if not dedicated:
         lower_priority()
     try:
@@ -325,19 +313,17 @@ def join(
 def _check(
     announce: tuple[str, ...], grpc_port: int, memory_bytes: int | None, state_url: str
 ) -> None:
-    """Refuses now what would fail later."""
-    from p2pnet.storage.blob_store import check_state
-
+    """Rejects combinations of flags that would only fail later."""
     if announce and not grpc_port:
-        raise UsageError(
-            "--announce needs --grpc-port, the port at which the same address reaches gRPC"
-        )
+        raise UsageError("--announce needs --grpc-port, the gRPC port at the announced address")
     if memory_bytes and memory_bytes < MEMORY_BYTES_MIN:
         raise UsageError(
-            f"no VNode fits into {format_size(memory_bytes)}: lend more with --memory, such as "
-            "4GiB, or 0 to host nothing"
+            f"no VNode fits into {format_size(memory_bytes)}: contribute more with --memory, such "
+            "as 4GiB, or 0 to host nothing"
         )
     if state_url:
+        from p2pnet.storage.blob_store import check_state
+
         check_state(state_url)
 
 
@@ -369,7 +355,7 @@ async def _run(config: NodeConfig, output: JoinOutput, as_json: bool, until_eof:
         nursery.cancel_scope.cancel()
 
 
-def _lent_rate(flag: str, bytes_per_s: float | None) -> float:
+def _rate_limit(flag: str, bytes_per_s: float | None) -> float:
     if bytes_per_s is None:
         return math.inf
     if bytes_per_s < RATE_MIN:
@@ -384,7 +370,7 @@ def _member_list(path: str) -> MemberList:
 
     if not os.path.exists(path):
         raise UsageError(
-            f"--members: {path[:200]!r} is neither a file nor an authority as `p2pnet trust "
-            "keygen` prints it"
+            f"--members: {path[:200]!r} is neither a file nor an authority's key from `p2pnet "
+            "trust keygen`"
         )
     return MemberList(Path(path))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +13,10 @@ from p2pnet.cli.node.join import join
 from p2pnet.cli.options import data_dir_option, json_option
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
+from p2pnet.wiring import Slot
+
+# Each raises ResourceError if a gateway still uses the data dir.
+_PURGE_CHECKS: Slot[Callable[[Path], None]] = Slot("purge check")
 
 
 @click.command()
@@ -27,7 +32,6 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
     from p2pnet.base.datadir import DataDir, closed_to_us
     from p2pnet.base.owned_files import delete, left_in
     from p2pnet.base.units import format_size
-    from p2pnet.features.hivemind.datadir import Home
 
     data = DataDir(data_dir)
     if why := closed_to_us(data.path):
@@ -43,9 +47,8 @@ def purge(yes: bool, data_dir: Path, as_json: bool) -> None:
         data.open()  # or says that a node is running
         try:
             if (data.path / "gateway").is_dir():
-                home = Home(data.path)
-                home.open()  # likewise; removes sockets of a killed one
-                home.close()
+                for check_stopped in _PURGE_CHECKS.values():
+                    check_stopped(data.path)
             if not yes:
                 _ask(data.path, files, format_size(size_bytes))
             delete(data.path, files)

@@ -20,7 +20,7 @@ ALL = "all"
 KEYS = (
     "config", "bootstrap", "kad-protocol", "listen", "announce", "grpc-port", "no-lan",
     "no-port-mapping", "service", "members", "credential", "state", "memory", "cpus", "threads",
-    "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device",
+    "disk", "bandwidth-up", "bandwidth-down", "relay", "hours", "device", "name",
 )  # fmt: skip
 
 Flags = Mapping[str, object]  # by key; True, a text or a list of texts, as in config.toml

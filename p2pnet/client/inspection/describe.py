@@ -8,6 +8,7 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.client.networks import access_of
+from p2pnet.gossip.statements import name_in
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.records.credentials import authorities_of
@@ -31,6 +32,7 @@ def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
     )
     return {
         "peer_id": member_record.peer_id,
+        "name": name_in(member_record.agent),
         "state": row.state,
         "addrs": list(member_record.addrs),
         "capabilities": fields(lent, capabilities),

@@ -9,7 +9,7 @@ import asyncio
 import json
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing, closing, suppress
+from contextlib import aclosing, closing
 from http.client import HTTPConnection, HTTPException
 from importlib import resources
 from pathlib import Path
@@ -18,7 +18,7 @@ from urllib.parse import quote, urlsplit
 from aiohttp import web
 
 from p2pnet.base.datadir import DataDir
-from p2pnet.client.http_server import InNode, listen, parse_address, run_app, stranger
+from p2pnet.client.http_server import listen, parse_address, run_app, stranger
 from p2pnet.client.inspection.explain import explain
 from p2pnet.client.session import Session
 from p2pnet.errors import LocalError, NotFoundError, P2PNetError, UsageError
@@ -212,32 +212,6 @@ async def serve(
         await run_app(Dashboard(session, data.path, in_node=in_node).app(), door, stop)
     finally:
         await session.close()
-
-
-class NodeDashboard(InNode):
-    """The dashboard in its node's process. Its address is kept in the data dir meanwhile."""
-
-    def __init__(self, address: str, data_dir: Path) -> None:
-        self._note = data_dir.expanduser() / NOTE
-        self._noted = False
-        super().__init__(
-            "p2pnet-dashboard",
-            listen_here(address),
-            lambda door: serve(data_dir, door, asyncio.Event(), in_node=True),
-        )
-
-    def begin(self) -> None:
-        """See `InNode`."""
-        super().begin()
-        with suppress(OSError):  # a full disk
-            self._note.write_text(self.url)
-            self._noted = True
-
-    def close(self) -> None:
-        """See `InNode`."""
-        if self._noted:  # else it may be that of another node, which has the data dir
-            self._note.unlink(missing_ok=True)
-        super().close()
 
 
 def found(data_dir: Path) -> str:

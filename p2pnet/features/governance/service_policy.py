@@ -6,49 +6,42 @@ manifest lists, and nothing until it has found a manifest. The newest one is kep
 
 from __future__ import annotations
 
+import json
 import logging
 import random
-from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import trio
 
-from p2pnet.errors import P2PNetError, RemoteError, UsageError
-from p2pnet.features.governance.service_file import Pin, to_json
+from p2pnet.errors import RemoteError, UsageError
+from p2pnet.features.governance.service_file import Pin, read_pin, to_json
+from p2pnet.net.rpc.server import Caller, served
+from p2pnet.node.context import NodeContext
 from p2pnet.node.event_bus import EventBus
+from p2pnet.node.host_policy import LIST_TIMEOUT_S, HostPolicy, MakePolicy, refresh_list
 from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.roles import Role, Roles, Services
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.proposals import board_id, id_of, open_any
-from p2pnet.records.record import OpenRecord
 from p2pnet.records.service import Newest, Service, Verdict
-from p2pnet.v1 import records_pb2
+from p2pnet.v1 import control_pb2, records_pb2
 
 logger = logging.getLogger(__name__)
 
 REFRESH_S = 60.0  # plus up to 50 % jitter
 RETRY_S = 2.0  # until a manifest is found
-GET_TIMEOUT_S = 10.0
 PAST_AT_ONCE = 16
 
 
-class ServicePolicy:
+class ServicePolicy(HostPolicy):
     """Decides which networks this node takes part in.
 
     Runs on trio, except for `serves` and `describe`, which are thread-safe.
     """
 
-    def __init__(
-        self,
-        pin: Pin | None,
-        dht: NodeDht,
-        events: EventBus,
-        *,
-        rng: random.Random,
-        every_s: float = 0.0,
-    ) -> None:
-        """Starts from the manifest that the DHT's shell has on disk.
-
-        `every_s`: only follows the list, and looks for a newer one so often.
+    def __init__(self, pin: Pin | None, dht: NodeDht, events: EventBus, rng: random.Random) -> None:
+        """Starts from the manifest on disk. Without `pin`, it only publishes.
 
         Raises:
             LocalError: the file cannot be read. It is not deleted.
@@ -58,7 +51,6 @@ class ServicePolicy:
         self._events = events
         self._rng = rng
         self._newest: Newest | None = None
-        self._every_s = every_s
         self._twins: set[int] = set()  # versions with two different lists, already reported
         if pin is not None:
             self._newest = Newest(pin.service_id)
@@ -68,18 +60,9 @@ class ServicePolicy:
                 self._lists.known.add(pin.signed)
             self._follow(self._newest)
 
-    def serves(self, network_id: str, owner: bytes) -> str:
+    def hosts(self, network_id: str, owner: bytes) -> str:
         """See `dht.service.Serves`: "", or why this node takes no part in a network."""
         return "" if self._newest is None else self._newest.serves(network_id, owner)
-
-    @property
-    def owners(self) -> frozenset[str]:
-        """The peer ids of the owners whom the lists name that count
-        (`p2pnet.records.list_store`).
-        """
-        if self._newest is None:
-            return frozenset()
-        return self._lists.known.owners(self._newest.service_id)
 
     def describe(self) -> dict[str, Any] | None:
         """The service, as `p2pnet service show --json` prints it; None: open to any network."""
@@ -93,7 +76,7 @@ class ServicePolicy:
         """Looks for newer manifests, and keeps the newest one in the DHT, until cancelled."""
         if self._newest is None:
             return
-        if self._newest.service is None and not self._every_s:
+        if self._newest.service is None:
             logger.warning(
                 "the manifest of service %s has not been found yet; this node hosts nothing "
                 "until then", self._newest.service_id,
@@ -101,9 +84,6 @@ class ServicePolicy:
         while True:
             await self._refresh(self._newest)
             known = self._newest.service is not None
-            if self._every_s:
-                await trio.sleep(self._every_s)
-                continue
             await trio.sleep(REFRESH_S * self._rng.uniform(1, 1.5) if known else RETRY_S)
 
     async def publish(self, signed: records_pb2.SignedService) -> Service:
@@ -119,7 +99,7 @@ class ServicePolicy:
             raise UsageError(f"the manifest cannot be published: {error}") from None
         if service.charter is None:  # else each is a version of its own
             known = Newest(service.service_id)
-            for record in await self._dht.get(service_key(service.service_id), GET_TIMEOUT_S):
+            for record in await self._dht.get(service_key(service.service_id), LIST_TIMEOUT_S):
                 if isinstance(record.content, records_pb2.SignedService):
                     known.offer(record.content)
             if known.offer(signed) in (Verdict.OLDER, Verdict.TWIN) and known.service is not None:
@@ -144,23 +124,13 @@ class ServicePolicy:
         looked = ""
         while looked != newest.found_by:
             looked = newest.found_by
-            for record in await self._look(looked):
+            for record in await refresh_list(self._dht, looked):
                 if isinstance(record.content, records_pb2.SignedService):
                     self._list_found(record.content)  # also what contradicts the newest
             self._follow(newest)
         if newest.service is not None and newest.service.charter is not None:
-            await self._look(board_id(looked))
+            await refresh_list(self._dht, board_id(looked))
             await self._complete(newest.service)
-
-    async def _look(self, place: str) -> Sequence[OpenRecord]:
-        """Finds the lists under an id, and keeps them alive."""
-        try:
-            found = await self._dht.get(service_key(place), GET_TIMEOUT_S)
-        except P2PNetError as error:
-            logger.info("the lookup of service %s failed: %s", place, error)
-            return ()
-        self._lists.renew(place, found)
-        return found
 
     async def _complete(self, last: Service) -> None:
         """Finds earlier lists of a charter, some at a time."""
@@ -168,7 +138,7 @@ class ServicePolicy:
             first = self._lists.known.history(last)[-1].charter
             if first is None or not first.previous:
                 return
-            await self._look(id_of(first.previous))
+            await refresh_list(self._dht, id_of(first.previous))
 
     def _list_found(self, signed: records_pb2.SignedService) -> None:
         newest = self._newest
@@ -183,8 +153,6 @@ class ServicePolicy:
         if verdict is Verdict.TWIN and service is not None:
             self._warn_of_twin(service)
         if verdict is not Verdict.NEW or service is None:
-            return
-        if self._every_s:
             return
         gone = [] if before is None else [n for n in before.networks if n not in service.networks]
         logger.info("service %s is now at version %d", service.name, service.version)
@@ -211,3 +179,33 @@ class ServicePolicy:
             "that it found first; publish a version %d to resolve this",
             service.name, service.version, service.version + 1,
         )  # fmt: skip
+
+
+def restrict_to(service: str) -> MakePolicy:
+    """The host policy for `join --service FILE|ID`. Raises UsageError if the value is invalid."""
+    return partial(ServicePolicy, read_pin(service))
+
+
+class PublisherRole(Role):
+    """Serves `Control.Service`, which shows the node's service or publishes a signed list."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        self._node = node
+        self._policy = (
+            node.policy
+            if isinstance(node.policy, ServicePolicy)
+            else ServicePolicy(None, node.dht, node.events, node.rng)
+        )
+
+    def services(self) -> Services:
+        """See `Role`."""
+        return {"Control": served(self._service)}
+
+    async def _service(
+        self, request: control_pb2.ServiceRequest, caller: Caller
+    ) -> control_pb2.ServiceReply:
+        if not request.HasField("publish"):
+            return control_pb2.ServiceReply(json=json.dumps(self._policy.describe()))
+        publish = partial(self._policy.publish, request.publish)
+        published = await self._node.on_trio(self._node.discovery.query, publish)
+        return control_pb2.ServiceReply(json=json.dumps(to_json(published)))

@@ -124,3 +124,10 @@ def _with_free_port(match: re.Match[str]) -> str:
     with socket.socket(socket.AF_INET, kind) as free:
         free.bind(("", 0))
         return f"/{match[1]}/{free.getsockname()[1]}"
+
+
+def check_stopped(data_dir: Path) -> None:
+    """Raises ResourceError if a gateway is running. Removes the sockets of one that was killed."""
+    home = Home(data_dir)
+    home.open()
+    home.close()

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
 
 import trio
 
@@ -14,13 +13,11 @@ from p2pnet.net.nat.pcp import PcpClient
 from p2pnet.net.nat.port_mapping import Router
 from p2pnet.net.nat.relay import Pace, Relay, Relayed
 from p2pnet.net.nat.tunnel import LIBP2P
+from p2pnet.node.context import NodeContext
 from p2pnet.node.nat.dial_back import PORTS, DialBack, serve_dial_back
 from p2pnet.node.nat.port_forwarding import PortForwarder
 from p2pnet.node.nat.reachability import DIRECT, THROUGH, Reachability
 from p2pnet.v1.control_pb2 import CheckReachReply
-
-if TYPE_CHECKING:
-    from p2pnet.node.pnode import PNode
 
 INVITATION_ADDRS = 2
 
@@ -31,19 +28,24 @@ class Connectivity:
     The node listens already, by libp2p and gRPC.
     """
 
-    def __init__(self, node: PNode, nursery: trio.Nursery) -> None:
+    def __init__(
+        self,
+        node: NodeContext,
+        nursery: trio.Nursery,
+        report: Callable[[str, Sequence[str], Sequence[str]], None],
+    ) -> None:
         network, config = node.network, node.config
         self._node = node
         self._dial_back = DialBack(network, node.gossip, node.rng)
         self.reach: Reachability | None = None
         serve_dial_back(network)
-        host, _, port = node.grpc.rpartition(":")
+        host, _, port = node.record.grpc.rpartition(":")
         ports = [_local(*network.listening[0]), _local(host.strip("[]"), int(port))]
         self._ports = ports
         self.meetings = Meetings(
             network, nursery, ports, direct=lambda: self._direct, mirrors=self._mirrors
         )
-        self.doors = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
+        self.forwarder = PortForwarder(nursery, self.meetings, node.gossip.member_record_of)
         self._relaying = Pace(config.relayed_bytes_per_s)
         Relay(network, nursery, self._relaying, self._why_not_relay)
         if config.announce:  # its user says how others reach it
@@ -58,8 +60,8 @@ class Connectivity:
             Relayed(network, nursery, ports),
             router,
             rng=node.rng,
-            changed=lambda: node.member_record.reach_changed(reach),
-            tell=lambda text, relays: node.notices.reach_changed(text, relays, self._invitation()),
+            changed=lambda: node.record.reach_changed(reach),
+            tell=lambda text, relays: report(text, relays, self._invitation()),
             can_meet=self.meetings.can_punch,
             leads_here=self.meetings.leads_here,
         )
@@ -69,10 +71,6 @@ class Connectivity:
     def relayed_bytes(self) -> int:
         """How much this node has relayed for others."""
         return self._relaying.passed_bytes
-
-    def targets(self) -> tuple[str, ...]:
-        """gRPC's targets that lead here, but are not of this machine."""
-        return () if self.reach is None else self.reach.targets()
 
     def addrs_changed(self) -> None:
         """This machine's addresses have changed."""

@@ -52,7 +52,7 @@ class PortForwarder:
         # By peer, least recently asked for first.
         self._open: OrderedDict[str, tuple[str, trio.CancelScope]] = OrderedDict()
 
-    async def to(self, peer_id: str) -> str:
+    async def target_for(self, peer_id: str) -> str:
         """The "host:port" that leads to gRPC of a peer; "" if others can dial it."""
         member_record = self._member_record_of(peer_id)
         if member_record is None or not member_record.capabilities.relays:

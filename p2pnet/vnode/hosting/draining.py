@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError
 from p2pnet.hops.peers import Peers
-from p2pnet.orchestrator.orchestrator_shell import Orchestrator
+from p2pnet.node.contribution import DrainResult
+from p2pnet.node.roles import Drainer, LocalOrchestrator
 from p2pnet.v1 import orchestrator_pb2
 from p2pnet.vnode.hosting.host_shell import Host
 
@@ -22,34 +23,7 @@ EMPTIED_CHECKS = 20
 LET_GO_S = 6.0  # shorter than an orchestrator waits for a step that stands still
 
 
-@dataclass(frozen=True, slots=True)
-class DrainResult:
-    """The result: numbers of VNodes, and names of networks, that were moved or stay.
-
-    `alone`: there was nobody to move them to.
-    """
-
-    moved: int
-    left: int
-    handed_over: tuple[str, ...]
-    left_behind: tuple[str, ...]
-    alone: bool = False
-
-    def warn(self) -> None:
-        """Says what stays, for a node that leaves."""
-        if self.alone:
-            if self.left or self.left_behind:
-                logger.warning(
-                    "nobody else is here: networks on this machine go on when it is back"
-                )
-            return
-        if self.left:
-            logger.warning("%d VNodes of this node were not moved away", self.left)
-        for name in self.left_behind:
-            logger.warning("no other peer has taken over the orchestration of %s yet", name)
-
-
-class Draining:
+class Draining(Drainer):
     """Drains this node. Runs on the gRPC thread.
 
     Args:
@@ -61,7 +35,7 @@ class Draining:
         self,
         swarm: Peers,
         host: Host,
-        orchestrator: Orchestrator,
+        orchestrator: LocalOrchestrator,
         keeps_for: Callable[[], Iterable[str]],
         stop_hosting: Callable[[], None],
     ) -> None:

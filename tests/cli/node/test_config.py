@@ -53,7 +53,7 @@ def test_flags_go_before_the_file_and_the_file_before_defaults(tmp_path: Path) -
     assert context.params["threads"] == 1
     assert context.params["cpus"] == 1.5
     assert context.params["dedicated"] is True
-    assert context.params["api_address"] == "127.0.0.1:8000"
+    assert context.params["api"] == "127.0.0.1:8000"
     assert context.params["bootstrap"] == ("/ip4/192.0.2.1/tcp/1", "peers.txt")
     assert context.params["listen"] == ("/ip4/127.0.0.1/tcp/0",)
     assert context.params["relay_rate"] == 1.25e6
@@ -127,6 +127,6 @@ def test_a_file_that_is_missing(tmp_path: Path) -> None:
 
 def test_help_needs_no_valid_file(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("?")
-    result = CliRunner().invoke(cli, ["join", "--data-dir", str(tmp_path), "--help"])
+    result = CliRunner().invoke(cli, ["join", "--data-dir", str(tmp_path), "--help-all"])
     assert result.exit_code == 0
     assert "--config" in result.output

@@ -32,10 +32,11 @@ LIMITS = (
     "--device", "cpu", "--no-lan", "--no-port-mapping", "--members", PEER_ID,
     "--listen", "/ip4/127.0.0.1/tcp/4001", "--announce", "/ip4/192.0.2.9/tcp/4001",
     "--grpc-port", "4002", "--kad-protocol", "/ours/kad/1.0.0", "--bootstrap", PEER,
+    "--name", "attic",
 )  # fmt: skip
 FOR_ONE_RUN = {
     "data-dir", "forget", "dedicated", "api", "dashboard", "log-level", "log-format", "traces",
-    "json", "allow-origin",
+    "json", "allow-origin", "help-all",
 }  # fmt: skip
 
 join_module = importlib.import_module(
@@ -58,10 +59,10 @@ def join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Join:
     async def run(config: NodeConfig, output: JoinOutput, *_: bool) -> None:
         await trio.lowlevel.checkpoint()
         configs.append(config)
-        service = config.service and {"id": config.service.service_id, "version": 0}
+        service = {"id": config.service, "version": 0} if config.service else None
         own = (f"/ip4/192.168.1.2/tcp/4001/p2p/{PEER_ID}",)
         output.ready(NodeInfo(PEER_ID, own, "", "", Path(), False, "cpu", service))
-        output.reach_changed("Relayed.", [PEER_ID], [PEER])
+        output.reachability_changed("Relayed.", [PEER_ID], [PEER])
 
     for name in ("P2PNET_BOOTSTRAP", "P2PNET_DEDICATED", "P2PNET_KAD_PROTOCOL"):
         monkeypatch.delenv(name, raising=False)
@@ -104,7 +105,7 @@ def test_a_plain_join_has_the_restrictions_of_the_last_run(join: Join, tmp_path:
             if getattr(first, field) != getattr(again, field)
         }
         assert differ == {"dedicated", "tickets"}  # the latter is a function
-    assert f"Remembered from the last run: --bootstrap {PEER} --listen" in said
+    assert f"Remembered from the last run: --bootstrap {PEER} --name attic" in said
     assert f"--service {SERVICE}" in said
     assert shown()["memory"] == ("1GiB", "remembered")
     (tmp_path / "identity").write_bytes(bytes(32))
@@ -116,9 +117,9 @@ def test_flags_replace_remembered_ones_and_forget_drops_them(join: Join) -> None
     join("--memory", "2GiB", "--forget", "no-lan", "--forget", "hours")
     config, _ = join()
     assert (config.memory_bytes, config.lan, config.hours) == (2 << 30, True, None)
-    assert config.service is not None
+    assert config.service
     assert shown("--forget", "service")["service"] == ("", "default")
-    assert join()[0].service is not None, "`config show` changes nothing"
+    assert join()[0].service, "`config show` changes nothing"
     join("--forget", "all", "--cpus", "1")
     assert [key for key, (_, source) in shown().items() if source == "remembered"] == ["cpus"]
 
@@ -148,7 +149,7 @@ def test_paths_and_variables_hold_in_another_shell(
         join("--members", "members.txt", "--config", "club.toml")
     config, _ = join()
     assert (config.bootstrap, len(config.members), config.joins_lan) == ((PEER,), 1, False)
-    assert config.service is not None
+    assert config.service
     (tmp_path / "peers.txt").unlink()
     assert join()[0].bootstrap == (), "it still has its former members"
     for name, key in (("members.txt", "members"), ("club.toml", "config")):

@@ -15,11 +15,12 @@ from memory_wire import keypair_of
 from p2pnet.base import clock
 from p2pnet.base.clock import Causality
 from p2pnet.base.hlc import Timestamp
+from p2pnet.client.inspection import trace_role
 from p2pnet.client.inspection.timeline import parse_happening, timeline_of
+from p2pnet.client.inspection.trace_role import PAGE_EVENTS_MAX, TraceRole
 from p2pnet.errors import MalformedError, UnreachableError
 from p2pnet.net.rpc.server import Caller
-from p2pnet.node import event_bus
-from p2pnet.node.event_bus import PAGE_EVENTS_MAX, EventBus, TraceCollector
+from p2pnet.node.event_bus import EventBus
 from p2pnet.v1 import control_pb2, pnode_pb2
 
 pytestmark = pytest.mark.runs_on("asyncio")
@@ -36,10 +37,13 @@ class World:
         self.dead = dead
         self.asked: list[tuple[str, str]] = []
         self.answers: dict[str, Callable[[pnode_pb2.NetworkEventsRequest], Any]] = {}
-        self.tracing = {name: TraceCollector(self._swarm(name), self.buses[name]) for name in names}
+        self.tracing = {name: self._role(name) for name in names}
 
-    def _swarm(self, name: str) -> Any:
-        return SimpleNamespace(keypair=keypair_of(name), members=self._members, call=self._call)
+    def _role(self, name: str) -> TraceRole:
+        swarm = SimpleNamespace(keypair=keypair_of(name), members=self._members, call=self._call)
+        node: Any = SimpleNamespace(events=self.buses[name])
+        roles: Any = SimpleNamespace(find=lambda kind: swarm)
+        return TraceRole(node, roles)
 
     def _members(self) -> list[Any]:
         return [
@@ -106,7 +110,7 @@ async def test_what_each_member_says_of_the_network_comes_together() -> None:
 
 
 async def test_a_long_story_comes_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_bus, "PAGE_BYTES_MAX", 5000)
+    monkeypatch.setattr(trace_role, "PAGE_BYTES_MAX", 5000)
     world = World("ab")
     for step in range(200):
         world.emit("b", "decided", step=step)
@@ -213,7 +217,7 @@ async def test_nobody_knows_the_network() -> None:
 
 
 async def test_a_crowd_is_asked_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_bus, "ASKED_AT_ONCE", 2)
+    monkeypatch.setattr(trace_role, "ASKED_AT_ONCE", 2)
     world = World("abcdefgh")
     under_way = [0, 0]
     call = world._call

@@ -76,7 +76,7 @@ def test_node_hosts_only_within_its_hours(swarm: Swarm, tmp_path: Path) -> None:
     hours = f"{now + timedelta(hours=2):%H:%M}-{now + timedelta(hours=3):%H:%M}"
     node = swarm.join("--hours", hours, data_dir=tmp_path / "n")
     event = node.process.next_event("paused")
-    assert event["reason"] == f"it lends only at {hours}"
+    assert event["reason"] == f"it contributes only at {hours}"
     assert "paused" in swarm.cli("members", node=node).out
     assert swarm.cli("resume", node=node).rc == 0  # the owner overrides the schedule
     node.process.next_event("resumed")

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from p2pnet.features.dashboard.metrics import Seen, write
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 UNITS = ("_bytes", "_seconds", "_ratio", "_total", "_info")
 
 

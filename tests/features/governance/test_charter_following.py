@@ -11,7 +11,7 @@ import pytest
 import trio
 from community import DAY_MS, START_MS, begun, key_of
 from memory_wire import keypair_of
-from test_lists_for_good import Night
+from test_list_persistence import Night
 
 from p2pnet.features.governance import service_policy as shell
 from p2pnet.features.governance.charter_actions import Governed
@@ -67,24 +67,24 @@ async def test_a_follower_goes_on_with_new_governors(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follower.run)
             await trio.sleep(2 * shell.REFRESH_S)
-            assert follower.serves(ONE, b"") == ""
+            assert follower.hosts(ONE, b"") == ""
             change = Changes(add=key_of("dora"), remove=key_of("ann"), networks=(TWO,))
             await decide(night, dhts[0], change, "bob", "cleo")
             await decide(night, dhts[0], Changes(drop=(ONE,)), "dora", "bob")
             await trio.sleep(2 * shell.REFRESH_S)
-            assert follower.serves(TWO, b"") == ""
-            assert "does not list" in follower.serves(ONE, b"")
+            assert follower.hosts(TWO, b"") == ""
+            assert "does not list" in follower.hosts(ONE, b"")
             described = follower.describe()
             assert described is not None
             assert described["id"] == ID, "as it was pinned"
             nursery.cancel_scope.cancel()
     async with night.on(2, 3) as (known, new):
-        assert scope_of(known, Pin(ID)).serves(TWO, b"") == "", "at once, from its disk"
+        assert scope_of(known, Pin(ID)).hosts(TWO, b"") == "", "at once, from its disk"
         late = scope_of(new, Pin(ID))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(late.run)
             await trio.sleep(3 * list_store_shell.CHECK_S)
-            assert late.serves(TWO, b"") == ""
+            assert late.hosts(TWO, b"") == ""
             last = new.lists.known.newest(ID).service
             assert last is not None
             assert len(new.lists.known.history(last)) == 3, "all of them, from the others"

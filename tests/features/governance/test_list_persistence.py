@@ -15,9 +15,9 @@ from memory_network import MemoryFabric
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import snapshot
-from p2pnet.features.governance.service_file import Pin
 from p2pnet.features.governance.service_policy import ServicePolicy
 from p2pnet.node import list_store_shell
+from p2pnet.node.closed_swarm import Revocations
 from p2pnet.node.event_bus import EventBus
 from p2pnet.node.list_store_shell import NodeDht
 from p2pnet.records import credentials, service
@@ -133,11 +133,10 @@ async def test_an_authority_that_begins_an_empty_list_pardons_nobody(tmp_path: P
         await ServicePolicy(None, other, EventBus(), rng=random.Random(0)).publish(revocation(1, C))
     async with night.on(0, 1, 2, 3) as dhts:
         await trio.sleep(300)
-        pin = Pin(ID)
-        for n, dht in enumerate(dhts):
+        for dht in dhts:
             assert await revoked(dht) == ids(A, B, C)
-            member = ServicePolicy(pin, dht, EventBus(), rng=random.Random(n), every_s=5)
-            assert member.owners == ids(A, B, C)
+            member = Revocations(dht, [AUTHORITY.peer_id])
+            assert member.revoked(AUTHORITY.peer_id) == ids(A, B, C)
     async with night.on(3) as (alone,):
         assert await revoked(alone) == ids(A, B, C)
 

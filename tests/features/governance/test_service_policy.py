@@ -109,7 +109,7 @@ async def a_world(directory: Path) -> AsyncIterator[World]:
 async def has_come_to_serve(scope: ServicePolicy, network_id: str) -> bool:
     """After the next refresh at the latest."""
     await trio.sleep(2 * shell.REFRESH_S)
-    return not scope.serves(network_id, OWNER)
+    return not scope.hosts(network_id, OWNER)
 
 
 @pytest.fixture(autouse=True)
@@ -126,7 +126,7 @@ async def test_an_open_node_serves_anything(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         scope = world.scope(0, None)
         await scope.run()  # has nothing to do
-        assert scope.serves(ONE, OWNER) == ""
+        assert scope.hosts(ONE, OWNER) == ""
         assert scope.describe() is None
 
 
@@ -134,28 +134,28 @@ async def test_until_a_manifest_is_found_nothing_is_served(tmp_path: Path) -> No
     async with a_world(tmp_path) as world:
         pinned = await world.run(0)
         await trio.sleep(5)
-        assert "not found" in pinned.serves(ONE, OWNER)
+        assert "not found" in pinned.hosts(ONE, OWNER)
         assert pinned.describe() == {"id": ID, "version": 0}
         await world.scope(1, None).publish(signed(1, [ONE]))  # through an open node
         assert await has_come_to_serve(pinned, ONE)
-        assert "does not list" in pinned.serves(TWO, OWNER)
+        assert "does not list" in pinned.hosts(TWO, OWNER)
 
 
 async def test_a_file_with_enough_signatures_is_enough_to_begin(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         scope = world.scope(0, Pin(ID, signed(1, [ONE])))
-        assert scope.serves(ONE, OWNER) == ""
+        assert scope.hosts(ONE, OWNER) == ""
 
 
 async def test_a_newer_version_replaces_the_list(tmp_path: Path) -> None:
     async with a_world(tmp_path) as world:
         first, second = await world.run(0), await world.run(1)
         await first.publish(signed(1, [ONE]))
-        assert first.serves(ONE, OWNER) == ""  # who publishes does not wait for the DHT
+        assert first.hosts(ONE, OWNER) == ""  # who publishes does not wait for the DHT
         assert await has_come_to_serve(second, ONE)
         await first.publish(signed(2, [TWO]))
         assert await has_come_to_serve(second, TWO)
-        assert second.serves(ONE, OWNER) != ""
+        assert second.hosts(ONE, OWNER) != ""
 
 
 async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> None:
@@ -164,8 +164,8 @@ async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> Non
         await scope.publish(signed(1, [ONE]))
         await scope.publish(signed(2, [TWO]))
         again = world.scope(0, Pin(ID, signed(1, [ONE])))  # and its user's file is the old one
-        assert again.serves(TWO, OWNER) == ""
-        assert again.serves(ONE, OWNER) != ""
+        assert again.hosts(TWO, OWNER) == ""
+        assert again.hosts(ONE, OWNER) != ""
         old = make_record(
             STRANGER, service_key(ID), SERVICE, term=1, sequence=1 << 60, ttl_s=3600,
             issued_at_ms=WALL_MS, body=signed(1, [ONE]).SerializeToString(deterministic=True),
@@ -173,7 +173,7 @@ async def test_an_old_list_is_refused_after_a_restart_too(tmp_path: Path) -> Non
         await world.dhts[1].put(old)
         world.nursery.start_soon(again.run)
         await trio.sleep(3 * shell.REFRESH_S)
-        assert again.serves(ONE, OWNER) != ""
+        assert again.hosts(ONE, OWNER) != ""
 
 
 async def test_who_pins_a_service_keeps_its_manifest_alive(
@@ -225,7 +225,7 @@ async def test_two_lists_of_one_version_are_said_once(
             )  # fmt: skip
             await world.dhts[1].put(twin)
             await trio.sleep(5 * shell.REFRESH_S)
-            assert scope.serves(ONE, OWNER) == ""
+            assert scope.hosts(ONE, OWNER) == ""
     (said,) = caplog.messages
     assert "two different lists as version 1" in said
 

@@ -70,26 +70,26 @@ async def test_a_door_leads_to_a_peer_that_comes_to_meet_us() -> None:
     async with a_node() as (opened, home, nursery, _):
         here = ("127.0.0.1", await port_of(nursery, b"by itself"))
         Meetings(home, nursery, [here, here], direct=lambda: False, mirrors=tuple)
-        target = await opened.to(home.peer_id)
+        target = await opened.target_for(home.peer_id)
         assert await heard(target) == b"by itself"
-        assert await opened.to(home.peer_id) == target, "it stays"
+        assert await opened.target_for(home.peer_id) == target, "it stays"
 
 
 async def test_a_door_leads_to_the_relay_of_a_peer_of_an_earlier_version() -> None:
     async with a_node() as (opened, home, _, _):
-        target = await opened.to(home.peer_id)
+        target = await opened.target_for(home.peer_id)
         assert await heard(target) == b"by a relay"
 
 
 async def test_only_peers_that_nobody_can_dial_have_a_door(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port_forwarding, "DOORS_MAX", 1)
+    monkeypatch.setattr(port_forwarding, "FORWARDS_MAX", 1)
     async with a_node() as (opened, home, _, member_records):
-        first = await opened.to(home.peer_id)
-        assert await opened.to("unknown") == ""
+        first = await opened.target_for(home.peer_id)
+        assert await opened.target_for("unknown") == ""
         member_records["direct"] = SimpleNamespace(capabilities=SimpleNamespace(relays=()))
-        assert await opened.to("direct") == ""
+        assert await opened.target_for("direct") == ""
         member_records["other"] = member_records[home.peer_id]
-        assert await opened.to("other") != first
+        assert await opened.target_for("other") != first
         with trio.fail_after(5):
             while await is_open(first):
                 await trio.lowlevel.checkpoint()

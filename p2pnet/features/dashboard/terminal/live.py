@@ -23,6 +23,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pnet.cli.node.join_output import LiveView
 from p2pnet.client.session import Session
 from p2pnet.features.dashboard.terminal.this_machine import INDENT, Row, fit, rows_of
 from p2pnet.features.dashboard.watcher import Watch
@@ -149,7 +150,7 @@ class _Above(io.TextIOBase):
         return len(text)
 
 
-class LivePart:
+class LivePart(LiveView):
     """Shows what this machine does, from `begin` to `end`. Standard output goes above that.
 
     `close` it when the node has left.
@@ -186,6 +187,11 @@ class LivePart:
         """Stops asking the node."""
         self.end()
         self._thread.stop()
+
+
+def live_view(out: TextIO) -> LivePart | None:
+    """Returns the live view for `p2pnet join`, or None if `out` cannot show one."""
+    return LivePart(out) if is_seen(out) else None
 
 
 async def _watch(socket: Path, rows: LiveRows) -> None:

@@ -1,28 +1,29 @@
-"""The server of language models in a running node."""
+"""The node role behind `join --api`: the HTTP API for language models, in the node's process."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
-from collections.abc import Sequence
-from pathlib import Path
 
 from p2pnet.client.aio import AsyncClient
-from p2pnet.client.http_server import InNode
+from p2pnet.client.http_role import HttpRole
+from p2pnet.client.http_server import listen
 from p2pnet.features.language.api.access import Access
 from p2pnet.features.language.api.server import serve
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import Roles
 
 
-class NodeApi(InNode):
-    """Answers requests at a listening socket."""
+class ApiRole(HttpRole):
+    """Serves the API, with $P2PNET_API_TOKEN as its key."""
 
-    def __init__(
-        self, door: socket.socket, token: str, data_dir: Path, origins: Sequence[str] = ()
-    ) -> None:
-        access = Access(token, origins)
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        token = os.environ.get("P2PNET_API_TOKEN", "")
+        self._access, self._data_dir = Access(token, node.config.api_origins), node.directory
+        super().__init__(node, "api", listen(node.config.api, token))
 
-        async def answer(door: socket.socket) -> None:
-            async with AsyncClient(data_dir=data_dir) as client:
-                await serve(client, door, access, asyncio.Event())
-
-        super().__init__("p2pnet-api", door, answer)
+    async def serve(self, listener: socket.socket) -> None:
+        """See `HttpRole`."""
+        async with AsyncClient(data_dir=self._data_dir) as client:
+            await serve(client, listener, self._access, asyncio.Event())

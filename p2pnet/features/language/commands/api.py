@@ -5,16 +5,9 @@ from __future__ import annotations
 import click
 
 from p2pnet.base import source_code
-from p2pnet.cli.options import CommonOptions, client_options
+from p2pnet.cli.options import CommonOptions, allow_origin_option, client_options
 from p2pnet.cli.output import print_json
 from p2pnet.cli.terminal import stop_event
-
-allow_origin_option = click.option(
-    "--allow-origin", "origins", multiple=True, envvar="P2PNET_API_ALLOW_ORIGIN", show_envvar=True,
-    metavar="ORIGIN",
-    help="Let programs in a browser use the API from this origin, such as http://localhost:3000; "
-    "repeatable. '*' is every origin, and needs an API key.",
-)  # fmt: skip
 
 
 @click.command()
@@ -26,7 +19,7 @@ allow_origin_option = click.option(
     "--token", default="", envvar="P2PNET_API_TOKEN", show_envvar=True, metavar="SECRET",
     help="The API key that programs must give; needed where others can reach the address.",
 )  # fmt: skip
-@allow_origin_option
+@allow_origin_option()
 @client_options
 def api(address: str, token: str, origins: tuple[str, ...], common: CommonOptions) -> None:
     """Serve the swarm's language models over HTTP, with the protocol of OpenAI's API.

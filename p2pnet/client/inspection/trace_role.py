@@ -1,0 +1,150 @@
+"""The node role that serves a network's events to peers, and collects them for `p2pnet trace`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from itertools import islice, pairwise
+
+from p2pnet.base import clock
+from p2pnet.client.inspection.timeline import (
+    CLOCK_READ,
+    Happening,
+    mentioned,
+    parse_happening,
+    read_clock,
+)
+from p2pnet.errors import MalformedError, P2PNetError, ResourceError
+from p2pnet.hops.peers import Peers
+from p2pnet.net.rpc.server import Caller, served
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import Role, Roles, Services
+from p2pnet.records.manifest import check_network_id
+from p2pnet.v1 import control_pb2, pnode_pb2
+
+PAGE_EVENTS_MAX = 500
+PAGE_BYTES_MAX = 1 << 20
+PAGES_MAX = 20  # per member
+ASKED_AT_ONCE = 16
+MEMBER_TIMEOUT_S = 4.0  # per page
+TRACE_TIMEOUT_S = 20.0  # for all members
+TRACE_BYTES_MAX = 32 << 20
+
+_ABOUT_MEMBERS = ("member_came", "member_failed", "member_left")
+
+
+class _Room:
+    """The size limit of a trace, in characters, over all members."""
+
+    def __init__(self, left: int) -> None:
+        self._left = left
+
+    def reserve(self, size: int) -> None:
+        if size > self._left:
+            raise ResourceError("the trace is too large")
+        self._left -= size
+
+
+class TraceRole(Role):
+    """Serves `PNode/Events`, and collects traces. Runs on the gRPC thread."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        self._swarm = roles.find(Peers)
+        self._bus = node.events
+
+    def services(self) -> Services:
+        """The methods for the gRPC server."""
+        return {"PNode": served(self._events), "Control": served(self._trace)}
+
+    async def _trace(
+        self, request: control_pb2.TraceRequest, caller: Caller
+    ) -> control_pb2.TraceReply:
+        check_network_id(request.network_id)
+        return await self.gather(request.network_id)
+
+    async def gather(self, network_id: str) -> control_pb2.TraceReply:
+        """Collects a network's events from all members."""
+        me = self._swarm.keypair.peer_id
+        members = {member.peer_id: member.alive for member in self._swarm.members()}
+        told = [parse_happening(kept.line, me) for kept in self._bus.kept(network=network_id)]
+        silent: dict[str, None] = {}
+        gate = asyncio.Semaphore(ASKED_AT_ONCE)
+        room = _Room(TRACE_BYTES_MAX)
+
+        async def ask(peer_id: str) -> None:
+            try:
+                async with gate, asyncio.timeout_at(until):
+                    await self._ask(peer_id, network_id, told, room)
+            except (P2PNetError, TimeoutError):
+                silent[peer_id] = None
+
+        until = asyncio.get_running_loop().time() + TRACE_TIMEOUT_S
+        async with asyncio.TaskGroup() as group:
+            for peer_id, alive in members.items():
+                if alive and peer_id != me:
+                    group.create_task(ask(peer_id))
+        # Of the dead members, only those that appear in the events count as silent.
+        concerned = mentioned(told, list(members))
+        silent |= dict.fromkeys(peer for peer in concerned if not members[peer])
+        told += self._seen_of(concerned, told)
+        return control_pb2.TraceReply(
+            json=[json.dumps(event.to_json()) for event in told],
+            silent=sorted(silent),
+        )
+
+    async def _ask(self, peer_id: str, network_id: str, told: list[Happening], room: _Room) -> None:
+        """Adds a member's events, page by page; raises RemoteError if it fails midway."""
+        since = ""
+        for _ in range(PAGES_MAX):
+            request = pnode_pb2.NetworkEventsRequest(
+                network_id=network_id, since=since, limit=PAGE_EVENTS_MAX
+            )
+            asked_ms = clock.wall_ms()
+            reply = await self._swarm.call(peer_id, request, timeout_s=MEMBER_TIMEOUT_S)
+            room.reserve(sum(map(len, reply.json)))
+            answered_ms = clock.wall_ms()
+            page = [parse_happening(line, peer_id) for line in reply.json[: PAGE_EVENTS_MAX + 1]]
+            if not page or page[-1].event != CLOCK_READ:
+                raise MalformedError("a peer did not send the time of its clock")
+            now = page.pop()
+            if any(later.at <= earlier.at for earlier, later in pairwise(page)):
+                raise MalformedError("a peer's events are not in order")
+            if page and since and str(page[0].at) <= since:
+                raise MalformedError("a peer sent the same events again")
+            told += [event for event in page if event.event != CLOCK_READ]
+            if not reply.more or not page:
+                if since or page:  # peers without events are left out
+                    told.append(read_clock(peer_id, now.at, now.wall_ms, asked_ms, answered_ms))
+                return
+            since = str(page[-1].at)
+
+    def _seen_of(self, peers: list[str], told: list[Happening]) -> list[Happening]:
+        """This node's membership events about the peers, since the network's first event."""
+        if not told:
+            return []
+        start = min(happening.at for happening in told)
+        me = self._swarm.keypair.peer_id
+        seen = [parse_happening(kept.line, me) for kept in self._bus.kept(since=str(start))]
+        return [
+            event
+            for event in seen
+            if event.event in _ABOUT_MEMBERS and event.fields.get("peer") in peers
+        ]
+
+    async def _events(
+        self, request: pnode_pb2.NetworkEventsRequest, caller: Caller
+    ) -> pnode_pb2.NetworkEventsReply:
+        """Serves any peer, as a network's log and records are public too."""
+        if not request.network_id:
+            raise MalformedError("the request has no network_id")
+        found = self._bus.kept(request.since, request.network_id)
+        reply = pnode_pb2.NetworkEventsReply()
+        size = 0
+        for kept in islice(found, min(request.limit or PAGE_EVENTS_MAX, PAGE_EVENTS_MAX)):
+            size += len(kept.line)
+            if reply.json and size > PAGE_BYTES_MAX:
+                break
+            reply.json.append(kept.line)
+        reply.more = len(reply.json) < len(found)
+        reply.json.append(self._bus.marker(CLOCK_READ))
+        return reply

@@ -1,0 +1,34 @@
+"""The node role that feeds the detached training jobs of the networks that a node orchestrates."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from p2pnet.log.jobs import OpenJob
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import Role, Roles
+from p2pnet.orchestrator.role import OrchestratorRole
+
+if TYPE_CHECKING:
+    from p2pnet.client.training.job_feeder import Feeder
+
+
+class JobFeederRole(Role):
+    """Starts the feeder with the first job, since it loads numpy, torch and the client."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        self._node, self._roles = node, roles
+        self._feeder: Feeder | None = None
+
+    def start(self) -> None:
+        """See `Role`."""
+        self._roles.find(OrchestratorRole).feeds(self._feed)
+
+    def _feed(self, jobs: Sequence[OpenJob]) -> None:
+        from p2pnet.client.training.job_feeder import Feeder
+
+        if self._feeder is None:
+            self._feeder = Feeder(self._node.socket, self._node.keypair)
+            self._node.cleanup.callback(self._feeder.close)
+        self._feeder.feed(jobs)

@@ -1,0 +1,31 @@
+"""The node role behind `join --dashboard`: the dashboard, in the node's process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import suppress
+
+from p2pnet.client.http_role import HttpRole
+from p2pnet.features.dashboard.server import NOTE, listen_here, serve
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import Roles
+
+
+class DashboardRole(HttpRole):
+    """Serves the dashboard, and leaves its URL in the data dir for `p2pnet dashboard`."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        super().__init__(node, "dashboard", listen_here(node.config.dashboard))
+        self._data_dir = node.directory
+        node.cleanup.callback((node.directory / NOTE).unlink, missing_ok=True)
+
+    async def serve(self, listener: socket.socket) -> None:
+        """See `HttpRole`."""
+        await serve(self._data_dir, listener, asyncio.Event(), in_node=True)
+
+    def start(self) -> None:
+        """See `Role`."""
+        super().start()
+        with suppress(OSError):  # the disk is full
+            (self._data_dir / NOTE).write_text(self.url)

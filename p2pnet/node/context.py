@@ -1,0 +1,126 @@
+"""The lower half of a node: identity, networking, membership and DHT. Roles are built on it."""
+
+from __future__ import annotations
+
+import math
+import random
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from typing import TypeVar, TypeVarTuple
+
+import trio
+
+from p2pnet.base import clock
+from p2pnet.base.datadir import DataDir
+from p2pnet.base.keys import KeyPair
+from p2pnet.base.units import Device
+from p2pnet.gossip.gossip_shell import Gossip
+from p2pnet.gossip.statements import Capabilities
+from p2pnet.net import identity
+from p2pnet.net.bridge import Bridge
+from p2pnet.net.libp2p import Libp2pNetwork
+from p2pnet.net.rpc.bandwidth_limit import Bandwidth
+from p2pnet.net.rpc.dialer import TcpDialer
+from p2pnet.node.discovery import Discovery
+from p2pnet.node.event_bus import EventBus
+from p2pnet.node.hardware import NEEDS_TORCH, can_compute
+from p2pnet.node.host_policy import MakePolicy
+from p2pnet.node.list_store_shell import NodeDht
+from p2pnet.node.local_record import LocalRecord
+from p2pnet.node.node_config import NodeConfig
+from p2pnet.node.peers import NodePeers
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+TRIO_CALL_TIMEOUT_S = 30.0
+
+
+class NodeContext:
+    """The components that every node has, whatever its roles.
+
+    Attributes:
+        stop: set when the node is to leave.
+        socket: the path of the control socket.
+        cleanup: blocking callbacks that run after gRPC has stopped, such as joining a thread.
+        urls: the base URL of each HTTP server in this process, by the name of its role.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        stop: trio.Event,
+        data: DataDir,
+        keypair: KeyPair,
+        resources: tuple[Capabilities, Device],
+        network: Libp2pNetwork,
+        bridge: Bridge,
+        events: EventBus,
+        make_policy: MakePolicy,
+    ) -> None:
+        self.config, self.stop, self.keypair = config, stop, keypair
+        self.network, self.bridge, self.events = network, bridge, events
+        self.directory, self.socket = data.path, data.new_socket()
+        self.certificate = identity.load_or_create_certificate(data.path / "tls")
+        self.urls: dict[str, str] = {}
+        self.cleanup = ExitStack()
+        self.trio_token = trio.lowlevel.current_trio_token()
+        capabilities, self.device = resources
+        # Seeded secretly, so that nobody can predict which peers this node contacts.
+        rng = self.rng = random.Random(secrets.token_bytes(32))
+
+        # On the trio thread
+        dht = self.dht = NodeDht(
+            network,
+            rng=rng,
+            keypair=keypair,
+            directory=None if config.client else data.path / "services",
+            server=not config.client,
+            protocol=config.kad_protocol,
+        )
+        gossip = self.gossip = Gossip(
+            network,
+            keypair,
+            grpc_targets=(),
+            certificate_der=self.certificate.cert_der,
+            capabilities=capabilities,
+            incarnation=clock.wall_ms(),
+            rng=random.Random(secrets.token_bytes(32)),
+            client=config.client,
+        )
+        self.record = LocalRecord(network, gossip, capabilities)
+        self.policy = make_policy(dht, events, rng)
+        self.discovery = Discovery(config, data.path, keypair, network, gossip, dht, rng)
+
+        # On the gRPC thread
+        self.bandwidth = _bandwidth(config)
+        self.dialer = TcpDialer(
+            keypair,
+            causality=events.causality,
+            bandwidth=self.bandwidth,
+            credentials=config.credentials,
+        )
+        self.peers = NodePeers(keypair.peer_id, self.dialer)
+
+    def computes_for(self, network_id: str, owner: bytes) -> str:
+        """Like `HostPolicy.hosts`, for hosting and orchestrating, which need torch. Thread-safe."""
+        return self.policy.hosts(network_id, owner) if can_compute() else NEEDS_TORCH
+
+    async def on_trio(self, async_fn: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
+        """From the gRPC thread, awaits `async_fn(*args)` on the trio thread."""
+        return await self.bridge.to_trio(async_fn, *args, timeout_s=TRIO_CALL_TIMEOUT_S)
+
+    def advertise(self, change: Callable[[*Ts], None], *args: *Ts) -> None:
+        """Schedules a change of the member record, unless the node is leaving. Thread-safe."""
+        if not self.stop.is_set():
+            self.cleanup = ExitStack()
+        self.trio_token.run_sync_soon(change, *args)
+
+
+def _bandwidth(config: NodeConfig) -> Bandwidth | None:
+    """The bandwidth limits minus the relay's share, for gRPC; None if there are no limits."""
+    if min(config.up_bytes_per_s, config.down_bytes_per_s) == math.inf:
+        return None
+    relayed = config.relayed_bytes_per_s
+    return Bandwidth(config.up_bytes_per_s - relayed, config.down_bytes_per_s - relayed)

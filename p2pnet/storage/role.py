@@ -1,0 +1,46 @@
+"""The node role that stores blobs and datasets for other peers."""
+
+from __future__ import annotations
+
+from p2pnet.hops.peers import Peers
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import Role, Roles, Services
+from p2pnet.storage.blob_service import BlobService
+from p2pnet.storage.blob_store import BlobStore
+from p2pnet.storage.dataset_service import DatasetService
+
+
+class StorageRole(Role):
+    """Serves `Blob` and `Data`."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        config, directory, swarm = node.config, node.directory, roles.find(Peers)
+        self._store = BlobStore(directory / "blobs", config.disk_bytes)
+        self.blobs = BlobService(
+            self._store, swarm, directory / "guards", directory / "blob_owners"
+        )
+        self._datasets = DatasetService(
+            swarm,
+            self.blobs,
+            directory / "datasets",
+            lends=not config.client and config.memory_bytes != 0,
+            serves=node.policy.hosts,
+        )
+
+    def services(self) -> Services:
+        """See `Role`."""
+        return self.blobs.services() | self._datasets.services()
+
+    def start(self) -> None:
+        """See `Role`."""
+        self._datasets.start()
+        self.blobs.reclaimer.start()
+
+    def stored_bytes(self) -> int:
+        """See `Role`."""
+        return self._store.used_bytes()
+
+    async def close(self) -> None:
+        """See `Role`."""
+        await self._datasets.close()
+        await self.blobs.reclaimer.close()

@@ -1,0 +1,105 @@
+"""The node roles that host VNodes, and that move them away when the node pauses or leaves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+
+from p2pnet.gossip.statements import Capabilities
+from p2pnet.hops.peers import Peers
+from p2pnet.log.role import LogRole
+from p2pnet.net.rpc.server import Caller, Method, served
+from p2pnet.node.context import NodeContext
+from p2pnet.node.roles import ROLES, LocalHost, LocalOrchestrator, Role, Roles
+from p2pnet.node.system_load import NICENESS_MAX
+from p2pnet.storage.role import StorageRole
+from p2pnet.v1.control_pb2 import BreakReply, BreakRequest, FiguresReply
+from p2pnet.vnode.executor import ComputeThread
+from p2pnet.vnode.hosting.breakpoints import Breakpoints
+from p2pnet.vnode.hosting.draining import Draining
+from p2pnet.vnode.hosting.extensions import Gateways
+from p2pnet.vnode.hosting.host_shell import Host
+from p2pnet.wiring import Slot
+
+BREAK_TIMEOUT_S = 600.0
+
+_FAULTS: Slot[Callable[[Callable[..., None]], Breakpoints]] = Slot("fault injector")
+
+
+class HostRole(Host, Role, LocalHost):
+    """Serves `PNode`, `VNode` and `Control.Break`, and owns the compute thread."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        config = node.config
+        make_faults = _FAULTS["faults"] if config.faults else partial(Breakpoints, False)
+        niceness = 0 if config.dedicated else NICENESS_MAX
+        super().__init__(
+            roles.find(Peers),
+            ComputeThread(
+                config.threads, device=node.device.name, cpus=config.cpus, niceness=niceness
+            ),
+            roles.find(StorageRole).blobs,
+            make_faults(node.events.emit),
+            memory_bytes=node.record.capabilities.memory_bytes,
+            hosting=not config.client,
+            state_url=config.state_url,
+            directory=node.directory / "hosting",
+            serves=node.computes_for,
+            service=lambda: str((node.policy.describe() or {"id": ""})["id"]),
+            neighbours=roles.find(Gateways) if "gateways" in ROLES else None,
+        )
+        node.cleanup.callback(self.compute.close)
+
+    def services(self) -> dict[str, Mapping[str, Method]]:
+        """See `Role`."""
+        return {**super().services(), "Control": served(self._break, timeout_s=BREAK_TIMEOUT_S)}
+
+    def advertise(self, capabilities: Capabilities) -> Capabilities:
+        """See `Role`."""
+        return replace(
+            capabilities,
+            memory_used_bytes=self.usage.memory_bytes,
+            vnodes=self.usage.vnodes,
+            serving=self.serving,
+            fingerprint=self.compute.fingerprint,
+        )
+
+    def report(self, figures: FiguresReply) -> None:
+        """See `Role`."""
+        figures.hosted.extend(self.working_for())
+        for network_id, sent in self.traffic.networks.items():
+            figures.sent.add(
+                network_id=network_id, network=sent.network, size_bytes=sent.size_bytes
+            )
+
+    def totals(self) -> Mapping[str, float]:
+        """See `Role`."""
+        return {"steps": self.compute.steps, "computed_s": self.compute.busy_s}
+
+    async def _break(self, request: BreakRequest, caller: Caller) -> BreakReply:
+        step = 0
+        if request.point == "forget-locations" and self.faults.enabled:
+            self.forget_locations()
+        elif request.point == "lie":
+            self.faults.tell(request.vnode, request.step)
+        else:
+            step = await self.faults.stop_at(request.point, request.vnode, request.step)
+        return BreakReply(hit=True, step=step)
+
+
+class DrainRole(Draining, Role):
+    """Connects `Draining` to the other roles."""
+
+    def __init__(self, node: NodeContext, roles: Roles) -> None:
+        def orchestrators() -> Iterator[str]:
+            logs = roles.find(LogRole).replica.histories()
+            return (log.orchestrator for log in logs if log.closing is None)
+
+        super().__init__(
+            roles.find(Peers),
+            roles.find(HostRole),
+            roles.find(LocalOrchestrator),
+            orchestrators,
+            partial(node.trio_token.run_sync_soon, node.record.hosting_changed, False),
+        )
