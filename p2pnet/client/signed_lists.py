@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 from p2pnet.client.connection import Connection
 from p2pnet.errors import NotFoundError, P2PNetError, RemoteError
+from p2pnet.records.credentials import revocations_id
 from p2pnet.records.display_names import list_id
 from p2pnet.records.keyspace import service_key
 from p2pnet.records.list_store import Lists
 from p2pnet.records.manifest import is_network_id
 from p2pnet.records.proposals import board_id, id_of
 from p2pnet.records.service import Service
-from p2pnet.v1 import records_pb2
+from p2pnet.v1 import control_pb2, records_pb2
 
 _HISTORY_MAX = 10_000
 NAMES_MAX = 64
@@ -80,6 +83,33 @@ async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[st
             await _find(connection, lists, *places[first : first + KEYS_MAX])
     found = {it: lists.newest(place).service for it, place in wanted.items()}
     return {it: service.says for it, service in found.items() if service is not None}
+
+
+async def publish(connection: Connection, signed: records_pb2.SignedService) -> dict[str, Any]:
+    """Publishes a signed manifest in the DHT.
+
+    Raises:
+        UsageError: too few governors signed it, or its version is not higher than the present one.
+    """
+    request = control_pb2.ServiceRequest(publish=signed)
+    reply = await connection.ask_node(request)
+    published: dict[str, Any] = json.loads(reply.json)
+    return published
+
+
+async def pinned(connection: Connection) -> dict[str, Any] | None:
+    """The service to which the node is restricted; None if it hosts any network."""
+    reply = await connection.ask_node(control_pb2.ServiceRequest())
+    shown: dict[str, Any] | None = json.loads(reply.json)
+    return shown
+
+
+async def revoked(connection: Connection, authority: str) -> tuple[int, list[str]]:
+    """Returns the version of an authority's latest revocation list (or 0) and the revoked peers."""
+    place = revocations_id(authority)
+    known = await find(connection, place)
+    version = max((service.version for service in known.of(place)), default=0)
+    return version, sorted(known.owners(place))
 
 
 async def _find(connection: Connection, lists: Lists, *places: str) -> None:

@@ -15,11 +15,11 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from p2pnet.base import keys
 from p2pnet.base.keys import parse_canonical
-from p2pnet.errors import ForgedError, MalformedError
+from p2pnet.errors import ForgedError, MalformedError, RemoteError, UsageError
 from p2pnet.records import charter as charters
 from p2pnet.records.manifest import NAME_CHARS_MAX, check_name, check_network_id
 from p2pnet.v1 import common_pb2, records_pb2
@@ -379,3 +379,29 @@ class Newest:
             f"{service.version} does not list the network {network_id}: ask its governors, or "
             "use peers without a service"
         )
+
+
+def to_json(service: Service) -> dict[str, Any]:
+    """The output of `p2pnet service show --json`, with keys as peer ids."""
+    return {
+        "id": service.service_id,
+        "name": service.name,
+        "version": service.version,
+        "threshold": service.threshold,
+        "governors": [keys.peer_id_of(key) for key in service.governors],
+        "networks": list(service.networks),
+        "owners": [keys.peer_id_of(key) for key in service.owners],
+        "signatures": [keys.peer_id_of(key) for key in service.signers],
+        "valid": len(service.signers) >= service.threshold,
+    }
+
+
+def parse_public_key(text: str) -> bytes:
+    """Parses a public key, written as a peer id or in hexadecimal; raises UsageError."""
+    try:
+        return bytes.fromhex(text) if len(text) == 64 else keys.public_key_of(text)
+    except (ValueError, RemoteError):
+        raise UsageError(
+            f"{text[:80]!r} is not a public key: one looks like 12D3KooW…, as "
+            "`p2pnet service key` shows it, or has 64 hexadecimal digits"
+        ) from None

@@ -11,15 +11,12 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pnet.base.keys import peer_id_bytes, peer_id_of
-from p2pnet.client import signed_lists
 from p2pnet.client.inspection.describe import fields
 from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
-from p2pnet.features.governance.service_file import to_json
-from p2pnet.records.credentials import revocations_id
 from p2pnet.records.keyspace import cid_of, key_of_cid, name_key, network_key, vnode_key
 from p2pnet.records.record import ALLOCATION, NETWORK, SERVICE
-from p2pnet.records.service import open_service, parse_signed
+from p2pnet.records.service import open_service, parse_signed, to_json
 from p2pnet.v1 import common_pb2, control_pb2, records_pb2
 
 _MULTIHASHES = (b"\x00\x24", b"\x12\x20")  # identity of an Ed25519 key, sha2-256 of another
@@ -162,54 +159,3 @@ _CONTENT: dict[int, tuple[str, Callable[[bytes], dict[str, Any]]]] = {
     NETWORK: ("network", _network_json),
     SERVICE: ("service", _service_json),
 }
-
-
-# Services, through a node's control socket
-
-
-async def publish(session: Session, signed: records_pb2.SignedService) -> dict[str, Any]:
-    """Publishes a signed manifest in the DHT.
-
-    Raises:
-        UsageError: too few governors signed it, or its version is not higher than the present one.
-    """
-    request = control_pb2.ServiceRequest(publish=signed)
-    reply = await session.ask_node(request)
-    published: dict[str, Any] = json.loads(reply.json)
-    return published
-
-
-async def pinned(session: Session) -> dict[str, Any] | None:
-    """The service to which the node is restricted; None if it hosts any network."""
-    reply = await session.ask_node(control_pb2.ServiceRequest())
-    shown: dict[str, Any] | None = json.loads(reply.json)
-    return shown
-
-
-async def find(session: Session, service_id: str) -> dict[str, Any]:
-    """The newest manifest of a service in the DHT; raises NotFoundError."""
-    newest = (await signed_lists.find(session, service_id)).newest(service_id)
-    if newest.service is None:
-        raise NotFoundError(
-            f"the DHT has no manifest of the service {service_id}: check the id, or publish it "
-            "with `p2pnet service publish`"
-        )
-    return to_json(newest.service)
-
-
-async def revoked(session: Session, authority: str) -> tuple[int, dict[str, None]]:
-    """The version of an authority's newest list, or 0, and whom any of its lists revokes."""
-    place = revocations_id(authority)
-    known = await signed_lists.find(session, place)
-    version = max((it.version for it in known.of(place)), default=0)
-    return version, dict.fromkeys(sorted(known.owners(place)))
-
-
-def check_open(shown: dict[str, Any] | None) -> dict[str, Any]:
-    """Returns the result of `pinned`; raises UsageError if the node is open."""
-    if shown is None:
-        raise UsageError(
-            "this node is not restricted to a service: it hosts any network; restrict it with "
-            "`p2pnet join --service`"
-        )
-    return shown

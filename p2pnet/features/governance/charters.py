@@ -13,9 +13,8 @@ from typing import Any
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.datadir import read_whole, write_whole
 from p2pnet.base.keys import KeyPair, peer_id_of, sha256
-from p2pnet.client.inspection.dht import pinned, publish
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.signed_lists import find, find_all
+from p2pnet.client.signed_lists import find, find_all, pinned, publish
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.governance import charter_actions
 from p2pnet.features.governance.charter_actions import SHORT, Governed, Stage

@@ -19,8 +19,8 @@ from p2pnet.features.governance import charters, governed_networks, release_keys
 from p2pnet.features.governance import credits as credited
 from p2pnet.features.governance.charter_actions import Governed, Stage
 from p2pnet.features.governance.release_files import check_export
-from p2pnet.features.governance.service_file import public_key_of
 from p2pnet.records.charter import LAPSE_MS, Changes, release_shown
+from p2pnet.records.service import parse_public_key
 from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,7 @@ class CharterCalls(ABC):
             threshold: how many of them must sign.
             access: who may use the model, as in a spec; by default anyone may.
         """
-        founder, keys = self.owner(), [public_key_of(key) for key in _several(governors)]
+        founder, keys = self.owner(), [parse_public_key(key) for key in _several(governors)]
         if founder.public_key not in keys:
             raise UsageError(f"you found it, so name yourself, too: --governor {founder.peer_id}")
         changes = Changes(access=access)
@@ -162,8 +162,8 @@ class CharterCalls(ABC):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
         session, me, seen = self.session, self.owner(), await self._find_charter(charter)
         seen.check_governor(me)  # before anything is registered or submitted
-        add = tuple(map(public_key_of, _several(add_governors)))
-        remove = tuple(map(public_key_of, _several(remove_governors)))
+        add = tuple(map(parse_public_key, _several(add_governors)))
+        remove = tuple(map(parse_public_key, _several(remove_governors)))
         changes = Changes(
             add=add,
             remove=remove,

@@ -10,10 +10,9 @@ from typing import Any
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.text import cell
-from p2pnet.client.inspection.dht import publish
 from p2pnet.client.inspection.explain import read_log
 from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.signed_lists import find, find_all, find_names
+from p2pnet.client.signed_lists import find, find_all, find_names, publish
 from p2pnet.errors import UsageError
 from p2pnet.features.governance import charters
 from p2pnet.features.verification import verdicts

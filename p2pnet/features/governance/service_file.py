@@ -28,7 +28,7 @@ from p2pnet.base.text import decode_text
 from p2pnet.errors import RemoteError, ResourceError, UsageError
 from p2pnet.records import service as core
 from p2pnet.records.proposals import joined
-from p2pnet.records.service import Service
+from p2pnet.records.service import parse_public_key, to_json
 from p2pnet.v1 import records_pb2
 
 T = TypeVar("T")
@@ -111,21 +111,6 @@ def write(path: Path, signed: records_pb2.SignedService) -> None:
     write_whole(path, json.dumps(shown, indent=2).encode() + b"\n")
 
 
-def to_json(service: Service) -> dict[str, Any]:
-    """The output of `p2pnet service show --json`, with keys as peer ids."""
-    return {
-        "id": service.service_id,
-        "name": service.name,
-        "version": service.version,
-        "threshold": service.threshold,
-        "governors": [keys.peer_id_of(key) for key in service.governors],
-        "networks": list(service.networks),
-        "owners": [keys.peer_id_of(key) for key in service.owners],
-        "signatures": [keys.peer_id_of(key) for key in service.signers],
-        "valid": len(service.signers) >= service.threshold,
-    }
-
-
 def with_signature(
     signed: records_pb2.SignedService, keypair: keys.KeyPair
 ) -> records_pb2.SignedService:
@@ -146,17 +131,6 @@ def with_signature(
     return joined(signed, records_pb2.SignedService(payload=signed.payload, signatures=[mine]))
 
 
-def public_key_of(text: str) -> bytes:
-    """Parses a public key, written as a peer id or in hexadecimal; raises UsageError."""
-    try:
-        return bytes.fromhex(text) if len(text) == 64 else keys.public_key_of(text)
-    except (ValueError, RemoteError):
-        raise UsageError(
-            f"{text[:80]!r} is not a public key: one looks like 12D3KooW…, as "
-            "`p2pnet service key` shows it, or has 64 hexadecimal digits"
-        ) from None
-
-
 def _from_json(file: Any) -> records_pb2.SignedService:
     if not isinstance(file, dict):
         raise UsageError("a service must be a JSON object with name, threshold and governors")
@@ -166,17 +140,17 @@ def _from_json(file: Any) -> records_pb2.SignedService:
     payload = core.make_payload(
         _get(file, "name", str, ""),
         _get(file, "threshold", int, 0),
-        [public_key_of(key) for key in _texts(file, "governors")],
+        [parse_public_key(key) for key in _texts(file, "governors")],
         version=_get(file, "version", int, 1),
         networks=_texts(file, "networks"),
-        owners=[public_key_of(key) for key in _texts(file, "owners")],
+        owners=[parse_public_key(key) for key in _texts(file, "owners")],
         issued_at_ms=_get(file, "issued_at_ms", int, 0),
     )
     signatures = {}
     for entry in _get(file, "signatures", list, []):
         if not isinstance(entry, dict) or set(entry) != {"governor", "signature"}:
             raise UsageError("a signature must be a JSON object with governor and signature")
-        key = public_key_of(_get(entry, "governor", str, ""))
+        key = parse_public_key(_get(entry, "governor", str, ""))
         if key in signatures:
             raise UsageError(f"{keys.peer_id_of(key)} has two signatures")
         raw = base64.b64decode(_get(entry, "signature", str, ""), validate=True)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from swarm import Node, Swarm, until
 
-from p2pnet.client.inspection import dht as ask
+from p2pnet.client import signed_lists
 from p2pnet.graph.spec import load_spec
 
 LAYERS = 5
@@ -98,7 +98,7 @@ def hosts(club: Club, name: str) -> set[int]:
 
 def version(node: Node) -> int:
     """Of the manifest that a node goes by, 0 while it has none."""
-    return int(node.client.run(ask.pinned(node.client.session))["version"])
+    return int(node.client.run(signed_lists.pinned(node.client.session))["version"])
 
 
 def vnodes(node: Node) -> int:

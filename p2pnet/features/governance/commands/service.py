@@ -19,7 +19,7 @@ from p2pnet.cli.options import (
     json_option,
 )
 from p2pnet.cli.output import print_result, show_key
-from p2pnet.errors import UsageError
+from p2pnet.errors import NotFoundError, UsageError
 
 _FILE = AnyPath(dir_okay=False, path_type=Path)
 
@@ -89,7 +89,7 @@ def new(
     from p2pnet.base.clock import wall_ms
     from p2pnet.errors import MalformedError
     from p2pnet.features.governance import service_file
-    from p2pnet.records.service import make_payload, open_draft
+    from p2pnet.records.service import make_payload, open_draft, parse_public_key, to_json
     from p2pnet.v1.records_pb2 import SignedService
 
     if os.path.exists(file):
@@ -98,17 +98,17 @@ def new(
         payload = make_payload(
             name,
             threshold,
-            [service_file.public_key_of(governor) for governor in governors],
+            [parse_public_key(governor) for governor in governors],
             version=version,
             networks=networks,
-            owners=[service_file.public_key_of(owner) for owner in owners],
+            owners=[parse_public_key(owner) for owner in owners],
             issued_at_ms=wall_ms(),
         )
     except MalformedError as error:
         raise UsageError(f"invalid service: {error}") from None
     signed = SignedService(payload=payload)
     service_file.write(file, signed)
-    shown = service_file.to_json(open_draft(signed))
+    shown = to_json(open_draft(signed))
     print_result(shown, as_json, _text(shown))
 
 
@@ -123,14 +123,14 @@ def sign(file: Path, key_file: Path | None, data_dir: Path, as_json: bool) -> No
     """Add a governor's signature to a file. Works offline."""
     from p2pnet.features.governance import service_file
     from p2pnet.net import identity
-    from p2pnet.records.service import open_draft
+    from p2pnet.records.service import open_draft, to_json
 
     path = _key_file(key_file, data_dir)
     if not os.path.isfile(path):
         raise UsageError(f"no key at {path}: create one with `p2pnet service key`")
     signed = service_file.with_signature(service_file.read(file), identity.load_or_create(path))
     service_file.write(file, signed)
-    shown = service_file.to_json(open_draft(signed))
+    shown = to_json(open_draft(signed))
     print_result(shown, as_json, _text(shown))
 
 
@@ -142,7 +142,7 @@ def publish(file: Path, common: CommonOptions) -> None:
 
     Exits with 1 if too few have, or its version is not new.
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client import signed_lists
     from p2pnet.features.governance import service_file
     from p2pnet.records.service import missing, open_draft
 
@@ -151,7 +151,7 @@ def publish(file: Path, common: CommonOptions) -> None:
     if len(draft.signers) < draft.threshold:
         raise UsageError(f"{file} cannot be published yet: {missing(draft)}")
     with common.connect() as client:
-        published = client.run(ask.publish(client.session, signed))
+        published = client.run(signed_lists.publish(client.session, signed))
     common.print(published, _text(published))
 
 
@@ -160,19 +160,30 @@ def publish(file: Path, common: CommonOptions) -> None:
 @client_options
 def show(what: str, common: CommonOptions) -> None:
     """Show a service from a file or by id; by default the one that the local node serves."""
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client import signed_lists
     from p2pnet.features.governance import service_file
-    from p2pnet.records.service import open_draft
+    from p2pnet.records.service import open_draft, to_json
 
     if what and os.path.isfile(what):  # `Path` raises an error for a name that is too long
-        shown = service_file.to_json(open_draft(service_file.read(Path(what))))
+        shown = to_json(open_draft(service_file.read(Path(what))))
     else:
         pin = service_file.read_pin(what) if what else None
         with common.connect() as client:
             if pin is not None:
-                shown = client.run(ask.find(client.session, pin.service_id))
+                lists = client.run(signed_lists.find(client.session, pin.service_id))
+                if (newest := lists.newest(pin.service_id).service) is None:
+                    raise NotFoundError(
+                        f"the DHT has no manifest of the service {pin.service_id}: check the id, "
+                        "or publish it with `p2pnet service publish`"
+                    )
+                shown = to_json(newest)
+            elif (pinned := client.run(signed_lists.pinned(client.session))) is not None:
+                shown = pinned
             else:
-                shown = ask.check_open(client.run(ask.pinned(client.session)))
+                raise UsageError(
+                    "this node is not restricted to a service: it hosts any network; restrict it "
+                    "with `p2pnet join --service`"
+                )
     common.print(shown, _text(shown))
 
 

@@ -80,16 +80,15 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
     JSON: {"peer_id", "authority"}.
     """
     from p2pnet.base.clock import wall_ms
-    from p2pnet.client.inspection import dht as ask
-    from p2pnet.features.governance import service_file
-    from p2pnet.records.service import OWNERS_MAX, REVOKED, make_payload
+    from p2pnet.client import signed_lists
+    from p2pnet.records.service import OWNERS_MAX, REVOKED, make_payload, parse_public_key, sign
     from p2pnet.v1.records_pb2 import SignedService
 
     authority = _load(file, common.data_dir)
-    host = service_file.public_key_of(peer_id)
+    host = parse_public_key(peer_id)
     with common.connect() as client:
-        version, gone = client.run(ask.revoked(client.session, authority.peer_id))
-        owners = {*map(service_file.public_key_of, gone), host}
+        version, gone = client.run(signed_lists.revoked(client.session, authority.peer_id))
+        owners = {*map(parse_public_key, gone), host}
         if len(owners) > OWNERS_MAX:
             raise UsageError(f"one authority can revoke {OWNERS_MAX} hosts: use another key")
         payload = make_payload(
@@ -100,8 +99,8 @@ def revoke(peer_id: str, file: Path | None, common: CommonOptions) -> None:
             owners=sorted(owners),
             issued_at_ms=wall_ms(),
         )
-        signed = service_file.with_signature(SignedService(payload=payload), authority)
-        client.run(ask.publish(client.session, signed))
+        signed = SignedService(payload=payload, signatures=[sign(payload, authority)])
+        client.run(signed_lists.publish(client.session, signed))
     row = {"peer_id": peer_id, "authority": authority.peer_id}
     common.print(row, f"{peer_id} is no longer registered.")
 
@@ -115,11 +114,11 @@ def list_(authority: str | None, file: Path | None, common: CommonOptions) -> No
 
     JSON: a list of {"peer_id", "state"}: registered or revoked.
     """
-    from p2pnet.client.inspection import dht as ask
+    from p2pnet.client import signed_lists
 
     known = authority or _load(file, common.data_dir).peer_id
     with common.connect() as client:
-        _, gone = client.run(ask.revoked(client.session, known))
+        _, gone = client.run(signed_lists.revoked(client.session, known))
         members = [row["peer_id"] for row in client.members() if known in row["authorities"]]
     rows = [{"peer_id": peer, "state": "revoked"} for peer in gone]
     rows += [{"peer_id": peer, "state": "registered"} for peer in members if peer not in gone]
