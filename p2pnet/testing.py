@@ -22,9 +22,9 @@ NODES_MAX = 32
 
 
 class Swarm:
-    """So many nodes, each a process, which have met nobody else; entering it returns a client.
+    """An isolated swarm of `nodes` local processes. Entering the context returns a client.
 
-    They are gone when the block or the program ends, and so is what they had on disk.
+    The processes and their files are removed when the block or the program ends.
     """
 
     def __init__(self, nodes: int = 3) -> None:
@@ -51,11 +51,11 @@ class Swarm:
 
     @property
     def data_dirs(self) -> list[Path]:
-        """Those of the nodes, for `p2pnet --data-dir` and further clients; ours is the last."""
+        """The nodes' data directories, for `--data-dir` and more clients. The client uses the last."""
         return [] if self._swarm is None else [node.data_dir for node in self._swarm.nodes]
 
     def kill(self, number: int) -> None:
-        """Ends a node, from 0, as a power cut would."""
+        """Kills node `number` (counted from 0) with SIGKILL, like a power failure."""
         if self._swarm is None or not 0 <= number < self._count - 1:
             raise UsageError(f"there is no node {number} to kill: the last one is the client's own")
         self._swarm.kill(self._swarm.nodes[number])

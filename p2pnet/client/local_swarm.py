@@ -26,7 +26,7 @@ STOP_TIMEOUT_S = 5.0
 
 @dataclass(slots=True)
 class LocalNode:
-    """One of its processes."""
+    """One node process of a `LocalSwarm`."""
 
     number: int
     data_dir: Path
@@ -37,28 +37,28 @@ class LocalNode:
 
     @property
     def alive(self) -> bool:
-        """Whether it runs."""
+        """Whether the process is running."""
         return self.process.poll() is None
 
 
 @dataclass
 class LocalSwarm:
-    """Nodes on loopback. `options`: further ones for `p2pnet join`."""
+    """Nodes that listen on loopback. `options` are extra arguments for `p2pnet join`."""
 
     directory: Path
     nodes: list[LocalNode] = field(default_factory=list)
     options: tuple[str, ...] = ()
 
     def command(self, number: int) -> list[str]:
-        """How node `number` is started."""
+        """Returns the command that starts node `number`."""
         return [*P2PNET, "join", "--listen", "/ip4/127.0.0.1/tcp/0"]
 
     def is_ready(self, row: dict[str, Any]) -> bool:
-        """Whether a member, as `Client.members` shows it, is ready."""
+        """Whether a row of `Client.members` shows a node that has finished its benchmark."""
         return bool(row["capabilities"]["matmul_gflops"] > 0)
 
     def start_all(self, count: int) -> Path:
-        """Starts so many, and waits until they run; returns their bootstrap list."""
+        """Starts `count` nodes and waits until they run. Returns the path of their bootstrap list."""
         first = self.start(None)
         self.wait_ready(first)
         bootstrap = self.directory / "bootstrap_peers.txt"
@@ -68,7 +68,9 @@ class LocalSwarm:
         return bootstrap
 
     def wait_for_members(self, client: Client) -> list[dict[str, Any]]:
-        """Waits until all have met; returns them as `Client.members`."""
+        """Waits until the client sees all nodes alive and ready. Returns their `Client.members`
+        rows.
+        """
         deadline = time.monotonic() + MEMBERS_TIMEOUT_S
         while True:
             alive = [row for row in client.members() if row["state"] == "alive"]
@@ -82,24 +84,24 @@ class LocalSwarm:
             time.sleep(0.1)
 
     def start(self, bootstrap: Path | None) -> LocalNode:
-        """Starts a node; `wait_ready` follows."""
+        """Starts a node without waiting for it; see `wait_ready`."""
         number = len(self.nodes)
         data_dir = self.directory / f"node{number}"
         log = (self.directory / f"node{number}.log").open("w")
         command = [*self.command(number), *self.options, "--json", "--until-eof"]
         command += ["--data-dir", str(data_dir)]
-        command += ["--device", "cpu"]  # where the comparison in plain torch runs
-        command += ["--dedicated"]  # a busy machine, or one on battery, can show it, too
+        command += ["--device", "cpu"]  # the demo's reference run in plain torch uses the CPU too
+        command += ["--dedicated"]  # work even if the machine is busy or on battery
         command += ["--bootstrap", str(bootstrap)] if bootstrap is not None else []
         environment = {k: v for k, v in os.environ.items() if k != "P2PNET_BOOTSTRAP"}
         process = subprocess.Popen(
             command,
-            stdin=subprocess.PIPE,  # closed however this process ends: the nodes then leave
+            stdin=subprocess.PIPE,  # closes however this process ends, which makes the node exit
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
             env=environment,
-            start_new_session=True,  # Ctrl-C reaches only this process, which ends them
+            start_new_session=True,  # Ctrl-C reaches only this process, which then stops the nodes
         )
         node = LocalNode(number, data_dir, process, log)
         self.nodes.append(node)
@@ -117,13 +119,13 @@ class LocalSwarm:
         node.peer_id, node.addrs = event["peer_id"], tuple(event["addrs"])
 
     def log_of(self, node: LocalNode) -> str:
-        """The last lines of a node's log."""
+        """Returns the last lines of a node's log."""
         node.log.flush()
         lines = (self.directory / f"node{node.number}.log").read_text().splitlines()
         return "\n".join(lines[-10:])
 
     def by_peer(self, peer_id: str) -> LocalNode:
-        """The node with that peer id."""
+        """Returns the node with this peer id."""
         return next(node for node in self.nodes if node.peer_id == peer_id)
 
     def kill(self, node: LocalNode) -> None:
@@ -132,7 +134,7 @@ class LocalSwarm:
         node.process.wait()
 
     def close(self) -> None:
-        """Ends all nodes that still run."""
+        """Stops all nodes that are still running."""
         for node in self.nodes:
             if node.alive:
                 node.process.terminate()

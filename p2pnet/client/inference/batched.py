@@ -1,7 +1,8 @@
 """Inference for batches of any size.
 
-A batch is sent in chunks, several at a time, and outputs are returned in order. Failed chunks are
-retried while others succeed. Samples that fail for good are reported, and the rest continues.
+A batch is sent in chunks, several at a time, and the outputs are returned in order. A failed chunk
+is retried as long as other chunks succeed. Samples that fail permanently are reported, and the rest
+continues.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ CHUNK_SAMPLES = 256
 CHUNKS_AT_ONCE = 4
 GIVE_UP_S = 60.0  # without any successful chunk
 NO_ACCESS = common_pb2.REFUSAL_CODE_NO_ACCESS
-SPLITS_MAX = 64  # of refused chunks, to find the invalid samples
+SPLITS_MAX = 64  # bisections of refused chunks, to find the invalid samples
 
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """The outputs of some samples; `first` is the index of the first."""
+    """The outputs of consecutive samples, starting at index `first`."""
 
     first: int
     output: Array
@@ -39,7 +40,7 @@ class Chunk:
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """Samples `first` to `last` failed: why, and at which VNode and host, if known."""
+    """Samples `first` to `last` (inclusive) failed: the reason, and the VNode and host if known."""
 
     first: int
     last: int
@@ -55,7 +56,7 @@ class Missing:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The outputs of all samples; rows of missing ones are NaN."""
+    """The outputs of all samples. The rows of missing samples are NaN."""
 
     output: Array
     missing: tuple[Missing, ...]
@@ -64,18 +65,18 @@ class Outcome:
 async def infer(
     passes: Passes, inputs: Mapping[str, Array]
 ) -> AsyncGenerator[Chunk | Missing, None]:
-    """Yields the network's outputs for a batch of any size, samples first, in order.
+    """Yields the network's outputs, in order, for a batch of any size (batch dimension first).
 
     Raises:
         UsageError: an input has a wrong shape or dtype, or the local node has stopped.
-        RefusedError: the owner does not let this user ask the network.
+        RefusedError: the owner does not allow this user to run inference.
     """
     graph = passes.graph
     arrays = _checked(graph, inputs)
     samples = len(next(iter(arrays.values())))
     step = min(CHUNK_SAMPLES, graph.batch_max)
-    work = _Work(passes, arrays)
-    if 0 < samples <= step:  # the usual case, without a task
+    work = _ChunkRunner(passes, arrays)
+    if 0 < samples <= step:  # the usual case needs no task
         for item in await work.get(0, samples):
             yield item
         return
@@ -96,7 +97,7 @@ async def infer(
 
 
 async def infer_all(passes: Passes, inputs: Mapping[str, Array]) -> Outcome:
-    """Like `infer`, but returns all outputs at once, and which samples are missing."""
+    """Like `infer`, but returns all outputs at once, together with the missing samples."""
     graph = passes.graph
     arrays = _checked(graph, inputs)
     spec = graph.tensor(graph.output)
@@ -119,25 +120,25 @@ def _checked(graph: CompiledGraph, inputs: Mapping[str, Array]) -> dict[str, Arr
             raise NotFoundError(f"network {graph.name} also needs the input {name!r}")
     sizes = sorted({len(array) for array in arrays.values()})
     if len(sizes) != 1:
-        raise UsageError(f"all inputs must have as many samples as each other, not {sizes}")
+        raise UsageError(f"all inputs must have the same number of samples, not {sizes}")
     return arrays
 
 
-class _Work:
-    """Chunks of one batch."""
+class _ChunkRunner:
+    """Runs the chunks of one batch, with retries."""
 
     def __init__(self, passes: Passes, arrays: Mapping[str, Array]) -> None:
         self._passes = passes
         self._graph = passes.graph
         self._arrays = arrays
         self._splits = 0
-        self._gone = 0  # chunks that failed since the last success
+        self._failures = 0  # chunks that failed since the last success
 
     async def get(self, first: int, end: int) -> list[Chunk | Missing]:
-        """The samples from `first` to before `end`."""
+        """Runs the samples in the range [first, end)."""
         part = {name: array[first:end] for name, array in self._arrays.items()}
         # After one chunk has timed out, the others are tried only once.
-        limit_s = 0.0 if self._gone else GIVE_UP_S
+        limit_s = 0.0 if self._failures else GIVE_UP_S
         patience = Patience(f"an answer of network {self._graph.name}", limit_s)
         while True:
             try:
@@ -145,18 +146,18 @@ class _Work:
             except RefusedError as error:
                 if error.code == NO_ACCESS:
                     raise
-                return await self._find_bad(first, end, error)
+                return await self._bisect(first, end, error)
             except NotReached as error:
                 try:
                     await self._passes.wait_to_retry(patience, error)
                 except UnreachableError as timeout:
-                    self._gone += 1
+                    self._failures += 1
                     return [Missing(first, end - 1, str(timeout), error.vnode, error.host)]
             else:
-                self._gone = 0
+                self._failures = 0
                 return [Chunk(first, output)]
 
-    async def _find_bad(self, first: int, end: int, error: RefusedError) -> list[Chunk | Missing]:
+    async def _bisect(self, first: int, end: int, error: RefusedError) -> list[Chunk | Missing]:
         """Splits a refused chunk in half, so that valid samples still get outputs."""
         if end - first == 1 or self._splits >= SPLITS_MAX:
             return [Missing(first, end - 1, str(error), self._graph.output, error.host)]

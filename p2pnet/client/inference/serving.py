@@ -1,7 +1,7 @@
-"""Has other peers answer inference for a network with its last commit, while somebody wants that.
+"""Recruits other peers to serve inference for a network from its latest commit.
 
-Each peer promises it for a short time only, so nothing is left behind if the caller dies. Several
-callers may want the same network: they choose the same peers.
+Each peer grants a short lease, which the caller renews, so nothing is left behind if the caller
+dies. Several callers that serve the same network choose the same peers.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from p2pnet.v1 import common_pb2, pnode_pb2
 
 COPIES_MAX = 64
 EVERY_S = 5.0
-LOADING_S = 0.5  # while a peer loads the network
+LOADING_S = 0.5  # the polling interval while a peer loads the network
 LEASE_S = 20
 CALL_TIMEOUT_S = 10.0
-AVOID_S = 30.0  # after a refusal or no answer
+AVOID_S = 30.0  # how long a peer is skipped after it refused or did not answer
 
 
 @dataclass(frozen=True, slots=True)
 class Volunteer:
-    """A live peer that hosts VNodes, by its advert."""
+    """A live peer that hosts VNodes, as its member record describes it."""
 
     peer_id: str
     is_idle: bool
-    serves: bool  # this network, now
+    serves: bool  # whether it already serves this network
 
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """The peers that answer for a network, and the step of the oldest commit they answer with.
+    """The peers that serve a network, and the oldest committed step among them.
 
-    `refused` says why one of the others does not, if fewer answer than are wanted; `network` is its
-    name.
+    If fewer peers serve than were requested, `refused` has one refusal's reason. `network` is the
+    network's name.
     """
 
     peers: tuple[str, ...]
@@ -51,63 +51,67 @@ class Serving:
 def choose(
     network_id: str, volunteers: Sequence[Volunteer], copies: int, avoid: Collection[str]
 ) -> list[str]:
-    """The peers to ask: those that serve the network already first, then idle ones.
+    """Selects peers: first those that already serve the network, then idle ones.
 
     Args:
-        copies: how many; 0: all idle ones.
-        avoid: the network's own hosts, which answer anyway, and peers that refused lately.
+        copies: the number of peers; 0 for all idle ones.
+        avoid: the network's own hosts, which serve it anyway, and peers that refused recently.
     """
-    able = [one for one in volunteers if one.peer_id not in avoid and (copies or one.is_idle)]
+    able = [
+        volunteer
+        for volunteer in volunteers
+        if volunteer.peer_id not in avoid and (copies or volunteer.is_idle)
+    ]
     able.sort(
-        key=lambda one: (
-            not one.serves,
-            not one.is_idle,
-            sha256(f"{network_id} {one.peer_id}".encode()),
+        key=lambda volunteer: (
+            not volunteer.serves,
+            not volunteer.is_idle,
+            sha256(f"{network_id} {volunteer.peer_id}".encode()),
         )
     )
-    return [one.peer_id for one in able[: copies or COPIES_MAX]]
+    return [volunteer.peer_id for volunteer in able[: copies or COPIES_MAX]]
 
 
 async def serve(
     session: Session, network: NetworkInfo, copies: int = 0
 ) -> AsyncGenerator[Serving, None]:
-    """Keeps a network served until it is closed; yields each change.
+    """Keeps a network served until the generator is closed, and yields each change.
 
-    What a charter has released is replaced by its next release.
+    A charter's release is replaced when the charter makes a new one.
 
     Args:
-        copies: how many peers; 0: all idle ones.
+        copies: the number of peers; 0 for all idle ones.
 
     Raises:
-        UsageError: the network's owner has closed it, or the local node has stopped.
-        ForgedError: a release has other weights than its governors signed.
+        UsageError: the owner has cancelled the network, or the local node has stopped.
+        ForgedError: a release's weights differ from those that its governors signed.
     """
     await check_hosted(session, network)
     now = asyncio.get_running_loop().time
     asked: list[str] = []
     avoid: dict[str, float] = {}
-    own: list[str] = []
-    said: Serving | None = None
+    hosts: list[str] = []
+    reported: Serving | None = None
     refused = ""
     try:
         while True:
             if network.charter and (released := await _next_release(session, network)):
                 await _release(session, network, asked)
-                network, asked, own = released, [], []
+                network, asked, hosts = released, [], []
             try:
-                own = [row.peer_id for row in await session.where_is(network)] or own
+                hosts = [row.peer_id for row in await session.where_is(network)] or hosts
             except RemoteError:
-                pass  # the hosts are as before, as far as we know
+                pass  # assume that the hosts have not changed
             avoid = {peer: until for peer, until in avoid.items() if until > now()}
             volunteers = [
                 Volunteer(
-                    member_record.peer_id,
-                    is_idle=not member_record.capabilities.vnodes,
-                    serves=network.network_id in member_record.capabilities.serving,
+                    record.peer_id,
+                    is_idle=not record.capabilities.vnodes,
+                    serves=network.network_id in record.capabilities.serving,
                 )
-                for member_record in await session.hosting_member_records()
+                for record in await session.hosting_member_records()
             ]
-            chosen = choose(network.network_id, volunteers, copies, (*own, *avoid))
+            chosen = choose(network.network_id, volunteers, copies, (*hosts, *avoid))
             await _release(session, network, [peer for peer in asked if peer not in chosen])
             asked = chosen
             replies = await asyncio.gather(
@@ -127,17 +131,17 @@ async def serve(
                 refused if len(ready) < max(1, copies) else "",
                 network.name,
             )
-            loads = len(ready) < len(asked)
-            if state != said and not (loads and not ready):
+            is_loading = len(ready) < len(asked)
+            if state != reported and not (is_loading and not ready):
                 yield state
-                said = state
-            await asyncio.sleep(LOADING_S if loads else EVERY_S)
+                reported = state
+            await asyncio.sleep(LOADING_S if is_loading else EVERY_S)
     finally:
         await _release(session, network, asked)
 
 
 async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo | None:
-    """What the network's charter has released since, verified; None: nothing, as far as known."""
+    """Returns the charter's newer release, verified, or None if none is known."""
     try:
         released = await session.find(network.charter)
         if released.network_id == network.network_id:
@@ -153,15 +157,15 @@ async def _next_release(session: Session, network: NetworkInfo) -> NetworkInfo |
 async def ask_to_serve(
     session: Session, network: NetworkInfo, peer: str, lease_s: int = LEASE_S
 ) -> pnode_pb2.ServeReply:
-    """Has a peer answer for a network so long; 0: no longer."""
+    """Asks a peer to serve a network for `lease_s` seconds. 0 ends the lease."""
     request = pnode_pb2.ServeRequest(
         manifest=network.manifest, lease_s=lease_s, keepers=network.log_replicas
     )
     try:
         return await session.call(peer, request, timeout_s=CALL_TIMEOUT_S)
-    except RemoteError as error:  # gone, or of an earlier version
-        no = common_pb2.Refusal(code=common_pb2.REFUSAL_CODE_FAILED, detail=str(error))
-        return pnode_pb2.ServeReply(refusal=no)
+    except RemoteError as error:  # the peer is gone, or runs an older version
+        refusal = common_pb2.Refusal(code=common_pb2.REFUSAL_CODE_FAILED, detail=str(error))
+        return pnode_pb2.ServeReply(refusal=refusal)
 
 
 async def _release(session: Session, network: NetworkInfo, peers: Sequence[str]) -> None:

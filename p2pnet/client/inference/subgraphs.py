@@ -1,7 +1,8 @@
-"""Calls to single parts of a network, and the gradients that a step returns.
+"""Calls subgraphs of a network, and fetches the input gradients of training steps.
 
-A part is a node or a group (`p2pnet.graph.compiled`). If its host no longer has it, the call goes
-to the host that it names. For other failures the caller retries.
+A subgraph, called a "part" in the protocol, is a node or a group of nodes
+(`p2pnet.graph.compiled`). Redirects to a new host are followed. After any other failure, the caller
+retries.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from p2pnet.v1 import vnode_pb2
 
 
 class PartCalls:
-    """Calls of a client to the parts of a network. Lives on an asyncio loop.
+    """Sends a client's calls to a network's subgraphs. Runs on an asyncio loop.
 
-    Reuse it for all calls to a network: it caches where VNodes live.
+    Reuse one instance for all calls to a network, because it caches the VNodes' locations.
     """
 
     def __init__(self, session: Session, network: NetworkInfo, graph: CompiledGraph) -> None:
@@ -36,35 +37,35 @@ class PartCalls:
         self._network = network
         self._graph = graph
         self._places: dict[str, Place] = {}  # by VNode
-        self._unreached: dict[str, str] = {}  # by VNode, the host that was not reached last
+        self._unreached: dict[str, str] = {}  # by VNode: the host that last failed to answer
 
     async def forward(
         self, part: str, inputs: Sequence[Array], *, after_step: int = 0
     ) -> list[Array]:
-        """The outputs of a part, with the weights after `after_step` or later; samples first.
+        """Returns a subgraph's outputs, batch first, using the weights after `after_step` or later.
 
         Raises:
-            NotReached: no answer; the next try looks up the part's host again.
-            RefusedError: the owner does not allow it, or the inputs are invalid.
-            UsageError: wrong shapes or dtypes, an unknown part, or the local node has stopped.
+            NotReached: there was no answer. The next attempt looks up the subgraph's host again.
+            RefusedError: the owner does not allow the call, or the inputs are invalid.
+            UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has stopped.
         """
-        whole = self._graph.parts.get(part)
-        outputs = () if whole is None else whole.outputs
+        subgraph = self._graph.parts.get(part)
+        outputs = () if subgraph is None else subgraph.outputs
         return await self._call_part(part, False, inputs, outputs, after_step)
 
     async def backward(
         self, part: str, inputs: Sequence[Array], gradients: Sequence[Array]
     ) -> list[Array | None]:
-        """The gradients of a part's inputs for those of its outputs; None for integer inputs.
+        """Backpropagates output gradients to a subgraph's inputs; integer inputs get None.
 
-        Weights do not change. Raises the same errors as `forward`.
+        The weights do not change. Raises the same errors as `forward`.
         """
         wanted = self._float_inputs(part)
         found = await self._call_part(part, True, (*inputs, *gradients), wanted)
         return self._by_input(part, found)
 
     async def part_gradients(self, step: int, part: str, samples: int) -> list[Array | None]:
-        """The gradients of a part's inputs, for a step that trains it alone.
+        """Returns a subgraph's input gradients from a step that trained only subgraphs.
 
         Waits and raises like `input_gradients`.
         """
@@ -80,20 +81,20 @@ class PartCalls:
         return self._by_input(part, await self._ask(home, request, None, wanted, samples))
 
     def _float_inputs(self, part: str) -> list[str]:
-        whole = self._graph.parts.get(part)
-        refs = () if whole is None else whole.inputs
+        subgraph = self._graph.parts.get(part)
+        refs = () if subgraph is None else subgraph.inputs
         return [ref for ref in refs if self._graph.tensor(ref).dtype.startswith("float")]
 
     def _by_input(self, part: str, found: Sequence[Array]) -> list[Array | None]:
-        """Gradients for all inputs in order, with None for integers."""
+        """Arranges gradients in the order of the inputs, with None for integer inputs."""
         gradients = dict(zip(self._float_inputs(part), found, strict=True))
         return [gradients.get(ref) for ref in self._graph.parts[part].inputs]
 
     async def input_gradients(self, step: int, samples: int) -> dict[str, Array]:
-        """The gradients of the network's float inputs in a step, by name.
+        """Returns the gradients of the network's float inputs in a step, by input name.
 
-        Only for networks with `experts: train`. Waits for a step in progress; of applied steps only
-        the last ones are kept. Raises the same errors as `forward`.
+        This needs `experts: train`. It waits for a step that is in progress. Hosts keep gradients
+        only for the most recent steps. Raises the same errors as `forward`.
         """
         graph = self._graph
         names = [name for name, spec in graph.inputs.items() if spec.dtype.startswith("float")]
@@ -111,8 +112,8 @@ class PartCalls:
             places = [await self._place(home) for home in homes]
             if len({term for _, term in places}) > 1:
                 raise NotReached(f"VNodes that take {name} are being moved")
-            # A host answers for all of its VNodes, so each is asked once. All places must be of the
-            # same epoch; otherwise a consumer's gradient might be missing, or counted twice.
+            # A host answers for all of its VNodes, so each host is asked once. All places must be
+            # from the same term; otherwise a consumer's gradient could be missed or counted twice.
             hosts = {host: home for home, (host, _) in zip(homes, places, strict=True)}
             asked = (self._gradient_at(home, name, step, samples) for home in hosts.values())
             parts = await asyncio.gather(*asked)
@@ -126,7 +127,7 @@ class PartCalls:
         return total
 
     async def _gradient_at(self, vnode: str, name: str, step: int, samples: int) -> Array:
-        """A network input's gradient, summed over its consumers on that VNode's host."""
+        """Returns a network input's gradient, summed over its consumers on `vnode`'s host."""
         request = vnode_pb2.GradientRequest(
             id=vnode_pb2.StepId(network_id=self._network.network_id, step=step),
             vnode=vnode,
@@ -166,13 +167,15 @@ class PartCalls:
         wanted: Sequence[str],
         samples: int,
     ) -> list[Array]:
-        """Sends a request to a VNode's host; checks and decodes the tensors of its answer."""
+        """Sends a request to a VNode's host, then validates and decodes the tensors in the reply."""
         reply, data = await self._send(vnode, request, payload)
         heads = [reply.tensor] if reply.HasField("tensor") else reply.tensors
-        said = [(tuple(head.shape), dtype_name(head)) for head in heads]
+        received = [(tuple(head.shape), dtype_name(head)) for head in heads]
         specs = map(self._graph.tensor, wanted)
-        if said != [((samples, *spec.shape), spec.dtype) for spec in specs]:
-            shapes = ", ".join(f"{dtype}{list(shape[:16])}" for shape, dtype in said) or "nothing"
+        if received != [((samples, *spec.shape), spec.dtype) for spec in specs]:
+            shapes = (
+                ", ".join(f"{dtype}{list(shape[:16])}" for shape, dtype in received) or "nothing"
+            )
             what = f"{shapes} instead of {', '.join(wanted)}"
             raise NotReached(f"a host sent an invalid answer: {what}", vnode)
         try:
@@ -186,14 +189,15 @@ class PartCalls:
                 rows = await self._session.where_is(self._network, (vnode,))
             except (NotFoundError, UnreachableError) as error:
                 raise NotReached(str(error), vnode) from None
-            # After a host's death its copy goes on at once, but records name the first for a while.
+            # When a host dies, a replica takes over at once, but the DHT lists the old primary for
+            # a while.
             failed = self._unreached.pop(vnode, None)
             able = [row for row in rows if row.vnode == vnode and (failed or row.role != STANDBY)]
             if able:
                 row = min(able, key=lambda row: (row.peer_id == failed, row.role == STANDBY))
                 self._places[vnode] = (row.peer_id, row.epoch)
         if vnode not in self._places:
-            raise NotReached(f"the DHT does not say where {vnode} lives", vnode)
+            raise NotReached(f"the DHT has no host for {vnode}", vnode)
         return self._places[vnode]
 
     async def _send(
@@ -204,10 +208,10 @@ class PartCalls:
     ) -> Answer:
         place = await self._place(vnode)
 
-        def moved(there: Place) -> None:
-            self._places[vnode] = there
+        def moved(new_place: Place) -> None:
+            self._places[vnode] = new_place
 
-        # Another host has no gradients of the step.
+        # Only the host that computed a step has its gradients.
         follow = moved if isinstance(request, vnode_pb2.PartRequest) else None
         session, limit_s = self._session, OUTPUT_TIMEOUT_S
         try:
