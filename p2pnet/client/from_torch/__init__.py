@@ -1,1 +1,1 @@
-"""Makes a network of a torch model; begin with `models.py`."""
+"""Converts a torch model to a network by tracing it. Start reading at `models.py`."""

@@ -1,6 +1,6 @@
-"""Arithmetic and comparisons of a forward as components, to the bit.
+"""Converts arithmetic and comparisons to components with bit-identical results.
 
-Truth values are numbers in a network: 1 and 0.
+A network represents booleans as the numbers 1 and 0.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pnet.client.from_torch.reshaping import aligned
 
 
 class Arguments(dict[str, Any]):
-    """An operation's arguments by name, and which of them the operation has looked at."""
+    """An operation's arguments by name. Tracks which ones the conversion has read."""
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         super().__init__(arguments)
@@ -42,27 +42,27 @@ class Arguments(dict[str, Any]):
         return super().get(name, default)
 
     def left_out(self) -> str:
-        """An argument that changes the result, and that nobody has looked at; or ""."""
+        """Returns an argument that affects the result but was never read, or ""."""
         for name, value in self.items():
             usual = value is None or value is False or value is torch.float32
-            if name not in (*self.read, *_NO_MATTER_HERE) and not usual:
+            if name not in (*self.read, *_IGNORED_ARGUMENTS) and not usual:
                 return f"{name}={value!r}"
         return ""
 
 
-# Arguments that do not affect results: "rest" has others once more.
-_NO_MATTER_HERE = ("rest", "inplace", "memory_format", "_stacklevel", "device", "non_blocking")
+# Arguments that do not affect results. "rest" only repeats other arguments.
+_IGNORED_ARGUMENTS = ("rest", "inplace", "memory_format", "_stacklevel", "device", "non_blocking")
 
 
 @dataclass(frozen=True, slots=True)
 class RandomMask:
-    """Numbers that are 1 with a probability and else 0, perhaps divided by it."""
+    """A Bernoulli mask that is 1 with probability `kept`. `scaled`: it is divided by `kept`."""
 
     kept: float
     scaled: bool = False
 
 
-# Functions that do the same by another name.
+# Alternative names of the same functions.
 ALSO_NAMED = {
     "multiply": "mul", "rmul": "mul", "radd": "add", "rsub": "sub", "subtract": "sub",
     "rdiv": "div", "rtruediv": "div", "truediv": "div", "true_divide": "div", "divide": "div",
@@ -79,14 +79,18 @@ ALSO_NAMED = {
 
 
 def add(builder: Builder, call: Call, given: Arguments) -> Any:
-    """A sum, also with a number, or with a positional embedding."""
+    """Converts an addition of tensors, of a scalar, or of a positional embedding."""
     one, other = _operands(call, given)
     if isinstance(one, Places | Weight):
         one, other = other, one
-    if isinstance(one, Ref) and isinstance(other, Places) and _are_tokens(one, other):
+    if isinstance(one, Ref) and isinstance(other, Places) and _is_position_range(one, other):
         config = {key: other.config[key] for key in ("num_embeddings", "embedding_dim")}
         return builder.add(other.id, "PositionalEmbedding", config, [one], one.shape)
-    if isinstance(one, Ref) and isinstance(other, Weight) and _are_places(builder, one, other):
+    if (
+        isinstance(one, Ref)
+        and isinstance(other, Weight)
+        and _is_position_table(builder, one, other)
+    ):
         whole = builder.whole(other)
         config = {
             "num_embeddings": whole.shape[-2],
@@ -94,11 +98,11 @@ def add(builder: Builder, call: Call, given: Arguments) -> Any:
             "kept_as": "batched parameter" if whole.ndim == 3 else "parameter",
         }
         return builder.add(other.name, "PositionalEmbedding", config, [one], one.shape)
-    return _combined(builder, call, "add", one, other)
+    return _binary(builder, call, "add", one, other)
 
 
-def _are_tokens(x: Ref, places: Places) -> bool:
-    """Whether the places are those of a sequence, 0, 1, 2 and so on."""
+def _is_position_range(x: Ref, places: Places) -> bool:
+    """Whether the indices are the positions 0, 1, 2, ... of the sequence `x`."""
     given = places.given
     return (
         x.is_plain
@@ -110,8 +114,8 @@ def _are_tokens(x: Ref, places: Places) -> bool:
     )
 
 
-def _are_places(builder: Builder, x: Ref, weight: Weight) -> bool:
-    """Whether a parameter has [tokens, values] or [1, tokens, values] for a sequence."""
+def _is_position_table(builder: Builder, x: Ref, weight: Weight) -> bool:
+    """Whether a parameter has the shape [tokens, values] or [1, tokens, values] of a sequence."""
     whole = builder.whole(weight)
     batched = whole.ndim == 3 and len(whole) == 1
     return (
@@ -123,13 +127,13 @@ def _are_places(builder: Builder, x: Ref, weight: Weight) -> bool:
     )
 
 
-def _combined(builder: Builder, call: Call, name: str, one: Any, other: Any) -> Any:
-    """Two tensors, or one and a number; the order counts."""
+def _binary(builder: Builder, call: Call, name: str, one: Any, other: Any) -> Any:
+    """Converts a binary operation on two tensors, or a tensor and a scalar, in this order."""
     number = number_in(other)
     if number is not None and not isinstance(one, Tensor | int | float):
         return _with_number(builder, call, name, builder.ref(call, one), number)
     if number_in(one) is not None and name in ("add", "mul"):
-        return _combined(builder, call, name, other, one)
+        return _binary(builder, call, name, other, one)
     if isinstance(one, Weight) and isinstance(other, Ref) and name in ("add", "mul"):
         one, other = other, one
     if isinstance(one, Ref) and isinstance(other, Weight) and _is_fused(builder, call, one, other):
@@ -141,7 +145,7 @@ def _combined(builder: Builder, call: Call, name: str, one: Any, other: Any) -> 
 
 
 def _is_fused(builder: Builder, call: Call, x: Ref, weight: Weight) -> bool:
-    """Whether torch would sum the weight's gradient over samples and all else at once."""
+    """Whether torch would sum the weight's gradient over all broadcast dimensions in one pass."""
     return (
         x.is_plain
         and weight.call.users == 1
@@ -166,20 +170,21 @@ def _with_number(builder: Builder, call: Call, name: str, x: Ref, number: float)
 
 
 def sub(builder: Builder, call: Call, given: Arguments) -> Any:
-    """x - y is x + -1 * y, to the bit."""
+    """Converts a subtraction. x - y is bit-identical to x + -1 * y."""
     one, other = _operands(call, given)
     if isinstance(one, Ref) and isinstance(other, Ref) and one.shape == other.shape:
-        aligned(builder, call, [one, other])  # the batch is in the same place
+        # checks that both have the batch in the same dimension
+        aligned(builder, call, [one, other])
         name = builder.free_id(call, "minus")
         negative = builder.add(name, "Scale", {"factor": -1.0}, [other], other.shape, like=other)
         return builder.emit(call, "Add", {}, [one, negative])
     if (number := number_in(one)) is not None:
         return builder.function(call, "subtract_from", [other], values=[number])
-    return _combined(builder, call, "sub", one, other)
+    return _binary(builder, call, "sub", one, other)
 
 
 def mul(builder: Builder, call: Call, given: Arguments) -> Any:
-    """A product, also with a number, or with what leaves out samples at random."""
+    """Converts a multiplication by a tensor, a scalar, or a stochastic-depth mask."""
     one, other = _operands(call, given)
     if isinstance(one, RandomMask):
         one, other = other, one
@@ -187,15 +192,15 @@ def mul(builder: Builder, call: Call, given: Arguments) -> Any:
         if not other.scaled and other.kept < 1:
             raise unsupported(call, "random numbers that are not scaled", "use nn.Dropout")
         return builder.emit(call, "StochasticDepth", {"p": 1 - other.kept}, [one])
-    return _combined(builder, call, "mul", one, other)
+    return _binary(builder, call, "mul", one, other)
 
 
 def div(builder: Builder, call: Call, given: Arguments) -> Any:
-    """A division; by a power of 2 it is a multiplication, to the bit."""
+    """Converts a division. Dividing by a power of 2 is bit-identical to a multiplication."""
     one, other = _operands(call, given)
     if isinstance(one, RandomMask) and number_in(other) == one.kept:
         return replace(one, scaled=True)
-    return _combined(builder, call, "div", one, other)
+    return _binary(builder, call, "div", one, other)
 
 
 def _operands(call: Call, given: Arguments) -> tuple[Any, Any]:
@@ -209,26 +214,26 @@ def _operands(call: Call, given: Arguments) -> tuple[Any, Any]:
 
 
 def neg(builder: Builder, call: Call, given: Arguments) -> Any:
-    """-x is -1 * x."""
+    """Converts -x to -1 * x."""
     return builder.emit(call, "Scale", {"factor": -1.0}, [given["x"]])
 
 
 def power(builder: Builder, call: Call, given: Arguments) -> Any:
-    """x ** number."""
+    """Converts a power with a scalar exponent."""
     number = number_in(given["rest"][0] if given["rest"] else given.get("exponent"))
     if number is None or call.name == "rpow":
-        raise unsupported(call, "a power that is no number", "use torch.exp and torch.log")
+        raise unsupported(call, "an exponent that is not a scalar", "use torch.exp and torch.log")
     return builder.function(call, "power", [given["x"]], values=[number])
 
 
 def clamp(builder: Builder, call: Call, given: Arguments) -> Any:
-    """clamp between numbers, one after the other."""
+    """Converts a clamp with scalar limits, using one node for each limit."""
     found = builder.ref(call, given["x"])
     for place, end in enumerate(("min", "max")):
         number = given["rest"][place] if len(given["rest"]) > place else given.get(end)
         if number is not None:
             if number_in(number) is None:
-                raise unsupported(call, "a limit that is no number", "use torch.minimum")
+                raise unsupported(call, "a limit that is not a scalar", "use torch.minimum")
             found = builder.function(call, f"clamp_{end}", [found], values=[float(number)])
     return found
 
@@ -237,7 +242,7 @@ def clamp(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def compare(builder: Builder, call: Call, given: Arguments) -> Any:
-    """A comparison with a number."""
+    """Converts a comparison with a scalar."""
     number = number_in(given["rest"][0] if given["rest"] else given.get("other"))
     if number is None:
         raise unsupported(call, "a comparison of two tensors", "compare with a number")
@@ -246,35 +251,35 @@ def compare(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def invert(builder: Builder, call: Call, given: Arguments) -> Any:
-    """Not."""
+    """Converts a logical not."""
     return builder.emit(call, "Compare", {"function": "eq", "value": 0.0}, [given["x"]])
 
 
 def both(builder: Builder, call: Call, given: Arguments) -> Any:
-    """And, or."""
+    """Converts a logical and or a logical or."""
     name = "minimum" if call.name in ("and", "logical_and", "bitwise_and") else "maximum"
     if call.value.dtype != torch.bool:
-        raise unsupported(call, "an operation on bits", "use comparisons")
+        raise unsupported(call, "a bitwise operation", "use comparisons")
     refs = aligned(builder, call, [given["x"], given["rest"][0]])
     return builder.function(call, name, refs)
 
 
 def where(builder: Builder, call: Call, given: Arguments) -> Any:
-    """torch.where."""
+    """Converts torch.where."""
     refs = aligned(builder, call, [given["x"], *given["rest"]])
     return builder.function(call, "where", refs)
 
 
 def gather(builder: Builder, call: Call, given: Arguments) -> Any:
-    """gather from numbers that are all the same."""
+    """Converts a gather, which is supported only from a constant whose elements are all equal."""
     x = given["x"]
     if isinstance(x, Tensor) and bool((x == x.flatten()[0]).all()):
         return call.value
-    raise unsupported(call, "places that depend on an input", "use nn.Embedding or torch.where")
+    raise unsupported(call, "indices that depend on an input", "use nn.Embedding or torch.where")
 
 
 def masked_fill(builder: Builder, call: Call, given: Arguments) -> Any:
-    """masked_fill with a number, or with minus infinity before a softmax."""
+    """Converts masked_fill with a finite scalar, or with minus infinity before a softmax."""
     mask, value = given["rest"]
     number = number_in(value)
     if number == -math.inf:
@@ -287,7 +292,7 @@ def masked_fill(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def convert(builder: Builder, call: Call, given: Arguments) -> Any:
-    """to, float, long, bool and the like."""
+    """Converts a dtype conversion: to, float, long, bool and so on."""
     x, dtype = given["x"], call.value.dtype
     if isinstance(x, Weight | Places):
         return x

@@ -1,4 +1,4 @@
-"""Calls of attention as components, and of torch's modules that contain it."""
+"""Converts attention, and torch's Transformer modules, to components."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ _ATTENTION = (
 def attention(
     builder: Builder, call: Call, module: nn.MultiheadAttention, args: Any, kwargs: Any
 ) -> tuple[Ref, None]:
-    """nn.MultiheadAttention as self-attention; the attention weights are not returned."""
+    """Converts nn.MultiheadAttention used as self-attention. Attention weights are not returned."""
     given = dict(zip(_ATTENTION, args, strict=False)) | kwargs
     query = given["query"]
     if not isinstance(query, Ref) or not query == given["key"] == given["value"]:
         raise unsupported(
             call,
-            "attention of one sequence to another",
+            "cross-attention",
             "call it with x, x, x, or use F.scaled_dot_product_attention",
         )
     causal = _causal(call, given.get("attn_mask"), query.shape[0])
@@ -36,20 +36,20 @@ def attention(
     if given.get("need_weights", True):
         config["need_weights"] = True
     name = builder.use_id(call.name, module)
-    seen = _seen(builder, call, given.get("key_padding_mask"))
-    return _attended(builder, name, config, query, seen), None
+    attended = _attention_mask(builder, call, given.get("key_padding_mask"))
+    return _attention_node(builder, name, config, query, attended), None
 
 
-def _attended(
-    builder: Builder, name: str, config: Mapping[str, Any], x: Ref, seen: Ref | None
+def _attention_node(
+    builder: Builder, name: str, config: Mapping[str, Any], x: Ref, attended: Ref | None
 ) -> Ref:
-    if seen is None:
+    if attended is None:
         return builder.add(name, "MultiheadAttention", config, [x], x.shape, like=x)
-    return builder.add(name, "MaskedAttention", config, [x, seen], x.shape, like=x)
+    return builder.add(name, "MaskedAttention", config, [x, attended], x.shape, like=x)
 
 
-def _seen(builder: Builder, call: Call, padding: object) -> Ref | None:
-    """Which tokens take part, of a mask that is true for padding."""
+def _attention_mask(builder: Builder, call: Call, padding: object) -> Ref | None:
+    """Inverts a padding mask: the result is true for the tokens that are attended to."""
     if padding is None:
         return None
     if not isinstance(padding, Ref) or len(padding.shape) != 1:
@@ -63,7 +63,7 @@ def _seen(builder: Builder, call: Call, padding: object) -> Ref | None:
 def attention_config(
     path: str, module: nn.MultiheadAttention, causal: bool, at: int | None = 0
 ) -> dict[str, Any]:
-    """The settings of torch's module; raises SpecError for unsupported ones."""
+    """Returns the settings of torch's module; raises SpecError for unsupported ones."""
     usual = (
         module.batch_first == (at == 0)
         and module._qkv_same_embed_dim
@@ -85,10 +85,10 @@ def attention_config(
 
 
 def _causal(call: Call, mask: object, tokens: int) -> bool:
-    """Whether a mask is the causal one of torch's modules; raises SpecError for other masks."""
+    """Whether a module's mask is causal (False if there is none); raises SpecError for others."""
     if mask is None:
         return False
-    if isinstance(mask, Tensor) and is_causal(mask, tokens, true_takes_part=False):
+    if isinstance(mask, Tensor) and is_causal(mask, tokens, true_attends=False):
         return True
     raise unsupported(
         call,
@@ -97,28 +97,28 @@ def _causal(call: Call, mask: object, tokens: int) -> bool:
     )
 
 
-def is_causal(mask: Tensor, tokens: int, *, true_takes_part: bool) -> bool:
-    """Whether a mask lets each token see itself and those before it.
+def is_causal(mask: Tensor, tokens: int, *, true_attends: bool) -> bool:
+    """Whether a mask lets each token attend to exactly itself and the tokens before it.
 
-    `true_takes_part`: what True means in a mask of booleans. torch's modules leave those
-    positions out, and its function scaled_dot_product_attention takes them.
+    `true_attends` gives the meaning of True in a boolean mask: torch's modules mask those positions
+    out, whereas scaled_dot_product_attention attends to them.
     """
     if mask.shape[-2:] != (tokens, tokens):
         return False
-    closed = mask.reshape(-1, tokens, tokens)
+    matrices = mask.reshape(-1, tokens, tokens)
     if mask.dtype == torch.bool:
-        shut = ~closed if true_takes_part else closed
+        masked = ~matrices if true_attends else matrices
     else:
-        shut = closed == -math.inf
-        if bool((closed[~shut] != 0).any()):
+        masked = matrices == -math.inf
+        if bool((matrices[~masked] != 0).any()):
             return False
-    return bool((shut == torch.ones(tokens, tokens, dtype=torch.bool).triu(1)).all())
+    return bool((masked == torch.ones(tokens, tokens, dtype=torch.bool).triu(1)).all())
 
 
 def encoder(
     builder: Builder, call: Call, module: nn.TransformerEncoder, args: Any, kwargs: Any
 ) -> Ref:
-    """torch.nn.TransformerEncoder, layer by layer."""
+    """Converts nn.TransformerEncoder, layer by layer."""
     names = ("src", "mask", "src_key_padding_mask", "is_causal")
     given = dict(zip(names, args, strict=False)) | kwargs
     x = given["src"]
@@ -134,21 +134,21 @@ def encoder(
 def encoder_layer(
     builder: Builder, call: Call, path: str, layer: Any, args: Sequence[Any], kwargs: Any
 ) -> Ref:
-    """torch.nn.TransformerEncoderLayer, like its forward in training."""
+    """Converts nn.TransformerEncoderLayer, following its forward in training mode."""
     names = ("src", "src_mask", "src_key_padding_mask", "is_causal")
     given = dict(zip(names, args, strict=False)) | kwargs
     x = given["src"]
     if not isinstance(x, Ref):
         raise unsupported(call, "it takes no output of a layer", "embed tokens before it")
     causal = _causal(call, given.get("src_mask"), x.shape[0])
-    seen = _seen(builder, call, given.get("src_key_padding_mask"))
+    attended = _attention_mask(builder, call, given.get("src_key_padding_mask"))
 
     def within(name: str) -> str:
         return f"{path}.{name}"
 
     def attend(x: Ref) -> Ref:
         config = attention_config(within("self_attn"), layer.self_attn, causal, x.at)
-        x = _attended(builder, within("self_attn"), config, x, seen)
+        x = _attention_node(builder, within("self_attn"), config, x, attended)
         return builder.layer(within("dropout1"), layer.dropout1, [x], x.shape)
 
     def forward(x: Ref) -> Ref:
@@ -163,14 +163,14 @@ def encoder_layer(
     def norm(number: int, x: Ref) -> Ref:
         return builder.layer(within(f"norm{number}"), getattr(layer, f"norm{number}"), [x], x.shape)
 
-    def both(number: int, x: Ref, other: Ref) -> Ref:
+    def residual(number: int, x: Ref, other: Ref) -> Ref:
         return builder.add(within(f"add{number}"), "Add", {}, [x, other], x.shape, like=x)
 
     if layer.norm_first:
-        x = both(1, x, attend(norm(1, x)))
-        return both(2, x, forward(norm(2, x)))
-    x = norm(1, both(1, x, attend(x)))
-    return norm(2, both(2, x, forward(x)))
+        x = residual(1, x, attend(norm(1, x)))
+        return residual(2, x, forward(norm(2, x)))
+    x = norm(1, residual(1, x, attend(x)))
+    return norm(2, residual(2, x, forward(x)))
 
 
 def _activation(builder: Builder, call: Call, id: str, function: Any, x: Ref) -> Ref:
@@ -183,11 +183,11 @@ def _activation(builder: Builder, call: Call, id: str, function: Any, x: Ref) ->
 
 
 def product(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
-    """F.scaled_dot_product_attention."""
+    """Converts F.scaled_dot_product_attention."""
     query, key, value = (builder.ref(call, given[name]) for name in ("query", "key", "value"))
     mask, tokens = given.get("attn_mask"), query.shape[-2]
     causal = bool(given.get("is_causal"))
-    if isinstance(mask, Tensor) and is_causal(mask, tokens, true_takes_part=True):
+    if isinstance(mask, Tensor) and is_causal(mask, tokens, true_attends=True):
         mask, causal = None, True
     config: dict[str, Any] = {"causal": causal, "dropout": float(given.get("dropout_p") or 0.0)}
     scale = given.get("scale")
@@ -196,8 +196,8 @@ def product(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
             raise unsupported(call, f"scale={scale}", "use a scale above 0")
         if scale != 1 / math.sqrt(query.shape[-1]):
             config["scale"] = float(scale)
-    given.get("enable_gqa")  # the shapes say it
-    if len({(it.at, it.fold) for it in (query, key, value)}) > 1 or query.at in (
+    given.get("enable_gqa")  # marks it as read; the shapes already imply it
+    if len({(ref.at, ref.fold) for ref in (query, key, value)}) > 1 or query.at in (
         query.ndim - 1, query.ndim - 2,
     ):  # fmt: skip
         raise unsupported(call, "the batch is not where it should be", "keep it as dimension 0")
@@ -209,15 +209,15 @@ def product(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
 
 
 def _mask(builder: Builder, call: Call, mask: Any, query: Ref) -> tuple[str, Ref]:
-    """A mask, with as many dimensions as the query, and what it does."""
+    """Returns how a mask is applied ("where" or "add"), and the mask aligned with the query."""
     from p2pnet.client.from_torch.reshaping import aligned
 
-    (source,) = [it for it in (*call.args[3:4], call.kwargs.get("attn_mask")) if it is not None]
+    (source,) = [arg for arg in (*call.args[3:4], call.kwargs.get("attn_mask")) if arg is not None]
     values = source.value if isinstance(source, Call) else source
-    shown = values.dtype == torch.bool
-    if isinstance(mask, Tensor) and not shown and bool(torch.isinf(mask).any()):
+    is_boolean = values.dtype == torch.bool
+    if isinstance(mask, Tensor) and not is_boolean and bool(torch.isinf(mask).any()):
         if bool((mask[~torch.isinf(mask)] != 0).any()):
             raise unsupported(call, "a mask with infinity and other numbers", "use True and False")
-        mask, shown = mask == 0, True
+        mask, is_boolean = mask == 0, True
     _, found = aligned(builder, call, [query, mask])
-    return "where" if shown else "add", found
+    return "where" if is_boolean else "add", found

@@ -1,8 +1,9 @@
-"""Collects the nodes of a recorded model: their names, groups and shared weights.
+"""Collects the nodes of a traced model, with their names, groups and shared weights.
 
-A node has the batch as its first dimension. A forward may see its output otherwise (`Ref`): with
-the batch elsewhere, as after `x.transpose(0, 1)`, with a part of each sample counted as batch, as
-after `x.view(B * T, C)`, or without a batch, as what it computes of weights alone.
+A node's output always has the batch as its first dimension, but the forward may see it in another
+layout (`Ref`). The batch may be elsewhere, as after `x.transpose(0, 1)`. It may be merged with the
+next dimension, as after `x.view(B * T, C)`. Or it may be absent, in values that depend only on
+weights.
 """
 
 from __future__ import annotations
@@ -24,23 +25,23 @@ from p2pnet.graph.catalogue.components import COMPONENTS
 from p2pnet.graph.catalogue.functions import CONSTANT_BYTES_MAX, DATA_CHARS_MAX, pack_constant
 
 # Constructor arguments that do not affect results.
-_NO_MATTER = ("device", "dtype", "inplace", "batch_first", "_weight", "_freeze")
-# Components worth their own host; others share the group of their input.
+_IGNORED_ARGUMENTS = ("device", "dtype", "inplace", "batch_first", "_weight", "_freeze")
+# Components that are worth their own host. All others share the group of their input.
 _HEAVY = (
     "Linear", "Conv1d", "Conv2d", "ConvTranspose2d", "Embedding", "MultiheadAttention",
     "MaskedAttention", "LSTM", "GRU",
 )  # fmt: skip
-_WHOLE_MAX = 2**24  # beyond it float32 has not all whole numbers
+_INTEGER_MAX = 2**24  # float32 cannot represent all integers above this
 
 
 @dataclass(frozen=True, slots=True)
 class Ref:
-    """The output of a node, or a network input.
+    """The output of a node, or a network input, with the layout in which the forward sees it.
 
     Attributes:
-        shape: of one sample.
-        at: the place of the batch among the dimensions that the forward sees; None: it has none.
-        fold: the forward sees a sample's first dimension as a part of the batch.
+        shape: the shape of one sample.
+        at: the index of the batch among the dimensions that the forward sees; None if absent.
+        fold: whether the forward sees a sample's first dimension merged into the batch.
     """
 
     id: str
@@ -50,18 +51,18 @@ class Ref:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the forward sees it as it is."""
+        """Whether the forward sees the node's own layout, with the batch first."""
         return self.at == 0 and not self.fold
 
     @property
     def ndim(self) -> int:
-        """How many dimensions the forward sees."""
+        """The number of dimensions that the forward sees."""
         return len(self.shape) - self.fold + (self.at is not None)
 
 
 @dataclass(frozen=True, slots=True)
 class Weight:
-    """A parameter that a forward uses itself, or the first part of one, with its call."""
+    """A parameter that the forward uses directly, or a leading slice of one."""
 
     name: str
     value: Tensor
@@ -70,7 +71,7 @@ class Weight:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """An Embedding of constant places, perhaps of a sequence to which it will be added."""
+    """An Embedding lookup with constant indices, which may turn out to be a positional embedding."""
 
     id: str
     config: dict[str, object]
@@ -80,31 +81,32 @@ class Places:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The result of a chunk or split: parts of a tensor along a dimension."""
+    """The result of chunk, split or unbind: the pieces of a tensor along a dimension."""
 
     whole: Ref
     dim: int
     sizes: tuple[int, ...]
-    drop: bool = False  # the dimension, as unbind does
+    drop: bool = False  # whether the dimension is removed, as by unbind
 
 
 @dataclass(slots=True)
 class Builder:
-    """Collects nodes while a recording is gone through; operations add theirs through it."""
+    """Collects the nodes that the conversions of a trace's calls add."""
 
-    model: nn.Module  # the copy that ran
-    batch: int  # samples in the recorded batch
+    model: nn.Module  # the copy that was traced
+    batch: int  # the traced batch size
     fuse: bool
     tokens: frozenset[str] = frozenset()  # network inputs that are integers
-    paths: frozenset[str] = field(init=False)  # of modules
+    paths: frozenset[str] = field(init=False)  # the paths of all modules
     nodes: list[dict[str, Any]] = field(default_factory=list)
     values: dict[Call, Any] = field(default_factory=dict)
     groups: dict[str, str] = field(default_factory=dict)  # by node
     _names: dict[str, None] = field(default_factory=dict)
-    _cheap_alone: dict[str, None] = field(default_factory=dict)  # groups without _HEAVY nodes
+    _cheap_groups: dict[str, None] = field(default_factory=dict)  # groups without _HEAVY nodes
     _first: dict[int, str] = field(default_factory=dict)  # id of a used module -> its name
-    _loose: dict[str, None] = field(default_factory=dict)  # nodes that depend on no input
-    _weights: dict[str, Ref] = field(default_factory=dict)  # used alone, by name
+    _input_free: dict[str, None] = field(default_factory=dict)  # nodes that depend on no input
+    # parameters that are used directly, by name
+    _weights: dict[str, Ref] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._names = {name: None for name, _ in self.model.named_modules() if name}
@@ -120,7 +122,7 @@ class Builder:
         tied: str = "",
         like: Ref | None = None,
     ) -> Ref:
-        """Adds a node; returns its output, which the forward sees like `like`."""
+        """Adds a node. Returns its output, in the layout of `like`."""
         node: dict[str, Any] = {
             "id": id,
             "type": type,
@@ -131,9 +133,9 @@ class Builder:
             node["tied"] = tied
         takes = COMPONENTS[type]
         if not (takes.whole or takes.mixed):
-            node["inputs"] = [self._as_numbers(ref) for ref in inputs]
-        if all(ref.id in self._loose for ref in inputs):
-            self._loose[id] = None
+            node["inputs"] = [self._as_float(ref) for ref in inputs]
+        if all(ref.id in self._input_free for ref in inputs):
+            self._input_free[id] = None
         self.nodes.append(node)
         group = self.groups.get(tied, "") if tied else self._group(id, type, inputs)
         self.groups[id] = group
@@ -141,8 +143,8 @@ class Builder:
             return replace(like, id=id, shape=tuple(shape))
         return Ref(id, tuple(shape))
 
-    def _as_numbers(self, x: Ref) -> str:
-        """The id of an input's numbers, for what takes no integers."""
+    def _as_float(self, x: Ref) -> str:
+        """Returns the id of an input converted to float, for components that take no integers."""
         if x.id not in self.tokens:
             return x.id
         id = f"{x.id}_as_numbers"
@@ -158,14 +160,14 @@ class Builder:
         inputs: Sequence[Any],
         like: Ref | None = None,
     ) -> Ref:
-        """Adds a component for a function in a forward, under a free id.
+        """Adds a component for a function call, under an unused id.
 
-        `like`: how the forward sees the result; by default like the first input.
+        `like` gives the result's layout; by default that of the first input.
         """
         refs = [self.ref(call, value) for value in inputs]
-        name = self.free_id(call, _SHOWN.get(call.name, call.name).rstrip("_0123456789"))
-        seen = like or refs[0]
-        return self.add(name, kind, config, refs, self.sample(call, seen), like=seen)
+        name = self.free_id(call, _ID_NAMES.get(call.name, call.name).rstrip("_0123456789"))
+        layout = like or refs[0]
+        return self.add(name, kind, config, refs, self.sample(call, layout), like=layout)
 
     def function(
         self,
@@ -181,14 +183,16 @@ class Builder:
     def narrow(
         self, call: Call, x: Ref, dim: int, start: int, length: int, name: str = "part"
     ) -> Ref:
-        """Adds a node for a stretch of an output's dimension."""
+        """Adds a node that slices an output along one dimension."""
         place = dim % (1 + len(x.shape)) - 1
         shape = (*x.shape[:place], length, *x.shape[place + 1 :])
         config = {"dim": dim, "start": start, "length": length}
         return self.add(self.free_id(call, name), "Narrow", config, [x], shape, like=x)
 
     def free_id(self, call: Call, name: str) -> str:
-        """A free id for an operation in a forward: the module's path and the operation's name."""
+        """Returns an unused id for an operation, made of the module's path and the operation's
+        name.
+        """
         wanted = f"{call.path}.{name}" if call.path else name
         wanted = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)[-56:].lstrip(".")
         found, number = wanted, 1
@@ -197,40 +201,40 @@ class Builder:
         self._names[found] = None
         return found
 
-    def sample(self, call: Call, seen: Ref) -> tuple[int, ...]:
-        """The shape of a sample of a call's result, if the forward sees it like `seen`.
+    def sample(self, call: Call, layout: Ref) -> tuple[int, ...]:
+        """Returns the shape of one sample of a call's result, given the result's layout.
 
         Raises:
-            SpecError: the batch is not where it should be.
+            SpecError: the batch is not where the layout expects it.
         """
         shape = call.value.shape if isinstance(call.value, Tensor) else ()
-        if seen.at is None:
+        if layout.at is None:
             return tuple(shape)
-        batch = shape[seen.at] if seen.at < len(shape) else 0
-        if not batch or batch % self.batch or (batch != self.batch and not seen.fold):
+        batch = shape[layout.at] if layout.at < len(shape) else 0
+        if not batch or batch % self.batch or (batch != self.batch and not layout.fold):
             raise unsupported(
                 call, "dimension 0 of its output is not the batch", "keep the batch as dimension 0"
             )
-        folded = (batch // self.batch,) if seen.fold else ()
-        return (*folded, *shape[: seen.at], *shape[seen.at + 1 :])
+        folded = (batch // self.batch,) if layout.fold else ()
+        return (*folded, *shape[: layout.at], *shape[layout.at + 1 :])
 
     def dim(self, call: Call, x: Ref, dim: int) -> int:
-        """The dimension of a node's output for one that the forward sees."""
+        """Translates a dimension that the forward sees to a dimension of the node's output."""
         if x.is_plain:
-            return dim  # as it is written; 0 is refused later
+            return dim  # unchanged; 0 is rejected later
         place = dim % x.ndim
         if place == x.at:
             raise unsupported(call, "it works on the batch", "use another dimension")
         return 1 + x.fold + place - (x.at is not None and place > x.at)
 
-    # What is no output of a node yet
+    # Values that are not a node's output yet
 
     def ref(self, call: Call, value: Any) -> Ref:
-        """The output of a node for anything that an operation is given."""
+        """Returns any operand as a node's output, adding a node if necessary."""
         if isinstance(value, Ref):
             return value
         if isinstance(value, Weight):
-            return self._alone(value)
+            return self._bare_weight(value)
         if isinstance(value, Places):
             return self.lookup(value.call, value.id, value.config, value.given)
         if isinstance(value, bool | int | float):
@@ -238,17 +242,19 @@ class Builder:
         if isinstance(value, Tensor):
             return self.constant(call, value)
         raise unsupported(
-            call, f"{_article(value)} is not the output of a layer", "use tensors and numbers"
+            call,
+            f"a {type(value).__name__} is not the output of a layer",
+            "use tensors and numbers",
         )
 
-    def constant(self, call: Call, value: Tensor, seen: Ref | None = None) -> Ref:
-        """A node with constant numbers, of a sample if `seen` says how the forward sees it."""
-        if value.dtype == torch.int64 and value.numel() and value.abs().max() > _WHOLE_MAX:
-            raise unsupported(call, "its whole numbers are too large", "use smaller ones")
-        if seen is None:
+    def constant(self, call: Call, value: Tensor, layout: Ref | None = None) -> Ref:
+        """Adds a constant node. With `layout`, `value` is one sample in that layout."""
+        if value.dtype == torch.int64 and value.numel() and value.abs().max() > _INTEGER_MAX:
+            raise unsupported(call, "its integers are too large", "use smaller ones")
+        if layout is None:
             per_sample = value.ndim > 1 and len(value) == self.batch
             if per_sample and bool((value == value[0]).all()):
-                value, seen = value[0], Ref("", ())
+                value, layout = value[0], Ref("", ())
         data = np.ascontiguousarray(value.detach().float().numpy(), "<f4").tobytes()
         config = {"shape": list(value.shape), "data": pack_constant(data)}
         if len(data) > CONSTANT_BYTES_MAX or len(str(config["data"])) > DATA_CHARS_MAX:
@@ -256,10 +262,10 @@ class Builder:
                 call, f"a constant of {len(data) >> 10} KiB is too large", "make it an input"
             )
         id = self.free_id(call, "constant")
-        return self.add(id, "Constant", config, [], value.shape, like=seen or Ref("", (), None))
+        return self.add(id, "Constant", config, [], value.shape, like=layout or Ref("", (), None))
 
-    def _alone(self, weight: Weight) -> Ref:
-        """A weight, the same for each sample."""
+    def _bare_weight(self, weight: Weight) -> Ref:
+        """Returns a directly used weight as an output that is the same for every sample."""
         whole = self.whole(weight)
         if weight.name not in self._weights:
             self._weights[weight.name] = self.parameter(weight, [], tuple(whole.shape), None)
@@ -270,7 +276,7 @@ class Builder:
         return found
 
     def whole(self, weight: Weight) -> Tensor:
-        """The whole parameter, of which the forward may use only the first part."""
+        """Returns the full parameter, of which the forward may use only a leading slice."""
         value: Any = self.model
         for part in weight.name.split("."):
             value = getattr(value, part)
@@ -286,9 +292,9 @@ class Builder:
         function: str = "",
         batched: bool = False,
     ) -> Ref:
-        """A node for a weight that a forward uses itself, by a function with its input if given.
+        """Adds a node for a directly used weight, combined with its input by `function` if given.
 
-        `batched`: without its first dimension, of length 1.
+        `batched` drops the weight's first dimension, which has length 1.
         """
         if weight.name in self.groups:
             raise SpecError(
@@ -302,9 +308,9 @@ class Builder:
         kind = "Weighted" if function else "Parameter"
         return self.add(weight.name, kind, config, inputs, shape, like=Ref("", (), at))
 
-    def lookup(self, call: Call, id: str, config: Mapping[str, object], places: Any) -> Ref:
-        """An Embedding of places that the forward has computed, or that are constant."""
-        given = self.ref(call, places)
+    def lookup(self, call: Call, id: str, config: Mapping[str, object], indices: Any) -> Ref:
+        """Adds an Embedding lookup whose indices are computed or constant."""
+        given = self.ref(call, indices)
         shape = (*given.shape, int(str(config["embedding_dim"])))
         return self.add(id, "Lookup", config, [given], shape, like=given)
 
@@ -336,14 +342,14 @@ class Builder:
         return self.add(name, "TiedLinear", {"kept_as": kept_as}, inputs, shape, tied=home)
 
     def home(self, weight: object) -> str | None:
-        """The name of the Embedding with this weight, or None."""
+        """Returns the name of the Embedding that has this weight, or None."""
         for name, module in self.model.named_modules():
             if isinstance(module, nn.Embedding) and module.weight is weight:
                 return str(name)
         return None
 
     def use_id(self, name: str, module: nn.Module) -> str:
-        """A unique name for each use of a module: one of its own names, or a new one."""
+        """Returns a unique name for this use of a module: one of its own names, or a new one."""
         if id(module) not in self._first:
             self._first[id(module)] = name
             return name
@@ -371,22 +377,22 @@ class Builder:
     # Groups
 
     def _group(self, id: str, kind: str, inputs: Sequence[Ref]) -> str:
-        """Cheap components join the group of their latest input: a hop would take longer."""
-        taken = {ref.id: None for ref in inputs if ref.id not in self._loose}
+        """Picks a node's group. A cheap one joins its latest input's, as a hop would cost more."""
+        taken = {ref.id: None for ref in inputs if ref.id not in self._input_free}
         before = next((node for node in reversed(self.nodes[:-1]) if node["id"] in taken), None)
         group = self.groups[before["id"]] if before else ""
-        if group and (kind not in _HEAVY or group in self._cheap_alone):
+        if group and (kind not in _HEAVY or group in self._cheap_groups):
             if kind in _HEAVY:
-                del self._cheap_alone[group]
+                del self._cheap_groups[group]
             return group
         if kind not in _HEAVY:
-            self._cheap_alone[id] = None
+            self._cheap_groups[id] = None
         return id
 
     def feed_constants(self, network_input: str) -> None:
-        """Has each weight or constant take something that is there where it is used.
+        """Gives each weight or constant node an input that is available where the node is used.
 
-        It needs that only to know how large a batch is.
+        The node needs that input only to learn the batch size.
         """
         for place, node in enumerate(self.nodes):
             if node["inputs"]:
@@ -394,7 +400,7 @@ class Builder:
             following = {node["id"]: None}
             for later in self.nodes[place + 1 :]:
                 if any(ref in following for ref in later["inputs"]):
-                    beside = [ref for ref in later["inputs"] if ref not in self._loose]
+                    beside = [ref for ref in later["inputs"] if ref not in self._input_free]
                     if beside:
                         node["inputs"] = beside[:1]
                         self.groups |= dict.fromkeys(following, self.groups[later["id"]])
@@ -403,20 +409,20 @@ class Builder:
             node["inputs"] = node["inputs"] or [network_input]
 
 
-# Operators as people write them, whose names ids have.
-_SHOWN = {"div": "truediv", "rsub": "sub", "rdiv": "truediv", "rpow": "pow"}
+# Node ids use the names of Python's operators.
+_ID_NAMES = {"div": "truediv", "rsub": "sub", "rdiv": "truediv", "rpow": "pow"}
 
 
 def config_of(id: str, module: nn.Module) -> dict[str, Any]:
-    """A module's settings by the catalogue's keys, which are torch's.
+    """Returns a module's settings under the catalogue's keys, which are the same as torch's.
 
     Raises:
-        SpecError: it has a setting that the catalogue does not support.
+        SpecError: the module has a setting that the catalogue does not support.
     """
     kind = type(module).__name__
     keys = [key.name for key in COMPONENTS[kind].keys]
     config = {key: plain(getattr(module, key)) for key in keys if hasattr(module, key)}
-    if "bias" in keys:  # a layer's attribute is the tensor itself
+    if "bias" in keys:  # the module's attribute is the bias tensor, not a flag
         bias = getattr(module, "bias", getattr(module, "in_proj_bias", None))
         config["bias"] = bias is not None and bias is not False
     if isinstance(config.get("padding"), str):
@@ -428,7 +434,7 @@ def config_of(id: str, module: nn.Module) -> dict[str, Any]:
     for name, parameter in inspect.signature(type(module).__init__).parameters.items():
         if name in config and config[name] is None and parameter.default is not None:
             raise SpecError(f"layer {id}: {kind} with {name}=None is not supported")
-        if name in ("self", *keys, *_NO_MATTER) or parameter.default is parameter.empty:
+        if name in ("self", *keys, *_IGNORED_ARGUMENTS) or parameter.default is parameter.empty:
             continue
         value = getattr(module, name, parameter.default)
         if isinstance(value, Tensor) or (name == "bias" and config.get("affine") is False):
@@ -439,7 +445,7 @@ def config_of(id: str, module: nn.Module) -> dict[str, Any]:
 
 
 def _padding(id: str, module: Any) -> list[int]:
-    """In numbers what a convolution calls "same" or "valid"."""
+    """Converts a convolution's padding "same" or "valid" to numbers."""
     if module.padding == "valid":
         return [0] * len(module.kernel_size)
     around = [
@@ -454,12 +460,12 @@ def _padding(id: str, module: Any) -> list[int]:
 
 
 def unsupported(call: Call, what: str, instead: str) -> SpecError:
-    """The error for an operation: says where it is, what is wrong, and what to do."""
+    """Builds the error for an unsupported call: its location, the problem and the alternative."""
     return SpecError(f"{call.place}: {what}: {instead}")
 
 
 def is_batch_first(call: Call, x: Ref) -> None:
-    """Raises SpecError unless the forward sees the batch as dimension 0, and only that."""
+    """Raises SpecError unless the forward sees exactly the batch as dimension 0."""
     if not x.is_plain:
         raise unsupported(
             call, "dimension 0 of its input is not the batch", "keep the batch as dimension 0"
@@ -472,7 +478,7 @@ def plain(value: object) -> object:
 
 
 def number_in(value: Any) -> float | None:
-    """The number that a value is, also as a tensor with one; None if it is something else."""
+    """Returns a Python number or a scalar tensor as a float, and anything else as None."""
     if isinstance(value, bool | int | float):
         return float(value)
     if isinstance(value, Tensor) and value.numel() == 1 and not value.ndim:
@@ -480,10 +486,6 @@ def number_in(value: Any) -> float | None:
     return None
 
 
-def _article(value: object) -> str:
-    return f"a {type(value).__name__}"
-
-
 def power_of_two(number: float) -> bool:
-    """Whether dividing by it is the same as multiplying by its reciprocal, to the bit."""
+    """Whether dividing by `number` is bit-identical to multiplying by its reciprocal."""
     return math.isfinite(number) and abs(math.frexp(number)[0]) == 0.5

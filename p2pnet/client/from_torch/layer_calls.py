@@ -1,4 +1,4 @@
-"""Layers as components: modules of torch, and functions that are given a layer's weights."""
+"""Converts layer calls to components: torch modules, and functional calls with their weights."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from p2pnet.client.from_torch.recording import Call
 from p2pnet.client.from_torch.reshaping import States
 from p2pnet.graph.catalogue.components import COMPONENTS
 
-# Functions that work on single numbers, and the component of each.
+# Elementwise functions, and the component for each.
 ELEMENTWISE = {
     "relu": "ReLU", "relu6": "ReLU6", "silu": "SiLU", "mish": "Mish", "selu": "SELU",
     "hardswish": "Hardswish", "hardsigmoid": "Hardsigmoid", "logsigmoid": "LogSigmoid",
     "gelu": "GELU", "leaky_relu": "LeakyReLU", "elu": "ELU", "softplus": "Softplus",
     "hardtanh": "Hardtanh", "tanh": "Tanh", "sigmoid": "Sigmoid",
 }  # fmt: skip
-# Those that work on the last dimensions alone.
-_LAST = ("Linear", "LayerNorm", "RMSNorm")
+# Layers that act only on the trailing dimensions.
+_TRAILING_DIM_LAYERS = ("Linear", "LayerNorm", "RMSNorm")
 COMPUTED = (
-    "use a layer of torch.nn with its own weights; of one with parametrizations make it by "
+    "use a layer of torch.nn with its own weights; if it has parametrizations, remove them with "
     "torch.nn.utils.parametrize.remove_parametrizations(layer, 'weight')"
 )
 
 
 def module_call(builder: Builder, call: Call, module: nn.Module, args: Any, kwargs: Any) -> Any:
-    """Adds the component for a module's call; returns the result."""
+    """Adds the component for a module call, and returns its result."""
     kind, path = type(module).__name__, call.name
     given = [value for value in (*args, *kwargs.values()) if value is not None]
     if len(given) != 1:
         raise unsupported(call, f"{kind} takes one tensor of the network", "pass nothing else")
     if isinstance(module, nn.Embedding):
-        return _embedded(builder, call, module, given[0])
+        return _embedding_module(builder, call, module, given[0])
     x = builder.ref(call, given[0])
     if kind == "Identity":
         return x
     if isinstance(module, nn.RNNBase):
         return _recurrent(builder, call, module, x)
-    if kind in _LAST:
+    if kind in _TRAILING_DIM_LAYERS:
         weight: Any = getattr(module, "normalized_shape", (0,))
         if x.at is not None and x.at >= x.ndim - len(weight):
             raise unsupported(call, f"{kind} works on the batch", "keep it as dimension 0")
@@ -58,13 +58,13 @@ def module_call(builder: Builder, call: Call, module: nn.Module, args: Any, kwar
     return builder.layer(path, module, [x], builder.sample(call, x))
 
 
-def _embedded(builder: Builder, call: Call, module: nn.Embedding, places: Any) -> Any:
+def _embedding_module(builder: Builder, call: Call, module: nn.Embedding, indices: Any) -> Any:
     config = config_of(call.name, module)
-    if isinstance(places, Tensor):
-        return Places(builder.use_id(call.name, module), config, call, places)
-    if places.id in builder.tokens:
-        return builder.layer(call.name, module, [places], builder.sample(call, places))
-    return builder.lookup(call, builder.use_id(call.name, module), config, places)
+    if isinstance(indices, Tensor):
+        return Places(builder.use_id(call.name, module), config, call, indices)
+    if indices.id in builder.tokens:
+        return builder.layer(call.name, module, [indices], builder.sample(call, indices))
+    return builder.lookup(call, builder.use_id(call.name, module), config, indices)
 
 
 def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> States:
@@ -74,22 +74,22 @@ def _recurrent(builder: Builder, call: Call, module: nn.RNNBase, x: Ref) -> Stat
             f"batch_first={module.batch_first}, but the batch is dimension {x.at}",
             "use batch_first=True and samples of [tokens, values]",
         )
-    ways = 1 + module.bidirectional
-    shape = (x.shape[0], ways * module.hidden_size)
+    directions = 1 + module.bidirectional
+    shape = (x.shape[0], directions * module.hidden_size)
     output = builder.layer(call.name, module, [x], shape)
-    return States(output, module.num_layers, ways, has_cell=isinstance(module, nn.LSTM))
+    return States(output, module.num_layers, directions, has_cell=isinstance(module, nn.LSTM))
 
 
-# Functions with weights
+# Functional calls with weights
 
 
-def _owner(builder: Builder, call: Call, weights: Mapping[str, Any]) -> str:
-    """The path of the layer that has just these weights, by torch's names."""
+def _owning_layer(builder: Builder, call: Call, weights: Mapping[str, Any]) -> str:
+    """Returns the path of the layer that owns exactly these weights, under torch's names."""
     paths = set()
     for key, value in weights.items():
         if value is None:
             continue
-        name = value.name if isinstance(value, Weight) else _buffer(builder, value)
+        name = value.name if isinstance(value, Weight) else _buffer_name(builder, value)
         path, _, last = name.rpartition(".")
         if last != key or not path or (isinstance(value, Weight) and value.call.kind != "weight"):
             raise unsupported(call, f"{call.name} with weights that are not a layer's", COMPUTED)
@@ -104,7 +104,7 @@ def _owner(builder: Builder, call: Call, weights: Mapping[str, Any]) -> str:
     return path
 
 
-def _buffer(builder: Builder, tensor: object) -> str:
+def _buffer_name(builder: Builder, tensor: object) -> str:
     found = (name for name, buffer in builder.model.named_buffers() if buffer is tensor)
     return next(found, "")
 
@@ -117,7 +117,7 @@ def _linear(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
         if builder.home(whole) is not None:
             id = builder.free_id(call, "linear")
             return builder.tied(id, whole, [x], builder.sample(call, x), "function")
-    id = _owner(builder, call, {"weight": weight, "bias": bias})
+    id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
     if not isinstance(weight, Weight):
         raise unsupported(call, "a linear function with its own weights", COMPUTED)
     n_out, n_in = weight.value.shape
@@ -142,7 +142,7 @@ def _norm(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
             config["eps"] = given["eps"]
         elif kind != "RMSNorm":
             config["eps"] = 1e-5
-        id = _owner(builder, call, {"weight": weight, "bias": bias})
+        id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
         return builder.add(id, kind, config, [x], builder.sample(call, x), like=x)
 
     return apply
@@ -152,7 +152,7 @@ def _batch_norm(builder: Builder, call: Call, given: Mapping[str, Any]) -> Ref:
     x = builder.ref(call, given["x"])
     is_batch_first(call, x)
     keys = ("running_mean", "running_var", "weight", "bias")
-    id = _owner(builder, call, {key: given.get(key) for key in keys})
+    id = _owning_layer(builder, call, {key: given.get(key) for key in keys})
     module: Any = builder.model.get_submodule(id) if id in builder.paths else None
     tracked = getattr(module, "num_batches_tracked", None)
     if not given.get("training") or tracked is None or given.get("momentum") is None:
@@ -173,7 +173,7 @@ def _conv(kind: str) -> Callable[[Builder, Call, Mapping[str, Any]], Ref]:
         is_batch_first(call, x)
         if not isinstance(weight, Weight):
             raise unsupported(call, "a convolution with weights that are computed", COMPUTED)
-        id = _owner(builder, call, {"weight": weight, "bias": bias})
+        id = _owning_layer(builder, call, {"weight": weight, "bias": bias})
         config: dict[str, Any] = {
             key: plain(given[key])
             for key in ("stride", "padding", "dilation", "groups")
@@ -193,15 +193,15 @@ def _embedding(builder: Builder, call: Call, given: Mapping[str, Any]) -> Any:
     weight = given.get("weight")
     if not isinstance(weight, Weight):
         raise unsupported(call, "an embedding with weights that are computed", "use nn.Embedding")
-    id = _owner(builder, call, {"weight": weight})
+    id = _owning_layer(builder, call, {"weight": weight})
     rows, width = weight.value.shape
     config: dict[str, Any] = {"num_embeddings": rows, "embedding_dim": width}
     if given.get("padding_idx") is not None and given["padding_idx"] >= 0:
         config["padding_idx"] = given["padding_idx"]
-    places = given["x"]
-    if isinstance(places, Ref) and places.id in builder.tokens:
-        return builder.add(id, "Embedding", config, [places], builder.sample(call, places))
-    return builder.lookup(call, id, config, places)
+    indices = given["x"]
+    if isinstance(indices, Ref) and indices.id in builder.tokens:
+        return builder.add(id, "Embedding", config, [indices], builder.sample(call, indices))
+    return builder.lookup(call, id, config, indices)
 
 
 FUNCTIONAL: dict[str, Callable[[Builder, Call, Any], Any]] = {

@@ -1,9 +1,8 @@
 """Converts a torch model to a network spec, and its weights to VNode states.
 
-The model's forward runs once, and is recorded (`recording.py`). Every operation that the
-output depends on becomes a node: a module under its own name, so that weights keep torch's names,
-and a function under the name of the module whose forward calls it. `operations.py` says
-which operation is which component.
+The model's forward is traced once (`recording.py`). Every operation that the output depends on
+becomes a node. A module keeps its own name, so that weights keep torch's names. A function is named
+after the module whose forward calls it. `operations.py` maps operations to components.
 """
 
 from __future__ import annotations
@@ -48,27 +47,25 @@ def spec_of(
     fuse: bool = True,
     **settings: Any,
 ) -> dict[str, Any]:
-    """The spec of a model, with torch's own names as ids.
+    """Returns a model's spec, with torch's own names as node ids.
 
     Args:
-        loss: a type, or a mapping with its `type` and torch's settings. If inputs are tokens and
-            predictions are [tokens, classes], CrossEntropyLoss uses the last dimension as classes.
-        input_shape: of one sample, or one per argument name of the forward; may be omitted if the
-            first layer implies it.
-        fuse: host cheap operations together with their inputs, as groups of the spec.
-        settings: more keys of a spec: micro_batches, learning, clip_norm, ...
+        loss: a type, or a mapping with `type` and torch's settings. If inputs are tokens and predictions are [tokens, classes], CrossEntropyLoss takes the last dimension as classes.
+        input_shape: the shape of one sample, or one shape per argument name of the forward. It may be omitted if the first layer implies it.
+        fuse: group cheap operations with their inputs, so that they share a host.
+        settings: further keys of a spec: micro_batches, learning, clip_norm, ...
 
     Raises:
-        SpecError: an operation is not supported; says which, where, and what to do.
+        SpecError: an operation is not supported. The message names it and suggests an alternative.
     """
 
     parts = decompose(model, inputs_of(model, input_shape), fuse=fuse)
-    measure = {"type": loss} if isinstance(loss, str) else dict(loss)
-    config = {key: value for key, value in measure.items() if key != "type"}
+    described = {"type": loss} if isinstance(loss, str) else dict(loss)
+    config = {key: value for key, value in described.items() if key != "type"}
     tokens = any(given["dtype"] == "int64" for given in parts.inputs.values())
-    if measure.get("type") == "CrossEntropyLoss" and tokens and len(parts.output.shape) > 1:
+    if described.get("type") == "CrossEntropyLoss" and tokens and len(parts.output.shape) > 1:
         config.setdefault("class_dim", -1)
-    last: dict[str, Any] = {"id": _loss_id(parts.nodes), "type": measure.get("type", "")}
+    last: dict[str, Any] = {"id": _loss_id(parts.nodes), "type": described.get("type", "")}
     last |= {"config": config, "inputs": [parts.output.id]}
     if fuse:
         last["group"] = next(n["group"] for n in parts.nodes if n["id"] == parts.output.id)
@@ -87,12 +84,13 @@ def spec_of(
 
 
 def states_of(model: nn.Module, graph: CompiledGraph) -> dict[str, bytes]:
-    """The initial state of every VNode with weights, from the model, as safetensors.
+    """Returns the initial state of every VNode with weights, taken from the model, as safetensors.
 
-    Heads of blocks are not part of the model, so they are initialised from the seed.
+    The auxiliary heads of local learning are not part of the model, so they are initialised from
+    the seed.
 
     Raises:
-        SpecError: weights have a different dtype than the network.
+        SpecError: a weight's dtype differs from the network's.
     """
     weights = {name: tensor.detach().cpu().numpy() for name, tensor in model.state_dict().items()}
     states: dict[str, bytes] = {}
@@ -114,10 +112,9 @@ def states_of(model: nn.Module, graph: CompiledGraph) -> dict[str, bytes]:
 
 
 def torch_names(graph: CompiledGraph, weights: Mapping[str, Array]) -> dict[str, Array]:
-    """Renames weights from VNODE.NAME to the names of the model's state_dict.
+    """Renames weights from VNODE.NAME to the keys of the model's state_dict.
 
-    Tied weights appear twice, as in torch. Heads of blocks, which are not part of the model, are
-    omitted.
+    Tied weights appear twice, as in torch. The auxiliary heads of local learning are omitted.
     """
     found: dict[str, Array] = {}
     for node in graph.nodes:
@@ -143,7 +140,8 @@ def _loss_id(nodes: list[dict[str, Any]]) -> str:
 
 _BACKWARD_HOOKS = ("_backward_pre_hooks", "_backward_hooks")
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", *_BACKWARD_HOOKS)
-_TORCHS = ("TransformerEncoder", "TransformerEncoderLayer")  # which do otherwise when not training
+# these take another code path in eval mode
+_TRANSFORMER_MODULES = ("TransformerEncoder", "TransformerEncoderLayer")
 
 
 @dataclass(slots=True)
@@ -158,21 +156,21 @@ class Decomposed:
 def decompose(
     model: nn.Module, inputs: Mapping[str, TensorSpec], *, fuse: bool = True
 ) -> Decomposed:
-    """Converts a model to nodes, in the order of its forward.
+    """Converts a model to nodes, in execution order.
 
-    `inputs` are by the names of the forward's arguments; those of an Embedding become int64. With
-    `fuse`, cheap operations share the group of their input.
+    `inputs` is keyed by the forward's argument names. Inputs that reach an Embedding become int64.
+    With `fuse`, cheap operations share the group of their input.
 
     Raises:
-        SpecError: an operation is not supported; says which, where, and what to do.
+        SpecError: an operation is not supported. The message names it and suggests an alternative.
     """
     for name, weight in model.named_parameters():
         if weight.dtype != torch.float32:
             kind = str(weight.dtype).removeprefix("torch.")
             raise SpecError(f"{name} is {kind}, not {DTYPE}: convert the model with model.float()")
     _check_hooks(model)
-    recording = record(model, inputs, _is_one)
-    _mention_modes(model, inputs, recording)
+    recording = record(model, inputs, _is_leaf)
+    _warn_if_eval_differs(model, inputs, recording)
     names = list(inputs)
     renamed = {name: name if len(names) > 1 else "x" for name in names}
     tokens = frozenset(renamed[name] for name in recording.whole)
@@ -213,12 +211,13 @@ def decompose(
 
 
 def inputs_of(model: nn.Module, shape: object) -> dict[str, TensorSpec]:
-    """The inputs by the forward's argument names.
+    """Returns the model's inputs, keyed by the forward's argument names.
 
-    `shape` is one shape for all, a mapping by name, or None: then the first layer implies it.
+    `shape` is one shape for all inputs, a mapping by name, or None to infer it from the first
+    layer.
 
     Raises:
-        SpecError: the shape is not given, and the first layer does not imply it.
+        SpecError: no shape is given, and the first layer does not imply one.
     """
     names = input_names(model)
     if not names:
@@ -235,7 +234,7 @@ def inputs_of(model: nn.Module, shape: object) -> dict[str, TensorSpec]:
         names = [name for name in known if name in shape]
         if names != sorted(names):
             log.warning(
-                "the forward takes %s, but tuples of inputs go by the alphabet: pass dicts by name",
+                "the forward takes %s, but tuples of inputs are in alphabetical order: pass dicts",
                 ", ".join(names),
             )
         return {name: TensorSpec(tuple(shape[name])) for name in names}
@@ -254,16 +253,16 @@ def inputs_of(model: nn.Module, shape: object) -> dict[str, TensorSpec]:
 
 
 def _check_hooks(model: nn.Module) -> None:
-    """Raises SpecError for what a component would not do: it has only its class's code."""
+    """Raises SpecError for hooks and patched forwards, which hosts would not run."""
     for name, module in model.named_modules():
         where = f"layer {name}" if name else "the model"
-        is_one = _is_one(name, module)
-        if any(getattr(module, hooks) for hooks in (_HOOKS if is_one else _BACKWARD_HOOKS)):
+        is_leaf = _is_leaf(name, module)
+        if any(getattr(module, hooks) for hooks in (_HOOKS if is_leaf else _BACKWARD_HOOKS)):
             raise SpecError(
                 f"{where} has a hook, which would not be called: do its work in the forward "
                 "(spectral_norm and weight_norm are hooks)"
             )
-        if is_one and "forward" in vars(module):
+        if is_leaf and "forward" in vars(module):
             raise SpecError(
                 f"{where} has a forward on the instance: define a class with this forward"
             )
@@ -272,30 +271,32 @@ def _check_hooks(model: nn.Module) -> None:
             raise SpecError(f"{name} has a gradient hook, which would not be called: remove it")
 
 
-def _mention_modes(
+def _warn_if_eval_differs(
     model: nn.Module, inputs: Mapping[str, TensorSpec], recording: Recording
 ) -> None:
-    """Says if a forward does otherwise in eval mode, which a network does not have."""
+    """Warns if the forward differs in eval mode, since a network has only a training mode."""
     try:
-        place = first_difference(recording, record(model, inputs, _is_one, training=False))
+        place = first_difference(recording, record(model, inputs, _is_leaf, training=False))
     except SpecError:
         return
     if place:
         log.warning(
-            "the forward of %s does otherwise after model.eval(), first at %s: the network always "
-            "does what it does while it learns",
+            "the forward of %s differs after model.eval(), first at %s: the network always "
+            "behaves as in training mode",
             type(model).__name__, place,
         )  # fmt: skip
 
 
-def _is_one(path: str, module: nn.Module) -> bool:
-    """Whether a module becomes a single node, or a few that do what torch's code does."""
+def _is_leaf(path: str, module: nn.Module) -> bool:
+    """Whether a module is converted as a whole, to one node or a fixed group, instead of traced."""
     kind = type(module).__name__
-    return type(module).__module__.startswith("torch.") and (kind in COMPONENTS or kind in _TORCHS)
+    return type(module).__module__.startswith("torch.") and (
+        kind in COMPONENTS or kind in _TRANSFORMER_MODULES
+    )
 
 
 def _check_buffers(changed: Sequence[str], builder: Builder) -> None:
-    """Raises SpecError for a forward that changes others than a BatchNorm's statistics."""
+    """Raises SpecError if the forward modifies any buffer other than BatchNorm's statistics."""
     norms = {node["id"] for node in builder.nodes if node["type"].startswith("BatchNorm")}
     for name in changed:
         if name.rpartition(".")[0] not in norms:
@@ -313,7 +314,7 @@ def _is_frozen(model: nn.Module, id: str) -> bool:
     if len(trained) > 1:
         raise SpecError(
             f"{trained[False]} has requires_grad=False, but {trained[True]} is trained: freeze a "
-            "whole layer, or nothing of it"
+            "whole layer, or none of it"
         )
     return False in trained
 

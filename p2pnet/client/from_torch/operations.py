@@ -1,7 +1,7 @@
-"""Maps what a forward calls to components of the catalogue.
+"""Maps traced calls to components of the catalogue.
 
-Each mapping is exact: the component computes the same result, to the bit. Other operations raise
-an error that says where they are and what to use instead.
+Each mapping is exact: the component's result is bit-identical. Any other operation raises an error
+that gives its location and an alternative.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from p2pnet.client.from_torch.reshaping import aligned
 from p2pnet.graph.catalogue.components import COMPONENTS, find_component
 from p2pnet.graph.catalogue.functions import COMPARISONS, FUNCTIONS
 
-# Functions that do the same as a component, whose settings are their arguments
+# Functions that match a component, with their arguments as its settings.
 _POOLS = {
     "max_pool1d": "MaxPool1d", "max_pool2d": "MaxPool2d", "avg_pool1d": "AvgPool1d",
     "avg_pool2d": "AvgPool2d", "adaptive_avg_pool1d": "AdaptiveAvgPool1d",
@@ -52,7 +52,7 @@ def _component(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def _function(name: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """One of `FUNCTIONS` that takes tensors alone."""
+    """Returns the conversion for one of `FUNCTIONS` whose arguments are all tensors."""
 
     def apply(builder: Builder, call: Call, given: Arguments) -> Any:
         values = [given["x"], *given["rest"][: FUNCTIONS[name].inputs - 1]]
@@ -74,22 +74,22 @@ def _matmul(builder: Builder, call: Call, given: Arguments) -> Any:
     return builder.function(call, "matmul", refs)
 
 
-def _reduced(name: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """A sum or the like over dimensions, one after the other."""
+def _reduction(name: str) -> Callable[[Builder, Call, Arguments], Any]:
+    """Returns the conversion for a reduction, such as a sum, over one or more dimensions."""
 
     def apply(builder: Builder, call: Call, given: Arguments) -> Any:
         dims, keep = _dims(call, given), bool(given.get("keepdim", False))
         x = builder.ref(call, given["x"])
         if name == "mean":
             places = [builder.dim(call, x, dim) for dim in dims]
-            seen = x if keep else _without(x, dims)
-            return builder.emit(call, "Mean", {"dim": places, "keepdim": keep}, [x], seen)
-        seen, power = _without(x, dims), [float(given.get("p", 2.0))] if name == "norm" else []
+            layout = x if keep else _without(x, dims)
+            return builder.emit(call, "Mean", {"dim": places, "keepdim": keep}, [x], layout)
+        layout, power = _without(x, dims), [float(given.get("p", 2.0))] if name == "norm" else []
         flat, dim = _merged_dims(builder, call, x, sorted(dim % x.ndim for dim in dims))
         shape = (*flat.shape[: dim - 1], *flat.shape[dim:])
         config = {"function": name, "dim": dim, "values": power}
         id = builder.free_id(call, call.name)
-        found = builder.add(id, "Function", config, [flat], shape, like=seen)
+        found = builder.add(id, "Function", config, [flat], shape, like=layout)
         if keep:
             wanted = builder.sample(call, x)
             id = builder.free_id(call, "kept")
@@ -100,14 +100,14 @@ def _reduced(name: str) -> Callable[[Builder, Call, Arguments], Any]:
 
 
 def _merged_dims(builder: Builder, call: Call, x: Ref, dims: Sequence[int]) -> tuple[Ref, int]:
-    """With neighbouring dimensions as one, as torch adds them up; and which this is."""
+    """Merges adjacent dimensions, as torch does for a reduction. Returns the result and its index."""
     places = [builder.dim(call, x, dim) for dim in dims]
     first, length = places[0], len(places)
     if len(places) == 1:
         return x, first
     if places != list(range(first, first + length)):
         raise unsupported(
-            call, f"{call.name} over dimensions that are apart", "one after the other"
+            call, f"{call.name} over non-adjacent dimensions", "reduce them one after the other"
         )
     end = first - 1 + length
     one = (*x.shape[: first - 1], math.prod(x.shape[first - 1 : end]), *x.shape[end:])
@@ -125,14 +125,14 @@ def _dims(call: Call, given: Arguments) -> list[int]:
 
 
 def _without(x: Ref, dims: Sequence[int]) -> Ref:
-    """How the forward sees what is left without these dimensions."""
+    """Returns the layout that the forward sees after these dimensions are removed."""
     if x.at is None:
         return x
     return replace(x, at=x.at - sum(dim % x.ndim < x.at for dim in dims))
 
 
 def _along(name: str, *values: str) -> Callable[[Builder, Call, Arguments], Any]:
-    """One of `FUNCTIONS` with a dimension, and numbers."""
+    """Returns the conversion for one of `FUNCTIONS` that takes a dimension and scalar `values`."""
 
     def apply(builder: Builder, call: Call, given: Arguments) -> Any:
         x = builder.ref(call, given["x"])
@@ -165,7 +165,7 @@ def _pad(builder: Builder, call: Call, given: Arguments) -> Any:
 
 
 def softmax(builder: Builder, call: Call, given: Arguments) -> Any:
-    """Without `dim` torch takes 1, but 0 for 1 and 3 dimensions."""
+    """Converts a softmax. Without `dim`, torch uses 1, or 0 for tensors with 1 or 3 dimensions."""
     x, dim = builder.ref(call, given["x"]), given.get("dim")
     if dim is None:
         if len(x.shape) in (0, 2):
@@ -191,31 +191,36 @@ def _interpolate(builder: Builder, call: Call, given: Arguments) -> Any:
         config["size"] = plain(size)
     else:
         config["scale_factor"] = [
-            float(it) for it in ([scale] if isinstance(scale, int | float) else scale)
+            float(factor) for factor in ([scale] if isinstance(scale, int | float) else scale)
         ]
     if given.get("align_corners"):
         config["align_corners"] = True
     x = builder.ref(call, given["x"])
     if x.at is not None or x.shape[:1] != (1,):
         return builder.emit(call, "Upsample", config, [x])
-    # Of weights alone, such as places in a picture: their dimension 0 is no batch.
+    # The input depends only on weights, such as an image's positional embedding, so its dimension 0
+    # is not the batch.
     shape = tuple(call.value.shape)
-    picture = reshaping.reshaped(builder, call, x, x.shape[1:], x)
+    image = reshaping.reshaped(builder, call, x, x.shape[1:], x)
     id = builder.free_id(call, "interpolated")
-    larger = builder.add(id, "Upsample", config, [picture], shape[1:], like=x)
+    larger = builder.add(id, "Upsample", config, [image], shape[1:], like=x)
     return reshaping.reshaped(builder, call, larger, shape, x)
 
 
 def apply_operation(builder: Builder, call: Call) -> Any:
-    """Converts a recorded call; returns its value, usually the Ref of a new node.
+    """Converts a traced call. Returns its value, which is usually the `Ref` of a new node.
 
     Raises:
         SpecError: the operation is not supported.
     """
     if call.kind == "weight":
         return Weight(call.name, call.value, call)
-    args = replaced(call.args, lambda it: builder.values[it] if isinstance(it, Call) else it)
-    kwargs = replaced(call.kwargs, lambda it: builder.values[it] if isinstance(it, Call) else it)
+    args = replaced(
+        call.args, lambda value: builder.values[value] if isinstance(value, Call) else value
+    )
+    kwargs = replaced(
+        call.kwargs, lambda value: builder.values[value] if isinstance(value, Call) else value
+    )
     if call.kind == "item":
         return reshaping.item(builder, call)
     name = ALSO_NAMED.get(call.name, call.name)
@@ -231,7 +236,9 @@ def apply_operation(builder: Builder, call: Call) -> Any:
             return call.value  # depends only on constants
     elif call.apart and call.value.is_floating_point():
         raise unsupported(
-            call, f"it runs under {call.apart}", "all of a network learns, in float32"
+            call,
+            f"it runs under {call.apart}",
+            "remove that, since a network trains everything in float32",
         )
     if call.kind == "module":
         module: Any = builder.model.get_submodule(call.name)
@@ -246,9 +253,9 @@ def apply_operation(builder: Builder, call: Call) -> Any:
             return softmax(builder, call, Arguments({"x": args[0]}))
         return module_call(builder, call, module, args, kwargs)
     if name in FUNCTIONAL:
-        return FUNCTIONAL[name](builder, call, _bound(name, args, kwargs))
+        return FUNCTIONAL[name](builder, call, _bind(name, args, kwargs))
     if name in _OPERATIONS:
-        given = _bound(name, args, kwargs)
+        given = _bind(name, args, kwargs)
         found = _OPERATIONS[name](builder, call, given)
         if name not in _BY_VALUE and (argument := given.left_out()):
             raise unsupported(call, f"{name} with {argument}", "leave that argument out")
@@ -258,7 +265,7 @@ def apply_operation(builder: Builder, call: Call) -> Any:
 
 
 def _check_layer(builder: Builder, call: Call) -> None:
-    """Raises SpecError for an operation of one of torch's layers that names the layer."""
+    """Raises a SpecError that names the layer, if the call is inside an unsupported torch layer."""
     if ".parametrizations." in call.path:
         raise unsupported(call, "weights that are computed", COMPUTED)
     if call.path:
@@ -308,12 +315,12 @@ _ARGUMENTS: dict[str, tuple[str, ...]] = {
         "query", "key", "value", "attn_mask", "dropout_p", "is_causal", "scale", "enable_gqa",
     ),
 }  # fmt: skip
-_ALSO_CALLED = {
+_ARGUMENT_ALIASES = {
     "input": "x", "self": "x", "axis": "dim", "split_size_or_sections": "sizes",
     "split_size": "sizes", "train": "training", "dims": "dim", "condition": "x", "ord": "p",
 }  # fmt: skip
 
-# Their result was computed while recording, and its shape says all.
+# For these, the shape of the traced result fully describes the operation.
 _RESHAPES = (
     "view", "reshape", "unflatten", "squeeze", "unsqueeze", "view_as", "reshape_as", "ravel",
 )  # fmt: skip
@@ -324,26 +331,26 @@ _BY_VALUE = (
 )  # fmt: skip
 
 
-def _bound(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-    """Arguments by name; all positional ones after the first are also in "rest"."""
+def _bind(name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+    """Binds arguments to names. All positional ones after the first are also under "rest"."""
     names = _ARGUMENTS.get(name, ("x",))
     given = Arguments(dict(zip(names, args, strict=False)))
     if name in _ARGUMENTS:
         given |= {f"argument {at}": args[at] for at in range(len(names), len(args))}
-    given |= {_ALSO_CALLED.get(key, key): value for key, value in kwargs.items()}
+    given |= {_ARGUMENT_ALIASES.get(key, key): value for key, value in kwargs.items()}
     given["rest"] = tuple(args[1:])
     return given
 
 
-def _moved(builder: Builder, call: Call, given: Arguments) -> Any:
-    """permute, with dimensions as single arguments or a tuple."""
+def _permute(builder: Builder, call: Call, given: Arguments) -> Any:
+    """Converts permute, whose dimensions may be separate arguments or a tuple."""
     dims: Any = given.get("dim", given["rest"])
     dims = dims[0] if len(dims) == 1 and not isinstance(dims[0], int) else dims
     return reshaping.permute(builder, call, given["x"], dims)
 
 
-def _turned(builder: Builder, call: Call, given: Arguments) -> Any:
-    """mT, T and t."""
+def _matrix_transpose(builder: Builder, call: Call, given: Arguments) -> Any:
+    """Converts mT, T and t."""
     return reshaping.transpose(builder, call, given["x"], -2, -1)
 
 
@@ -353,7 +360,7 @@ def _split(drop: bool = False) -> Operation:
     )
 
 
-def _flat(builder: Builder, call: Call, given: Arguments) -> Any:
+def _flatten(builder: Builder, call: Call, given: Arguments) -> Any:
     config = {key: given[key] for key in ("start_dim", "end_dim") if given.get(key) is not None}
     return reshaping.flatten(builder, call, given["x"], config)
 
@@ -394,7 +401,7 @@ _OPERATIONS: dict[str, Operation] = {
     "stack": lambda builder, call, given: reshaping.stack(
         builder, call, given["tensors"], given.get("dim", 0)
     ),
-    "flatten": _flat,
+    "flatten": _flatten,
     **dict.fromkeys(
         _RESHAPES, lambda builder, call, given: reshaping.reshape(builder, call, given["x"])
     ),
@@ -405,8 +412,8 @@ _OPERATIONS: dict[str, Operation] = {
     "transpose": lambda builder, call, given: reshaping.transpose(
         builder, call, given["x"], given["dim0"], given["dim1"]
     ),
-    **dict.fromkeys(("mT", "T", "t"), _turned),
-    "permute": _moved,
+    **dict.fromkeys(("mT", "T", "t"), _matrix_transpose),
+    "permute": _permute,
     "getitem": lambda builder, call, given: reshaping.getitem(
         builder, call, given["x"], given["rest"][0]
     ),
@@ -414,7 +421,7 @@ _OPERATIONS: dict[str, Operation] = {
     "split": _split(),
     "unbind": _split(drop=True),
     **{
-        name: _reduced(name)
+        name: _reduction(name)
         for name in ("mean", "sum", "amax", "amin", "max", "min", "norm", "logsumexp")
     },
     "cumsum": _along("cumsum"),
@@ -437,5 +444,5 @@ def _advice(name: str) -> str:
     if name == "setitem":
         return "use torch.cat or torch.where instead of changing a part of a tensor"
     if name in ("detach", "data"):
-        return "leave it out: all of a network learns, unless a whole layer has requires_grad=False"
+        return "leave it out: everything is trained, except whole layers with requires_grad=False"
     return "use the operations that docs/models.md lists"

@@ -1,8 +1,8 @@
-"""Records what a model's forward does with a small batch.
+"""Traces a model's forward on a small batch.
 
-The forward runs as it is, on real tensors, so any Python works, and shapes are plain numbers. torch
-tells of every operation (`TorchFunctionMode`). Those that depend on an input, a weight or chance
-become `Call`s; the results of others are constants.
+The forward runs unmodified on real tensors, so any Python code works and shapes are plain integers.
+`TorchFunctionMode` reports every operation. Operations that depend on an input, a weight or random
+numbers become `Call`s, and the results of all others are constants.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from p2pnet.errors import SpecError
 from p2pnet.graph.draft import TensorSpec
 
 _TORCH = os.path.dirname(torch.__file__) + os.sep
-# Samples in the small batch: the first that is no length of a sample.
-_BATCHES = (5, 7, 11, 13, 17, 19, 23)
-# What says nothing of a tensor's values.
+# Candidate batch sizes for tracing. The first that differs from all sample dimensions is used.
+_BATCH_SIZES = (5, 7, 11, 13, 17, 19, 23)
+# Queries that reveal nothing about a tensor's values.
 _SHAPES = (
     "shape", "size", "dim", "ndim", "ndimension", "numel", "nelement", "dtype", "device", "layout",
     "len", "stride", "is_contiguous", "is_floating_point", "is_complex", "is_signed", "names",
@@ -42,8 +42,8 @@ _SHAPES = (
     "result_type", "is_tensor", "iter", "_is_view", "_base", "is_ipu", "is_maia", "is_vulkan",
     "is_sparse_csr", "register_hook", "can_cast", "promote_types", "set_grad_enabled",
 )  # fmt: skip
-# New tensors, which take only the shape of another.
-_LIKE = (
+# Factory functions that use only the shape of their tensor argument.
+_FACTORIES = (
     "new_zeros", "new_ones", "new_full", "new_empty", "new_tensor", "zeros_like", "ones_like",
     "full_like", "empty_like",
 )  # fmt: skip
@@ -51,19 +51,19 @@ _LIKE = (
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """An operation or a module that a forward called.
+    """An operation or module that the forward called.
 
     Attributes:
-        kind: "input", "weight", "function", "module", or "item", a part of another's result.
-        name: of the function, without underscores; or the path of the module or weight.
-        value: the result for the small batch.
-        args, kwargs: with calls in the place of tensors that these made.
-        path: the module whose forward called it.
-        line: where, for messages.
-        apart: torch's context that keeps it from learning, or "".
-        by_chance: it draws random numbers.
-        users: the number of calls that take the result.
-        number: it grows from call to call.
+        kind: "input", "weight", "function", "module", or "item" (an element of another call's result).
+        name: the function's name without underscores, or the path of the module or weight.
+        value: the result for the traced batch.
+        args, kwargs: the arguments, with each tensor replaced by the call that produced it.
+        path: the module whose forward made the call.
+        line: the source location, for messages.
+        apart: the unsupported torch context (no_grad or autocast) that it ran under, or "".
+        by_chance: whether it draws random numbers.
+        users: how many calls consume the result.
+        number: a sequence number that orders calls.
     """
 
     kind: str
@@ -80,12 +80,12 @@ class Call:
 
     @property
     def sources(self) -> list[Call]:
-        """The calls whose results it takes."""
-        return [it for it in flat((self.args, self.kwargs)) if isinstance(it, Call)]
+        """The calls whose results this one consumes."""
+        return [value for value in flat((self.args, self.kwargs)) if isinstance(value, Call)]
 
     @property
     def place(self) -> str:
-        """Where it is in the model, for messages."""
+        """The call's location in the model, for messages."""
         if self.kind == "module":
             return f"layer {self.name}"
         at = f" ({self.line})" if self.line else ""
@@ -94,11 +94,14 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """What was recorded.
+    """The trace of one forward.
 
-    `model`: the copy that ran; `batch`: samples in the small batch; `prediction`: the call that
-    made what the forward returned; `whole`: the names of inputs that are integers; `changed`: names
-    of buffers that the forward has changed.
+    Attributes:
+        model: the copy of the model that ran.
+        batch: the traced batch size.
+        prediction: the call that produced the forward's result.
+        whole: the names of integer inputs.
+        changed: the names of buffers that the forward modified.
     """
 
     model: nn.Module
@@ -108,8 +111,8 @@ class Recording:
     changed: tuple[str, ...]
 
 
-class _WantsTokens(Exception):
-    """Inputs go into an Embedding, so they must be integers."""
+class _NeedsIntegerInputs(Exception):
+    """These inputs reach an Embedding, so tracing must restart with integers for them."""
 
     def __init__(self, names: frozenset[str]) -> None:
         super().__init__()
@@ -117,7 +120,7 @@ class _WantsTokens(Exception):
 
 
 def flat(value: Any) -> Iterator[Any]:
-    """What is in nested tuples, lists and mappings."""
+    """Yields the leaves of nested tuples, lists, mappings and slices."""
     if isinstance(value, Mapping):
         value = tuple(value.values())
     if isinstance(value, tuple | list):
@@ -130,7 +133,7 @@ def flat(value: Any) -> Iterator[Any]:
 
 
 def replaced(value: Any, by: Callable[[Any], Any]) -> Any:
-    """Nested tuples, lists and mappings with other things in them."""
+    """Applies `by` to the leaves of nested tuples, lists and mappings."""
     if isinstance(value, Mapping):
         return {key: replaced(item, by) for key, item in value.items()}
     if isinstance(value, tuple | list) and not isinstance(value, torch.Size):
@@ -140,39 +143,39 @@ def replaced(value: Any, by: Callable[[Any], Any]) -> Any:
 
 
 class _Recorder(TorchFunctionMode):
-    def __init__(self, model: nn.Module, is_one: Callable[[str, nn.Module], bool]) -> None:
+    def __init__(self, model: nn.Module, is_leaf: Callable[[str, nn.Module], bool]) -> None:
         super().__init__()
-        self._model, self._is_one = model, is_one
-        self._of: dict[int, Call] = {}  # by the id of a tensor
-        self._stale: dict[int, Call] = {}  # what changed it in place, through another tensor
-        self._by_memory: dict[int, list[Tensor]] = {}  # also keeps tensors, so that ids stay theirs
+        self._model, self._is_leaf = model, is_leaf
+        self._producers: dict[int, Call] = {}  # by tensor id
+        # by tensor id: the call that modified it in place through a view
+        self._stale: dict[int, Call] = {}
+        # also keeps tensors alive, so their ids are not reused
+        self._by_memory: dict[int, list[Tensor]] = {}
         self._paths: list[str] = [""]
-        self._one: Call | None = None  # the module that becomes a single node, while it runs
-        self._before: dict[int, int] = {}  # versions of the tensors that it was given
-        self._drawn = _drawn()
+        self._leaf: Call | None = None  # the leaf module that is running, if any
+        self._before: dict[int, int] = {}  # the versions of that module's input tensors
+        self._rng_fingerprint = _rng_fingerprint()
         self.failed: tuple[BaseException, str] | None = None
         self._register_hooks()
 
     def _register_hooks(self) -> None:
-        """Notes which module's forward runs."""
+        """Installs hooks that track which module's forward is running."""
         for path, module in self._model.named_modules():
 
-            def before(
-                module: nn.Module, args: Any, kwargs: Any, path: str = path
-            ) -> None:  # bound now
+            def before(module: nn.Module, args: Any, kwargs: Any, path: str = path) -> None:
                 with torch._C.DisableTorchFunction():
-                    if self._one is None and path and self._is_one(path, module):
-                        self._one = self._new("module", path, args, kwargs)
+                    if self._leaf is None and path and self._is_leaf(path, module):
+                        self._leaf = self._new("module", path, args, kwargs)
                         self._before = _versions((args, kwargs))
-                        self._check_tokens(self._one, isinstance(module, nn.Embedding))
+                        self._check_tokens(self._leaf, isinstance(module, nn.Embedding))
                     self._paths.append(path)
 
             def after(
                 module: nn.Module, args: Any, kwargs: Any, result: Any, path: str = path
             ) -> None:
                 self._paths.pop()
-                if self._one is not None and self._one.name == path:
-                    call, self._one = self._one, None
+                if self._leaf is not None and self._leaf.name == path:
+                    call, self._leaf = self._leaf, None
                     with torch._C.DisableTorchFunction():
                         self._note_result(call, args, kwargs, result, self._before)
 
@@ -181,79 +184,79 @@ class _Recorder(TorchFunctionMode):
 
     def add(self, call: Call) -> None:
         """Adds an input or a weight."""
-        self._keep(call, call.value)
+        self._register(call, call.value)
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if self._one is not None:
+        if self._leaf is not None:
             return func(*args, **kwargs)
         name = _name_of(func)
-        if name == "requires_grad =":  # what learns is the weights' matter
+        if name == "requires_grad =":  # only the weights determine what is trained
             return None
-        if name in _LIKE:
+        if name in _FACTORIES:
             return func(*args, **kwargs)
         if name in _SHAPES:
-            said = func(*args, **kwargs)
-            if said is args[0] or not any(isinstance(it, Tensor) for it in flat(said)):
-                return said
+            answer = func(*args, **kwargs)
+            if answer is args[0] or not any(isinstance(value, Tensor) for value in flat(answer)):
+                return answer
         call = self._new("function", name, args, kwargs)
-        if args and isinstance(args[0], nn.Parameter) and _changes(func):
+        if args and isinstance(args[0], nn.Parameter) and _is_in_place(func):
             raise _changed_weight(call)
-        known = not any(isinstance(it, Call) for it in flat((call.args, call.kwargs)))
-        if not known:
+        is_constant = not any(isinstance(value, Call) for value in flat((call.args, call.kwargs)))
+        if not is_constant:
             self._check_tokens(call, name == "embedding")
-        chance = torch.default_generator.get_state() if known else None
+        rng_state = torch.default_generator.get_state() if is_constant else None
         before = _versions((args, kwargs))
         try:
             result = func(*args, **kwargs)
         except Exception as error:
             self.failed = (error, f"{call.place} fails for {_shapes((args, kwargs))}")
             raise
-        if chance is not None:
-            if torch.equal(chance, torch.default_generator.get_state()):
+        if rng_state is not None:
+            if torch.equal(rng_state, torch.default_generator.get_state()):
                 return result
             call.by_chance = True
-        if name in ("bool", "contains") and _is_asked_for_a_shortcut():
+        if name in ("bool", "contains") and _is_transformers_mask_check():
             return False
-        if not any(isinstance(it, Tensor) for it in flat(result)) and name != "setitem":
+        if not any(isinstance(value, Tensor) for value in flat(result)) and name != "setitem":
             raise _depends_on_values(call)
         self._note_result(call, args, kwargs, result, before)
         return result
 
     def _new(self, kind: str, name: str, args: Any, kwargs: Any) -> Call:
         line, apart = _line(), ""
-        self.check_chance(line)
+        self.check_no_python_rng(line)
         if not torch.is_grad_enabled():
             apart = "torch.no_grad(), as an autograd.Function does"
         elif torch.is_autocast_enabled() or torch.is_autocast_enabled("cpu"):
             apart = "torch.autocast()"
         call = Call(kind, name, None, path=self._paths[-1], line=line, apart=apart)
-        call.args = replaced(tuple(args), lambda it: self._source(call, it))
-        call.kwargs = replaced(dict(kwargs), lambda it: self._source(call, it))
+        call.args = replaced(tuple(args), lambda value: self._source(call, value))
+        call.kwargs = replaced(dict(kwargs), lambda value: self._source(call, value))
         return call
 
-    def check_chance(self, line: str) -> None:
-        """Raises SpecError if there were random numbers that torch has not drawn."""
-        if _drawn() != self._drawn:
+    def check_no_python_rng(self, line: str) -> None:
+        """Raises SpecError if the forward has drawn random numbers from Python or numpy."""
+        if _rng_fingerprint() != self._rng_fingerprint:
             raise SpecError(
                 f"the forward draws random numbers with Python or numpy before {line}, but a "
-                "network does the same each time: turn that off in the model's settings, or use "
+                "network runs a fixed graph: turn that off in the model's settings, or use "
                 "torch's Dropout"
             )
 
     def _source(self, call: Call, value: Any) -> Any:
-        """The call that made a tensor, or the tensor if it is a constant."""
+        """Returns the call that produced a tensor, or the tensor itself if it is a constant."""
         if not isinstance(value, Tensor):
             return value
         if id(value) in self._stale:
             changer = self._stale[id(value)]
             raise SpecError(
-                f"{changer.place} changes a tensor in place, of which {call.place} uses a view "
+                f"{changer.place} changes a tensor in place, and {call.place} uses a view of it "
                 "afterwards: use an operation that is not in place"
             )
-        if (source := self._of.get(id(value))) is not None:
+        if (source := self._producers.get(id(value))) is not None:
             source.users += 1
             return source
         if value.requires_grad and not isinstance(value, nn.Parameter):
@@ -266,83 +269,85 @@ class _Recorder(TorchFunctionMode):
     def _note_result(
         self, call: Call, args: Any, kwargs: Any, result: Any, before: Mapping[int, int]
     ) -> None:
-        """Remembers which tensors a call has made, and which it has changed."""
-        given = [it for it in flat((args, kwargs)) if isinstance(it, Tensor)]
-        changed = [it for it in given if it._version != before[id(it)]]
+        """Records which tensors a call produced, and which it modified in place."""
+        given = [value for value in flat((args, kwargs)) if isinstance(value, Tensor)]
+        changed = [tensor for tensor in given if tensor._version != before[id(tensor)]]
         for tensor in changed:
-            for other in self._by_memory.get(_memory(tensor), ()):
+            for other in self._by_memory.get(_storage_address(tensor), ()):
                 self._stale[id(other)] = call
         if call.name == "setitem":
             result = args[0]
-        for tensor in changed:  # it is what the call has made of it
-            self._keep(call, tensor)
+        for tensor in changed:  # from now on, this call is their producer
+            self._register(call, tensor)
         call.value = result
         if isinstance(result, Tensor):
-            self._keep(call, result)
+            self._register(call, result)
             return
         for place, item in enumerate(result if isinstance(result, tuple | list) else ()):
             part = Call("item", call.name, item, (call, place), {}, call.path, call.line)
             if isinstance(item, Tensor):
-                self._keep(part, item)
+                self._register(part, item)
             else:  # (output, (hidden, cell))
                 for inner, tensor in enumerate(item if isinstance(item, tuple | list) else ()):
                     deeper = Call(
                         "item", call.name, tensor, (part, inner), {}, call.path, call.line
                     )
-                    self._keep(deeper, tensor)
+                    self._register(deeper, tensor)
 
-    def _keep(self, call: Call, tensor: Tensor) -> None:
-        self._of[id(tensor)] = call
+    def _register(self, call: Call, tensor: Tensor) -> None:
+        self._producers[id(tensor)] = call
         self._stale.pop(id(tensor), None)
-        kept = self._by_memory.setdefault(_memory(tensor), [])
-        if not any(it is tensor for it in kept):
+        kept = self._by_memory.setdefault(_storage_address(tensor), [])
+        if not any(other is tensor for other in kept):
             kept.append(tensor)
 
     def _check_tokens(self, call: Call, embeds: bool) -> None:
         source = next(iter(call.sources), None) if embeds else None
         if source is not None and source.value.is_floating_point():
-            names = frozenset(it.name for it in sources_of(source) if it.kind == "input")
-            raise _WantsTokens(names)
+            names = frozenset(
+                ancestor.name for ancestor in sources_of(source) if ancestor.kind == "input"
+            )
+            raise _NeedsIntegerInputs(names)
 
-    def made(self, tensor: Tensor) -> Call:
-        """The call that made a tensor; one without any for a constant."""
+    def producer_of(self, tensor: Tensor) -> Call:
+        """Returns the call that produced a tensor, or a "constant" call if there is none."""
         if id(tensor) in self._stale:
             raise SpecError(
                 f"{self._stale[id(tensor)].place} changes in place what the forward returns: "
                 "return the result of the operation"
             )
-        return self._of.get(id(tensor), Call("constant", "", tensor))
+        return self._producers.get(id(tensor), Call("constant", "", tensor))
 
 
 def _depends_on_values(call: Call) -> SpecError:
-    """The error for a forward that does otherwise for other values."""
-    why = "values of tensors", "use torch.where"
-    if any(it.by_chance for it in sources_of(call)):
-        why = "chance", "turn that off in the model's settings (as layerdrop=0)"
+    """Builds the error for data-dependent control flow."""
+    cause = "values of tensors", "use torch.where"
+    if any(source.by_chance for source in sources_of(call)):
+        cause = "random numbers", "turn that off in the model's settings (such as layerdrop=0)"
     return SpecError(
-        f"{call.place}: what the forward does depends on {why[0]}, but a network does the same "
-        f"each time: {why[1]}"
+        f"{call.place}: the control flow depends on {cause[0]}, but a network runs a fixed graph: "
+        f"{cause[1]}"
     )
 
 
 def first_difference(one: Recording, other: Recording) -> str:
-    """Where two recordings do otherwise, but for numbers that are drawn; "" if nowhere."""
-    pairs = zip_longest(_lasting(one), _lasting(other))
+    """Returns where two traces first differ, ignoring random operations, or "" if they agree."""
+    pairs = zip_longest(_deterministic_calls(one), _deterministic_calls(other))
     found = ((a, b) for a, b in pairs if a is None or b is None or a.name != b.name)
     a, b = next(found, (None, None))
     call = a or b
     return call.place if call else ""
 
 
-def _lasting(recording: Recording) -> list[Call]:
-    """The calls that have nothing to do with chance."""
+def _deterministic_calls(recording: Recording) -> list[Call]:
+    """Returns the calls that do not involve random numbers."""
     drawn: dict[Call, None] = {}
     found = []
     for call in sources_of(recording.prediction):
         sources = call.sources
-        if call.by_chance or (sources and all(it in drawn for it in sources)):
+        if call.by_chance or (sources and all(source in drawn for source in sources)):
             drawn[call] = None
-        elif "dropout" not in call.name and not any(it in drawn for it in sources):
+        elif "dropout" not in call.name and not any(source in drawn for source in sources):
             found.append(call)
     return found
 
@@ -356,7 +361,7 @@ def _changed_weight(call: Call) -> SpecError:
 
 
 def sources_of(call: Call) -> list[Call]:
-    """All calls that one depends on, and itself, in the order in which they were made."""
+    """Returns a call and all its ancestors, in execution order."""
     found = {call: None}
     waiting = [call]
     while waiting:
@@ -364,33 +369,34 @@ def sources_of(call: Call) -> list[Call]:
             if source not in found:
                 found[source] = None
                 waiting.append(source)
-    return sorted(found, key=lambda it: it.number)
+    return sorted(found, key=lambda call: call.number)
 
 
 def record(
     model: nn.Module,
     inputs: Mapping[str, TensorSpec],
-    is_one: Callable[[str, nn.Module], bool],
+    is_leaf: Callable[[str, nn.Module], bool],
     *,
     training: bool = True,
 ) -> Recording:
-    """Runs a copy of the model with a small batch of zeros.
+    """Traces a copy of the model on a small batch of zeros.
 
-    `is_one` is asked, with a module's path and the module, whether it becomes a single node.
-    `training`: else in torch's eval mode.
+    Args:
+        is_leaf: decides, given a module's path and the module, whether to treat it as one call.
+        training: if False, the model runs in eval mode.
 
     Raises:
-        SpecError: the forward fails, or does something that a network cannot; says where.
+        SpecError: the forward fails, or does something that a network cannot do. The message has the location.
     """
     lengths = {length for spec in inputs.values() for length in spec.shape}
-    batch = next((it for it in _BATCHES if it not in lengths), _BATCHES[0])
+    batch = next((size for size in _BATCH_SIZES if size not in lengths), _BATCH_SIZES[0])
     given = dict(inputs)
     for _ in range(len(inputs) + 1):
         twin = copy.deepcopy(model).cpu().train(training)
         try:
-            with _chance_unchanged(), torch.enable_grad():
-                return _run(twin, given, is_one, batch)
-        except _WantsTokens as wanted:
+            with _preserve_rng_states(), torch.enable_grad():
+                return _run(twin, given, is_leaf, batch)
+        except _NeedsIntegerInputs as wanted:
             given |= {name: TensorSpec(given[name].shape, "int64") for name in wanted.names}
     raise SpecError(f"an input of {type(model).__name__} is used both as numbers and as tokens")
 
@@ -398,24 +404,24 @@ def record(
 def _run(
     twin: nn.Module,
     given: Mapping[str, TensorSpec],
-    is_one: Callable[[str, nn.Module], bool],
+    is_leaf: Callable[[str, nn.Module], bool],
     batch: int,
 ) -> Recording:
-    recorder = _Recorder(twin, is_one)
+    recorder = _Recorder(twin, is_leaf)
     for name, weight in twin.named_parameters():
         recorder.add(Call("weight", name, weight))
     before = {name: buffer._version for name, buffer in twin.named_buffers()}
     tensors = {}
     for name, spec in given.items():
         tensor = torch.zeros(batch, *spec.shape, dtype=getattr(torch, spec.dtype))
-        # Not a leaf, so that it may be changed in place.
+        # Not an autograd leaf, so that the forward may modify it in place.
         tensors[name] = tensor.requires_grad_().clone() if spec.dtype == "float32" else tensor
         recorder.add(Call("input", name, tensors[name]))
     try:
         with recorder:
             result = twin(**tensors)
-        recorder.check_chance("its end")
-    except (SpecError, _WantsTokens):
+        recorder.check_no_python_rng("its end")
+    except (SpecError, _NeedsIntegerInputs):
         raise
     except Exception as error:
         text = str(error).strip().split("\n")[0][:200] or type(error).__name__
@@ -425,36 +431,36 @@ def _run(
     now = dict(twin.named_buffers())
     changed = tuple(name for name, version in before.items() if now[name]._version != version)
     whole = frozenset(name for name, spec in given.items() if spec.dtype == "int64")
-    return Recording(twin, batch, recorder.made(_prediction(twin, result)), whole, changed)
+    return Recording(twin, batch, recorder.producer_of(_prediction(twin, result)), whole, changed)
 
 
 def _prediction(model: nn.Module, result: Any) -> Tensor:
-    """The tensor that a forward returns; of models of transformers, logits before others."""
+    """Extracts the tensor that a forward returns, preferring `logits` for transformers' outputs."""
     if hasattr(result, "to_tuple") and isinstance(result, Mapping):
         result = result["logits"] if "logits" in result else next(iter(result.values()), None)
-    found = [it for it in flat(result) if it is not None]
+    found = [value for value in flat(result) if value is not None]
     if len(found) == 1 and isinstance(found[0], Tensor):
         return found[0]
     raise SpecError(f"the forward of {type(model).__name__} must return one tensor, the prediction")
 
 
 def _error_text(twin: nn.Module, recorder: _Recorder, error: Exception, text: str) -> str:
-    """What an error in a layer, or in the forward itself, means."""
-    one = recorder._one
+    """Describes an error that a layer or the forward itself raised."""
+    one = recorder._leaf
     if one is not None:
-        given = replaced((one.args, one.kwargs), lambda it: getattr(it, "value", it))
+        given = replaced((one.args, one.kwargs), lambda value: getattr(value, "value", value))
         return f"{one.place} fails for {_shapes(given)}: {text}"
     at, frame = "", error.__traceback__
     while frame is not None:
-        if not _is_torchs(frame.tb_frame.f_code.co_filename):
-            at = f" ({_named(frame.tb_frame.f_code.co_filename)}, line {frame.tb_lineno})"
+        if not _is_torch_file(frame.tb_frame.f_code.co_filename):
+            at = f" ({_base_name(frame.tb_frame.f_code.co_filename)}, line {frame.tb_lineno})"
         frame = frame.tb_next
     return f"the forward of {type(twin).__name__} fails for a batch of zeros: {text}{at}"
 
 
 @contextmanager
-def _chance_unchanged() -> Iterator[None]:
-    """Keeps all random numbers as they were."""
+def _preserve_rng_states() -> Iterator[None]:
+    """Restores the random number generators of Python, numpy and torch after the block."""
     drawn, drawn_by_numpy = random.getstate(), np.random.get_state()
     try:
         with torch.random.fork_rng(devices=[]):
@@ -464,14 +470,14 @@ def _chance_unchanged() -> Iterator[None]:
         np.random.set_state(drawn_by_numpy)
 
 
-def _drawn() -> tuple[Any, ...]:
-    """What changes when Python or numpy draw a random number."""
+def _rng_fingerprint() -> tuple[Any, ...]:
+    """Returns a value that changes whenever Python or numpy draws a random number."""
     by_numpy = np.random.get_state(legacy=False)["state"]
     return random.getstate(), by_numpy["pos"], int(by_numpy["key"][0])
 
 
 def _name_of(function: Any) -> str:
-    """The name of a function or method of torch, without underscores; of x.mT it is mT."""
+    """Returns the name of a torch function, method or property (such as mT), without underscores."""
     name = getattr(function, "__name__", type(function).__name__)
     if name in ("__get__", "__set__"):
         whose = getattr(function.__self__, "__name__", name)
@@ -481,31 +487,31 @@ def _name_of(function: Any) -> str:
 
 
 def _versions(given: Any) -> dict[int, int]:
-    """How often each tensor was changed in place, by its id."""
-    return {id(it): it._version for it in flat(given) if isinstance(it, Tensor)}
+    """Returns each tensor's count of in-place modifications, by tensor id."""
+    return {id(value): value._version for value in flat(given) if isinstance(value, Tensor)}
 
 
-def _changes(function: Any) -> bool:
-    """Whether a method changes its tensor, as x.add_(1) and x[0] = 1 do."""
+def _is_in_place(function: Any) -> bool:
+    """Whether a method modifies its tensor, as x.add_(1) and x[0] = 1 do."""
     name = str(getattr(function, "__name__", ""))
     return name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
 
 
 def _line() -> str:
-    """The line of the model's code that is running."""
+    """Returns the line of the model's code that is running."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and _is_torchs(frame.f_code.co_filename):
+    while frame is not None and _is_torch_file(frame.f_code.co_filename):
         frame = frame.f_back
-    return f"{_named(frame.f_code.co_filename)}, line {frame.f_lineno}" if frame else ""
+    return f"{_base_name(frame.f_code.co_filename)}, line {frame.f_lineno}" if frame else ""
 
 
-def _is_asked_for_a_shortcut() -> bool:
-    """Whether transformers looks if it can leave out a mask, or whether to warn of padding.
+def _is_transformers_mask_check() -> bool:
+    """Whether transformers is testing if it can skip a mask, or should warn about padding.
 
-    While torch traces it, it does neither.
+    It does neither under torch's own tracers, so the test can be answered with False.
     """
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and _is_torchs(frame.f_code.co_filename):
+    while frame is not None and _is_torch_file(frame.f_code.co_filename):
         frame = frame.f_back
     if frame is None:
         return False
@@ -514,39 +520,41 @@ def _is_asked_for_a_shortcut() -> bool:
     return warns or file.endswith("/transformers/masking_utils.py")
 
 
-def _is_torchs(file: str) -> bool:
+def _is_torch_file(file: str) -> bool:
     return file == __file__ or file.startswith(_TORCH)
 
 
-def _named(file: str) -> str:
+def _base_name(file: str) -> str:
     return file.replace("\\", "/").rpartition("/")[2]
 
 
-def _memory(tensor: Tensor) -> int:
-    """Where a tensor's memory begins; views share that of their base."""
+def _storage_address(tensor: Tensor) -> int:
+    """Returns the address of a tensor's storage, which views share with their base."""
     return tensor.untyped_storage().data_ptr()
 
 
 def _shapes(values: Any) -> str:
-    found = [it for it in flat(values) if isinstance(it, Tensor) and it.ndim]
-    shapes = [str(list(it.shape[1:])) for it in found if not isinstance(it, nn.Parameter)]
+    found = [value for value in flat(values) if isinstance(value, Tensor) and value.ndim]
+    shapes = [
+        str(list(tensor.shape[1:])) for tensor in found if not isinstance(tensor, nn.Parameter)
+    ]
     return f"samples of {' and '.join(shapes[:4])}" if shapes else "its inputs"
 
 
 def input_names(model: nn.Module) -> list[str]:
-    """The forward's arguments without defaults, or the first if all have one."""
+    """Returns the forward's arguments without defaults, or the first one if all have defaults."""
     parameters = [
-        (name, it.default is it.empty)
-        for name, it in inspect.signature(model.forward).parameters.items()
-        if it.kind in (it.POSITIONAL_ONLY, it.POSITIONAL_OR_KEYWORD)
+        (name, parameter.default is parameter.empty)
+        for name, parameter in inspect.signature(model.forward).parameters.items()
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
     ]
     return [name for name, needed in parameters if needed] or [name for name, _ in parameters[:1]]
 
 
 def argument_names(model: nn.Module) -> list[str]:
-    """All arguments of the forward that may be inputs."""
+    """Returns all arguments of the forward that may be inputs."""
     return [
         name
-        for name, it in inspect.signature(model.forward).parameters.items()
-        if it.kind not in (it.VAR_KEYWORD, it.VAR_POSITIONAL)
+        for name, parameter in inspect.signature(model.forward).parameters.items()
+        if parameter.kind not in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)
     ]

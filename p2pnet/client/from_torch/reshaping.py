@@ -1,4 +1,4 @@
-"""Operations that only move numbers, as components: shapes, slices, and joining."""
+"""Converts operations that only rearrange values: reshaping, slicing and concatenation."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from torch import Tensor
 from p2pnet.client.from_torch.builder import Builder, Parts, Ref, Weight, unsupported
 from p2pnet.client.from_torch.recording import Call
 
-_INDEX = "use x[:, number], x[:, from:to] or x[:, places]"
+_INDEX = "use x[:, number], x[:, from:to] or x[:, indices]"
 
 
 def reshape(builder: Builder, call: Call, x: Any) -> Any:
-    """view, reshape, flatten, squeeze and unsqueeze: the result's shape says all."""
+    """Converts view, reshape, flatten, squeeze and unsqueeze, using the traced result's shape."""
     x = builder.ref(call, x)
     wanted = tuple(call.value.shape)
-    seen = _seen_after(builder, call, x, wanted)
-    shape = builder.sample(call, seen)
+    layout = _layout_after(builder, call, x, wanted)
+    shape = builder.sample(call, layout)
     if shape == x.shape:
-        return replace(x, at=seen.at, fold=seen.fold)
-    return reshaped(builder, call, x, shape, seen)
+        return replace(x, at=layout.at, fold=layout.fold)
+    return reshaped(builder, call, x, shape, layout)
 
 
-def _seen_after(builder: Builder, call: Call, x: Ref, wanted: tuple[int, ...]) -> Ref:
-    """How the forward sees a tensor of this shape, which has the same numbers in the same order."""
+def _layout_after(builder: Builder, call: Call, x: Ref, wanted: tuple[int, ...]) -> Ref:
+    """Returns the layout (where the batch is) after a reshape to `wanted`."""
     if x.at is None:
         return x
-    batch, before = builder.batch, math.prod(_sides(x)[: x.at])
+    batch, before = builder.batch, math.prod(_visible_shape(x)[: x.at])
     place, passed = 0, 1
     while place < len(wanted) and passed < before:
         passed *= wanted[place]
         place += 1
     while place < len(wanted) and wanted[place] == 1 and batch > 1:
-        place += 1  # of unsqueeze(0)
+        place += 1  # skips dimensions that unsqueeze(0) added
     if passed == before and place < len(wanted) and wanted[place] % batch == 0:
         fold = wanted[place] != batch
         if not fold or (not place and not x.at):
@@ -45,40 +45,40 @@ def _seen_after(builder: Builder, call: Call, x: Ref, wanted: tuple[int, ...]) -
     raise unsupported(call, "it mixes the samples of a batch", "keep the batch as dimension 0")
 
 
-def _sides(x: Ref) -> tuple[int, ...]:
-    """The lengths that the forward sees, but 1 for the batch."""
+def _visible_shape(x: Ref) -> tuple[int, ...]:
+    """Returns the shape that the forward sees, with 1 for the batch."""
     rest = x.shape[x.fold :]
     assert x.at is not None
     return (*rest[: x.at], 1, *rest[x.at :])
 
 
 def reshaped(
-    builder: Builder, call: Call, x: Ref, shape: tuple[int, ...], seen: Ref, name: str = ""
+    builder: Builder, call: Call, x: Ref, shape: tuple[int, ...], layout: Ref, name: str = ""
 ) -> Ref:
-    # 0 keeps a dimension's length: it may be a sequence's, which varies.
+    # 0 means that a dimension keeps its length, which matters for sequences of varying length.
     kept = [place < len(x.shape) and x.shape[place] == n for place, n in enumerate(shape)]
     lengths = [0 if keep else length for keep, length in zip(kept, shape, strict=True)]
     id = builder.free_id(call, name or call.name.rstrip("_0123456789"))
-    return builder.add(id, "Reshape", {"shape": lengths or [1]}, [x], shape, like=seen)
+    return builder.add(id, "Reshape", {"shape": lengths or [1]}, [x], shape, like=layout)
 
 
 def permute(builder: Builder, call: Call, x: Any, dims: Sequence[int]) -> Any:
-    """permute and transpose; where only the batch moves, nothing is to do."""
+    """Converts permute and transpose. If only the batch moves, no node is needed."""
     x = builder.ref(call, x)
     order = [dim % x.ndim for dim in dims]
     if x.is_plain and not order[0]:
         return builder.emit(call, "Permute", {"dims": order}, [x])
     at = None if x.at is None else order.index(x.at)
-    ours = [builder.dim(call, x, dim) for dim in order if dim != x.at]
+    node_dim = [builder.dim(call, x, dim) for dim in order if dim != x.at]
     first = [0, *([1] if x.fold else [])]
-    seen = replace(x, at=at)
-    if ours == sorted(ours):
-        return seen
-    return builder.emit(call, "Permute", {"dims": [*first, *ours]}, [x], seen)
+    layout = replace(x, at=at)
+    if node_dim == sorted(node_dim):
+        return layout
+    return builder.emit(call, "Permute", {"dims": [*first, *node_dim]}, [x], layout)
 
 
 def transpose(builder: Builder, call: Call, x: Any, dim0: int, dim1: int) -> Any:
-    """transpose, swapaxes, mT and t."""
+    """Converts transpose, swapaxes, mT and t."""
     x = builder.ref(call, x)
     if x.is_plain and dim0 % x.ndim and dim1 % x.ndim:
         return builder.emit(call, "Transpose", {"dim0": dim0, "dim1": dim1}, [x])
@@ -88,35 +88,36 @@ def transpose(builder: Builder, call: Call, x: Any, dim0: int, dim1: int) -> Any
 
 
 def cat(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
-    """cat of outputs."""
+    """Converts cat."""
     given = [tensors] if isinstance(tensors, Ref) else list(tensors)
-    given = [it for it in given if not isinstance(it, Tensor) or it.numel()]  # an empty cache
+    # skips an empty KV cache
+    given = [value for value in given if not isinstance(value, Tensor) or value.numel()]
     refs = aligned(builder, call, given)
     if len(refs) == 1:
         return refs[0]
-    seen = refs[0]
-    return builder.emit(call, "Concat", {"dim": builder.dim(call, seen, dim)}, refs, seen)
+    layout = refs[0]
+    return builder.emit(call, "Concat", {"dim": builder.dim(call, layout, dim)}, refs, layout)
 
 
 def stack(builder: Builder, call: Call, tensors: Any, dim: int) -> Ref:
-    """stack: cat along a dimension that is new."""
+    """Converts stack, which is cat along a new dimension."""
     refs = aligned(builder, call, list(tensors))
-    seen = refs[0]
-    place = dim % (seen.ndim + 1)
-    if seen.at is not None and place <= seen.at:
-        if place < seen.at or seen.fold:
+    layout = refs[0]
+    place = dim % (layout.ndim + 1)
+    if layout.at is not None and place <= layout.at:
+        if place < layout.at or layout.fold:
             raise unsupported(call, "it puts a dimension before the batch", "use dim=1 or later")
-        seen = replace(seen, at=seen.at + 1)
-    ours = 1 + seen.fold + place - (seen.at is not None and place > seen.at)
-    apart = []
+        layout = replace(layout, at=layout.at + 1)
+    node_dim = 1 + layout.fold + place - (layout.at is not None and place > layout.at)
+    separate = []
     for ref in refs:
-        shape = (*ref.shape[: ours - 1], 1, *ref.shape[ours - 1 :])
-        apart.append(reshaped(builder, call, ref, shape, seen, "unsqueeze"))
-    return builder.emit(call, "Concat", {"dim": ours}, apart, seen)
+        shape = (*ref.shape[: node_dim - 1], 1, *ref.shape[node_dim - 1 :])
+        separate.append(reshaped(builder, call, ref, shape, layout, "unsqueeze"))
+    return builder.emit(call, "Concat", {"dim": node_dim}, separate, layout)
 
 
 def split(builder: Builder, call: Call, x: Any, dim: int, *, drop: bool = False) -> Parts:
-    """chunk, split and unbind, except along the batch."""
+    """Converts chunk, split and unbind along any dimension except the batch."""
     x = builder.ref(call, x)
     sizes = [1 if drop else value.shape[dim] for value in call.value]
     if x.is_plain and dim % x.ndim == 0:
@@ -125,7 +126,7 @@ def split(builder: Builder, call: Call, x: Any, dim: int, *, drop: bool = False)
 
 
 def item(builder: Builder, call: Call) -> Any:
-    """A part of the result of another call."""
+    """Converts access to one element of another call's result."""
     whole, place = builder.values[call.args[0]], call.args[1]
     if isinstance(whole, States):
         return _state(builder, call, whole, place)
@@ -138,44 +139,44 @@ def item(builder: Builder, call: Call) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class States:
-    """What a recurrent layer returns: the output, and (hidden state, cell) or the state alone."""
+    """The result of a recurrent layer: the output, and the hidden state or (hidden state, cell)."""
 
     output: Ref
     layers: int
-    ways: int  # 2 if it reads in both directions
+    directions: int  # 2 if it is bidirectional
     has_cell: bool
     inner: bool = False
 
 
 def _state(builder: Builder, call: Call, states: States, place: int) -> Any:
-    """A part of what a recurrent layer returns."""
+    """Converts access to one element of a recurrent layer's result."""
     if not states.inner and place == 0:
         return states.output
     if states.has_cell and not states.inner:
         return replace(states, inner=True)
     if states.has_cell and place:
         raise unsupported(call, "the cell's state stays in the layer", "use the output or h_n")
-    # The hidden state of the last layer is its output for the token that it has read last.
-    output, size = states.output, states.output.shape[1] // states.ways
+    # The last layer's hidden state equals its output for the last token that it processed.
+    output, size = states.output, states.output.shape[1] // states.directions
     ends = []
-    for way in range(states.ways):
-        x, start = output, 0 if way else output.shape[0] - 1
-        for dim, begin, length in ((1, start, 1), (2, way * size, size)):
+    for direction in range(states.directions):
+        x, start = output, 0 if direction else output.shape[0] - 1
+        for dim, begin, length in ((1, start, 1), (2, direction * size, size)):
             if x.shape[dim - 1] != length:
                 x = builder.narrow(call, x, dim, begin, length, "last")
         ends.append(x)
     if states.layers > 1:
-        apart = [reshaped(builder, call, x, (size,), Ref("", ()), "last") for x in ends]
-        return [None] * (states.ways * (states.layers - 1)) + apart
+        separate = [reshaped(builder, call, x, (size,), Ref("", ()), "last") for x in ends]
+        return [None] * (states.directions * (states.layers - 1)) + separate
     if len(ends) == 1:
         return replace(ends[0], at=1)
-    shape = (states.ways, size)
+    shape = (states.directions, size)
     id = builder.free_id(call, "last")
     return builder.add(id, "Concat", {"dim": 1}, ends, shape, like=Ref("", (), 1))
 
 
 def part(builder: Builder, call: Call, parts: Parts, index: int) -> Ref:
-    """One of the parts of a split."""
+    """Adds the node for one piece of a split."""
     x, length = parts.whole, parts.sizes[index]
     dim = builder.dim(call, x, parts.dim)
     place = dim % (1 + len(x.shape)) - 1
@@ -188,42 +189,50 @@ def part(builder: Builder, call: Call, parts: Parts, index: int) -> Ref:
 
 
 def getitem(builder: Builder, call: Call, value: Any, index: Any) -> Any:
-    """Indexing of a split's result, a parameter or an output."""
+    """Converts indexing of a split's result, a parameter or a node's output."""
     if isinstance(value, tuple | list | torch.Size):
         return value[index]
-    if isinstance(value, Weight) and _is_first_part(value.value, call.value):
+    if isinstance(value, Weight) and _is_prefix_view(value.value, call.value):
         return Weight(value.name, call.value, value.call)
     x = builder.ref(call, value)
     parts = list(index) if isinstance(index, tuple) else [index]
-    if (found := _of_each_sample(builder, call, x, parts)) is not None:
+    if (found := _per_sample_index(builder, call, x, parts)) is not None:
         return found
     for number, given in enumerate(parts):
         if given is Ellipsis:
-            named = sum(it is not None and it is not Ellipsis for it in parts)
+            named = sum(entry is not None and entry is not Ellipsis for entry in parts)
             parts[number : number + 1] = [slice(None)] * (x.ndim - named)
             break
     return _sliced(builder, call, x, parts)
 
 
-def _of_each_sample(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Ref | None:
-    """x[samples, places], as transformers has it, where `samples` are all, in their order."""
-    if len(index) != 2 or not all(isinstance(it, Tensor) for it in index) or len(x.shape) != 1:
+def _per_sample_index(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Ref | None:
+    """Converts transformers' idiom x[samples, indices], where `samples` is the batch in order."""
+    if (
+        len(index) != 2
+        or not all(isinstance(entry, Tensor) for entry in index)
+        or len(x.shape) != 1
+    ):
         return None
     samples, places = index
-    everybody = torch.arange(builder.batch)
-    if not x.is_plain or samples.numel() != builder.batch or (samples.flatten() != everybody).any():
+    all_samples = torch.arange(builder.batch)
+    if (
+        not x.is_plain
+        or samples.numel() != builder.batch
+        or (samples.flatten() != all_samples).any()
+    ):
         return None
     at = call.value.ndim - samples.ndim + list(samples.shape).index(builder.batch)
     if places.ndim >= call.value.ndim and places.shape[at] != 1:
         return None
     if not torch.equal(places.flatten(), torch.arange(x.shape[0])):
-        x = _chosen(builder, call, x, 1, places, x.shape[0])
-    seen = Ref("", (), at)
-    return reshaped(builder, call, x, builder.sample(call, seen), seen, "pick")
+        x = _index_select(builder, call, x, 1, places, x.shape[0])
+    layout = Ref("", (), at)
+    return reshaped(builder, call, x, builder.sample(call, layout), layout, "pick")
 
 
-def _is_first_part(whole: Tensor, some: object) -> bool:
-    """Whether an index has left out only the ends of dimensions."""
+def _is_prefix_view(whole: Tensor, some: object) -> bool:
+    """Whether `some` is a view of `whole` that omits only the ends of dimensions."""
     return (
         isinstance(some, Tensor)
         and some.ndim == whole.ndim
@@ -233,8 +242,8 @@ def _is_first_part(whole: Tensor, some: object) -> bool:
 
 
 def _sliced(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Any:
-    """Indexes like x[:, 3], x[..., 2:5] and x[:, None], which keep the whole batch."""
-    seen, place, at = x, 0, x.at
+    """Converts indexing like x[:, 3], x[..., 2:5] and x[:, None], which keeps the whole batch."""
+    layout, place, at = x, 0, x.at
     for given in index:
         if given is None:
             at = None if at is None else at + (place <= x.at)  # type: ignore[operator]
@@ -244,8 +253,8 @@ def _sliced(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Any:
             if given != slice(None):
                 raise unsupported(call, "this index is not supported", _INDEX)
             continue
-        ours = builder.dim(call, x, dim)
-        length = x.shape[ours - 1]
+        node_dim = builder.dim(call, x, dim)
+        length = x.shape[node_dim - 1]
         if isinstance(given, Tensor) and not given.ndim and given.dtype != torch.bool:
             given = int(given)
         if isinstance(given, int):
@@ -254,21 +263,21 @@ def _sliced(builder: Builder, call: Call, x: Ref, index: list[Any]) -> Any:
         if (
             isinstance(given, Tensor)
             and given.dtype == torch.int64
-            and sum(isinstance(it, Tensor) for it in index) == 1
+            and sum(isinstance(entry, Tensor) for entry in index) == 1
         ):
-            seen = _chosen(builder, call, seen, ours, given, length)
+            layout = _index_select(builder, call, layout, node_dim, given, length)
             if given.ndim != 1 and at is not None and dim < at:
                 raise unsupported(call, "this index is not supported", _INDEX)
         elif isinstance(given, slice):
-            seen = _narrowed(builder, call, seen, ours, given.indices(length))
+            layout = _narrowed(builder, call, layout, node_dim, given.indices(length))
         else:
             raise unsupported(call, "this index is not supported", _INDEX)
-    after = replace(seen, at=at)
+    after = replace(layout, at=at)
     wanted = builder.sample(call, after)
-    if wanted == seen.shape:
+    if wanted == layout.shape:
         return after
     id = builder.free_id(call, "pick")
-    return builder.add(id, "Reshape", {"shape": list(wanted) or [1]}, [seen], wanted, like=after)
+    return builder.add(id, "Reshape", {"shape": list(wanted) or [1]}, [layout], wanted, like=after)
 
 
 def _narrowed(builder: Builder, call: Call, x: Ref, dim: int, indices: tuple[int, int, int]) -> Ref:
@@ -277,9 +286,9 @@ def _narrowed(builder: Builder, call: Call, x: Ref, dim: int, indices: tuple[int
     if (start, stop, step) == (0, length, 1):
         return x
     if step > 1 and start < step and length % step == 0 and stop > length - step + start:
-        # Every so many: a dimension of its own for what is between.
-        apart = (*x.shape[:place], length // step, step, *x.shape[place + 1 :])
-        rows = reshaped(builder, call, x, apart, x, "apart")
+        # A strided slice: reshape so that the stride becomes a dimension, then narrow that.
+        separate = (*x.shape[:place], length // step, step, *x.shape[place + 1 :])
+        rows = reshaped(builder, call, x, separate, x, "apart")
         rows = builder.narrow(call, rows, dim + 1, start, 1)
         wanted = (*x.shape[:place], length // step, *x.shape[place + 1 :])
         return reshaped(builder, call, rows, wanted, x, "pick")
@@ -288,8 +297,10 @@ def _narrowed(builder: Builder, call: Call, x: Ref, dim: int, indices: tuple[int
     return builder.narrow(call, x, dim, start, stop - start)
 
 
-def _chosen(builder: Builder, call: Call, x: Ref, dim: int, places: Tensor, length: int) -> Ref:
-    """Some entries of a dimension, by their places."""
+def _index_select(
+    builder: Builder, call: Call, x: Ref, dim: int, places: Tensor, length: int
+) -> Ref:
+    """Selects entries along a dimension by constant indices."""
     given = builder.constant(call, places.flatten() % length, Ref("", (), None))
     shape = (*x.shape[: dim - 1], places.numel(), *x.shape[dim:])
     config = {"function": "index_select", "dim": dim}
@@ -299,7 +310,7 @@ def _chosen(builder: Builder, call: Call, x: Ref, dim: int, places: Tensor, leng
 
 
 def expand(builder: Builder, call: Call, x: Any) -> Any:
-    """expand and repeat of dimensions of length 1, the batch's included."""
+    """Converts expand and repeat of dimensions of length 1, including the batch."""
     wanted = tuple(call.value.shape)
     if isinstance(x, Weight) and wanted[0] == builder.batch and x.value.ndim == len(wanted):
         is_whole = x.value is builder.whole(x) or x.value.shape == builder.whole(x).shape
@@ -307,17 +318,17 @@ def expand(builder: Builder, call: Call, x: Any) -> Any:
             return builder.parameter(x, [], wanted[1:], 0, batched=True)
     x = builder.ref(call, x)
     before = [1] * (len(wanted) - x.ndim)
-    seen = x
+    layout = x
     if x.at is None:
-        sides = [*before, *x.shape]
-        if wanted[0] == builder.batch and sides[0] == 1:
-            seen, sides = Ref("", (), 0), sides[1:]
-        if tuple(sides) != x.shape:
-            x = reshaped(builder, call, x, tuple(sides), seen, "rows")
+        lengths_seen = [*before, *x.shape]
+        if wanted[0] == builder.batch and lengths_seen[0] == 1:
+            layout, lengths_seen = Ref("", (), 0), lengths_seen[1:]
+        if tuple(lengths_seen) != x.shape:
+            x = reshaped(builder, call, x, tuple(lengths_seen), layout, "rows")
     elif before:
         raise unsupported(call, "it adds a dimension before the batch", "use x[:, None]")
-    shape = builder.sample(call, seen)
-    x = replace(x, at=seen.at)
+    shape = builder.sample(call, layout)
+    x = replace(x, at=layout.at)
     for place, (now, then) in enumerate(zip(x.shape, shape, strict=True)):
         if now != then:
             if now != 1:
@@ -331,9 +342,9 @@ def expand(builder: Builder, call: Call, x: Any) -> Any:
 
 
 def aligned(builder: Builder, call: Call, values: Sequence[Any]) -> list[Ref]:
-    """Outputs that the forward combines, with as many dimensions each and the batch first.
+    """Broadcasts operands to the same number of dimensions, with the batch first.
 
-    torch lines up the last dimensions, and takes 1 for those that are missing.
+    Like torch, it aligns the trailing dimensions and treats missing ones as having length 1.
     """
     made = {
         place: builder.ref(call, value)
@@ -355,32 +366,32 @@ def aligned(builder: Builder, call: Call, values: Sequence[Any]) -> list[Ref]:
     ]
     found = []
     for ref in refs:
-        sides = [1] * (dims - ref.ndim) + list(ref.shape[ref.fold :])
-        seen = ref
+        lengths_seen = [1] * (dims - ref.ndim) + list(ref.shape[ref.fold :])
+        layout = ref
         if ends:
             ((end, fold),) = ends
             at = dims - end
-            seen = Ref("", (), at, fold)
+            layout = Ref("", (), at, fold)
             if ref.at is None:
-                if sides[at] != 1:
+                if lengths_seen[at] != 1:
                     raise unsupported(
                         call, "it gives samples of a batch different numbers", "use an input"
                     )
-                del sides[at]
+                del lengths_seen[at]
                 if fold:
-                    sides.insert(0, 1)
+                    lengths_seen.insert(0, 1)
             elif fold:
-                sides.insert(0, ref.shape[0])
-        if tuple(sides) != ref.shape:
-            ref = reshaped(builder, call, ref, tuple(sides), seen, "rows")
-        found.append(replace(ref, at=seen.at, fold=seen.fold))
+                lengths_seen.insert(0, ref.shape[0])
+        if tuple(lengths_seen) != ref.shape:
+            ref = reshaped(builder, call, ref, tuple(lengths_seen), layout, "rows")
+        found.append(replace(ref, at=layout.at, fold=layout.fold))
     return found
 
 
 def _constant(
     builder: Builder, call: Call, given: Any, dims: int, ends: Collection[tuple[int, bool]]
 ) -> Ref:
-    """Numbers that are combined with outputs whose batch is there, counted from the last."""
+    """Adds a constant operand. `ends` has the other operands' batch position, from the end."""
     value = torch.as_tensor(given)
     value = value.reshape([1] * (dims - value.ndim) + list(value.shape))
     for end, fold in ends:
@@ -390,7 +401,7 @@ def _constant(
             rows = rows.reshape(builder.batch, -1, *rows.shape[1:])
             if bool((rows != rows[0]).any()):
                 rows = value[None]
-            rows = rows[0]  # the same for each sample
+            rows = rows[0]  # identical for every sample
         if len(rows) > 1 and not fold:
             raise unsupported(
                 call, "it gives samples of a batch different numbers", "make them an input"
@@ -400,7 +411,7 @@ def _constant(
 
 
 def flatten(builder: Builder, call: Call, x: Any, config: Mapping[str, int]) -> Any:
-    """flatten, also with the batch at the beginning."""
+    """Converts flatten, even if it includes the batch dimension."""
     x = builder.ref(call, x)
     if x.is_plain and config.get("start_dim", 0) % x.ndim:
         return builder.emit(call, "Flatten", config, [x])

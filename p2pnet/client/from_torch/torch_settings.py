@@ -1,4 +1,4 @@
-"""Torch's losses and optimizers as a spec has them. Without importing torch."""
+"""Converts torch's losses and optimizers to their form in a spec, without importing torch."""
 
 from __future__ import annotations
 
@@ -8,37 +8,41 @@ from typing import Any
 
 from p2pnet.errors import SpecError
 
-# How an optimizer computes, not what.
-_NO_MATTER = ("params", "foreach", "fused", "capturable", "differentiable")
+# Optimizer arguments that choose an implementation, and do not affect results.
+_IGNORED_ARGUMENTS = ("params", "foreach", "fused", "capturable", "differentiable")
 
 
 def described_loss(given: object) -> dict[str, Any]:
-    """The `type` and settings of a loss: a mapping with them, a type, or one of torch's objects.
+    """Returns a loss's `type` and settings, given a mapping, a name, a torch class or an instance.
 
     Raises:
-        SpecError: it is something else.
+        SpecError: `given` is none of these.
     """
     if not isinstance(given, str | Mapping | type) and not hasattr(given, "forward"):
-        raise SpecError(f"{_called(given)} is no loss: pass for example loss='CrossEntropyLoss'")
+        raise SpecError(
+            f"{_type_name(given)} is not a loss: pass for example loss='CrossEntropyLoss'"
+        )
     settings = vars(given) if hasattr(given, "forward") else {}
-    return _described(given, settings | settings.get("_buffers", {}))  # as weights of classes are
+    return _described(given, settings | settings.get("_buffers", {}))  # class weights are a buffer
 
 
 def described_optimizer(given: object) -> dict[str, Any]:
-    """Likewise for an optimizer. Which parameters it has does not matter: all are trained."""
+    """Like `described_loss`, for an optimizer. Its parameter list is ignored: all are trained."""
     groups = getattr(given, "param_groups", None)
     if not isinstance(given, str | Mapping | type) and groups is None:
-        raise SpecError(f"{_called(given)} is no optimizer: pass for example optimizer='Adam'")
+        raise SpecError(
+            f"{_type_name(given)} is not an optimizer: pass for example optimizer='Adam'"
+        )
     if groups and len(groups) > 1:
         raise SpecError(
-            "the optimizer has several groups of parameters, but a network is trained as one: "
+            "the optimizer has several parameter groups, but a network supports only one: "
             "pass for example optimizer={'type': 'Adam', 'lr': 0.001}"
         )
     return _described(given, groups[0] if groups else {})
 
 
 def _described(given: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """`settings`: what one of torch's objects was made with, and more."""
+    """`settings` holds the torch object's constructor arguments, among other attributes."""
     if isinstance(given, Mapping):
         return dict(given)
     if isinstance(given, str):
@@ -50,12 +54,12 @@ def _described(given: Any, settings: Mapping[str, Any]) -> dict[str, Any]:
     for name, parameter in inspect.signature(kind).parameters.items():
         value = settings.get(name, parameter.default)
         plain = isinstance(value, int | float | str | tuple)
-        usual = value is parameter.default or (plain and value == parameter.default)
-        if name not in _NO_MATTER and not usual:
+        is_default = value is parameter.default or (plain and value == parameter.default)
+        if name not in _IGNORED_ARGUMENTS and not is_default:
             value = value.tolist() if hasattr(value, "tolist") else value  # a tensor
             found[name] = list(value) if isinstance(value, tuple) else value
     return found
 
 
-def _called(given: object) -> str:
+def _type_name(given: object) -> str:
     return str(getattr(given, "__name__", type(given).__name__))
