@@ -51,7 +51,7 @@ class Swarm:
 
     @property
     def data_dirs(self) -> list[Path]:
-        """The nodes' data directories, for `--data-dir` and more clients. The client uses the last."""
+        """The nodes' data directories, as for `--data-dir`. The client uses the last."""
         return [] if self._swarm is None else [node.data_dir for node in self._swarm.nodes]
 
     def kill(self, number: int) -> None:

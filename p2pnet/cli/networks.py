@@ -260,9 +260,9 @@ def export(
     little-endian data. `release_digest`: the signed one, or null; it also covers the weights that
     an adapter's directory leaves out.
     """
-    from p2pnet.client.network import ONNX, check_weights_path
+    from p2pnet.client.extensions.release_signing import signature_path
     from p2pnet.client.release_checks import signed_digest
-    from p2pnet.features.governance.release_keys import signature_of
+    from p2pnet.client.weights import ONNX, check_weights_path
     from p2pnet.vnode.state import model_digest
 
     if not output.is_dir():
@@ -277,7 +277,7 @@ def export(
             network, step = client.network(f"{name.partition('@')[0]}@{step}"), None
         weights = network.export(output, step, sign=key_file or "")
     digest, signed = model_digest(weights), signed_digest(network.info)
-    signature = "" if key_file is None else f" Signed: {signature_of(output)}."
+    signature = "" if key_file is None else f" Signed: {signature_path(output)}."
     lines = [f"{len(weights)} tensors written to {output}. Model digest {digest}.{signature}"]
     if signed:
         whose = "its governors signed" if network.info.charter else "its manifest names"

@@ -19,23 +19,23 @@ from p2pnet.base.keys import KeyPair
 from p2pnet.client import datasets as kept_datasets
 from p2pnet.client import names, submission, tickets
 from p2pnet.client.auto_settings import OPEN, choose
+from p2pnet.client.connection import limited
+from p2pnet.client.delegation import delegate
+from p2pnet.client.extensions.governance import Governance
+from p2pnet.client.extensions.model_import import ModelImporter
 from p2pnet.client.from_torch.torch_settings import described_loss, described_optimizer
 from p2pnet.client.inspection.describe import member_json
 from p2pnet.client.local_node import control_socket
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.open_network import limited
+from p2pnet.client.network_handle import Connected
 from p2pnet.client.session import Session
-from p2pnet.client.submission import name_taken
 from p2pnet.client.training import jobs as training_jobs
 from p2pnet.client.training.data_sources import Data, opened
 from p2pnet.errors import LocalError, UsageError
-from p2pnet.features.governance import governed_networks
-from p2pnet.features.governance.client import CharterCalls
-from p2pnet.features.language import import_export
-from p2pnet.features.language.generation.draft_model import find_guesser
 from p2pnet.hops.tensors import Array
 from p2pnet.net import identity
 from p2pnet.records.manifest import Terms
+from p2pnet.wiring import Slot
 
 if TYPE_CHECKING:
     from torch import nn
@@ -48,6 +48,9 @@ __all__ = ["AsyncClient", "AsyncNetwork"]
 LIST_TIMEOUT_S = 60.0
 TICKETS_EVERY_S = 2.0
 SUBMIT_TIMEOUT_S = 300.0  # several orchestrators may be tried
+
+_GOVERNANCE = Slot[Callable[[Connected, Path], Governance]]("client extension")
+_IMPORTER = Slot[Callable[[Connected], ModelImporter]]("client extension")
 
 
 class ModelSettings(TypedDict, total=False):
@@ -94,7 +97,7 @@ class SubmitOptions(ModelSettings, total=False):
     charter: str
 
 
-class AsyncClient(CharterCalls):
+class AsyncClient:
     """A client of a swarm, through the local node or with `bootstrap`.
 
     Use it in an `async with`; it then belongs to the running event loop.
@@ -239,8 +242,7 @@ class AsyncClient(CharterCalls):
                 raise UsageError(
                     "a charter says who may use it: leave out --train, --infer and --export"
                 )
-            charter = self._charter_id(charter)
-            access = await limited(governed_networks.terms_for(self.session, self.owner(), charter))
+            access = await self._governance.submission_access(charter)
         states: dict[str, bytes] = {}
         if isinstance(model, (str, Path, Mapping)):
             if settings:
@@ -287,87 +289,10 @@ class AsyncClient(CharterCalls):
             )
             network = AsyncNetwork(self, await limited(submitting, SUBMIT_TIMEOUT_S))
         if charter:
-            await limited(
-                governed_networks.apply(self.session, self.owner(), network.info, charter)
-            )
+            await self._governance.govern(network.info, charter)
         return network
 
-    async def import_model(
-        self,
-        path: str | Path,
-        *,
-        name: str,
-        context: int = 0,
-        weights: str = "",
-        train: Sequence[str] = (),
-        optimizer: Mapping[str, Any] | None = None,
-        orchestrator: str = "",
-        access: Mapping[str, str | Sequence[str]] | None = None,
-        progress: Callable[[int, int], object] = lambda done, total: None,
-        chat_template: str = "",
-        guesser: str = "",
-        stored: Callable[[int, int], object] = lambda done, total: None,
-    ) -> AsyncNetwork:
-        """Makes a network of a published language model, and waits until it is placed.
-
-        Its weights are read and sent one VNode at a time. If that breaks off, the same call goes
-        on: peers are not sent what they have, and a network that is there already is returned.
-
-        Args:
-            path: the directory of a checkpoint as transformers saves it, a GGUF file, or the name
-                of a model on the Hugging Face hub, "owner/name".
-            context: the longest text in tokens; 0: the model's own.
-            weights: `float32`, `bfloat16`, `int8` or `int4`: fewer bits need less memory and time,
-                and are less exact; by default as the files have them.
-            train: nodes that can be trained, such as `layers.29` and `norm`; the others stay as
-                they are.
-            optimizer: for these; by default AdamW with a learning rate of 0.0001.
-            orchestrator, access: as for `submit`.
-            progress: called with the number of VNodes whose weights were sent, and that of all.
-            chat_template: instead of the model's own, in jinja.
-            guesser: a network with a smaller model of the same tokenizer, which the nodes of those
-                who ask this one load beside it: hosts then check several tokens at a time.
-            stored: called with the bytes of weights that peers have, and those of all.
-
-        Raises:
-            SpecError: the model is not supported; says why, before anything is sent.
-            UsageError: the files cannot be read, the name is taken, or the swarm is too small.
-        """
-        from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-        from p2pnet.features.language.checkpoints.model_files import TEMPLATE
-        from p2pnet.features.language.text.tokenizer import Published
-        from p2pnet.graph.spec import with_access
-
-        checkpoint = await asyncio.to_thread(open_checkpoint, Path(path))
-        graph, plan = import_export.network_of(checkpoint, name, context, weights, train, optimizer)
-        states = import_export.States(graph, checkpoint, plan)
-        files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
-        files = import_export.with_guesser(files, guesser)
-        tokenizer = await asyncio.to_thread(Published, files)
-        tokenizer.check()
-        if guesser:
-            await limited(find_guesser(self.session, guesser, tokenizer))
-        sizes, there = {it.id: it.param_bytes for it in graph.nodes if it.id in states}, []
-
-        def kept(vnode: str) -> None:
-            there.append(sizes[vnode])
-            progress(len(there), len(sizes))
-            stored(sum(there), sum(sizes.values()))
-
-        graph = with_access(graph, access or {})
-        if (taken := await limited(self.session.look_up(name))) is not None:
-            if await import_export.is_import(
-                self.session, taken, graph, files
-            ) and await import_export.has_states(self.session, taken, states, kept):
-                return AsyncNetwork(self, taken, tokenizer)
-            raise name_taken(taken)
-        owner = self.owner()
-        dataset, upload = await import_export.prepare_files(self.session, owner, files)
-        graph = replace(graph, tokenizer=dataset)
-        info = await submission.submit(
-            self.session, graph, owner, states, orchestrator, stored=kept, after_upload=upload
-        )
-        return AsyncNetwork(self, info, tokenizer)
+    import_model = delegate("_importer", ModelImporter.import_model)
 
     async def register_data(self, name: str, data: Data) -> dict[str, Any]:
         """Has peers keep training data under a name; returns it as `p2pnet data show --json`.
@@ -413,6 +338,27 @@ class AsyncClient(CharterCalls):
     async def network(self, name: str) -> AsyncNetwork:
         """Finds a submitted network by name or id; raises NotFoundError."""
         return AsyncNetwork(self, await limited(self.session.find(name)))
+
+    new_charter = delegate("_governance", Governance.new_charter)
+    choose_charter = delegate("_governance", Governance.choose_charter)
+    charter = delegate("_governance", Governance.charter)
+    charter_history = delegate("_governance", Governance.charter_history)
+    release_key = delegate("_governance", Governance.release_key)
+    apply_charter = delegate("_governance", Governance.apply_charter)
+    proposals = delegate("_governance", Governance.proposals)
+    propose = delegate("_governance", Governance.propose)
+    sign = delegate("_governance", Governance.sign)
+    object_to = delegate("_governance", Governance.object_to)
+    verify_release = delegate("_governance", Governance.verify_release)
+    fork = delegate("_governance", Governance.fork)
+
+    @property
+    def _governance(self) -> Governance:
+        return _GOVERNANCE["governance"](self, self._data_dir)
+
+    @property
+    def _importer(self) -> ModelImporter:
+        return _IMPORTER["model importer"](self)
 
     def _keys(self) -> list[KeyPair]:
         """The keys of this user and of the local node, as far as they can be read."""

@@ -40,8 +40,8 @@ from typing import (
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.aio import AsyncClient, SubmitOptions
 from p2pnet.client.callbacks import Callback, FunctionCallback
+from p2pnet.client.connection import CALL_TIMEOUT_S
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.open_network import CALL_TIMEOUT_S
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.audits import Audit
 from p2pnet.client.training.epochs import EpochBatches, epochs_of

@@ -58,7 +58,7 @@ class LocalSwarm:
         return bool(row["capabilities"]["matmul_gflops"] > 0)
 
     def start_all(self, count: int) -> Path:
-        """Starts `count` nodes and waits until they run. Returns the path of their bootstrap list."""
+        """Starts `count` nodes and waits until they run. Returns their bootstrap file."""
         first = self.start(None)
         self.wait_ready(first)
         bootstrap = self.directory / "bootstrap_peers.txt"

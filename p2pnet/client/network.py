@@ -1,256 +1,208 @@
-"""`AsyncNetwork`: trains, runs and cancels a network, and fetches its weights."""
+"""`AsyncNetwork`: the public interface to one network, composed of smaller parts."""
 
 from __future__ import annotations
 
 import asyncio
-import io
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
-
-from p2pnet.base.datadir import write_whole
-from p2pnet.client import datasets, release_checks
-from p2pnet.client.asked_network import AskedNetwork
-from p2pnet.client.inference import batched
-from p2pnet.client.inference.routing import Passes
-from p2pnet.client.open_network import STEP_TIMEOUT_S, limited
-from p2pnet.client.owned_network import OwnedNetwork
-from p2pnet.client.session import NetworkInfo, Session
-from p2pnet.client.trained_network import TrainedNetwork
+from p2pnet.client import datasets, names, ownership, tickets
+from p2pnet.client.connection import limited
+from p2pnet.client.delegation import delegate
+from p2pnet.client.extensions.language import LanguageModel, Tokenizer
+from p2pnet.client.extensions.release_signing import ReleaseSigner
+from p2pnet.client.extensions.verification import HostStanding
+from p2pnet.client.inference.network_inference import NetworkInference
+from p2pnet.client.inspection.describe import where_json
+from p2pnet.client.network_handle import Connected, NetworkHandle
+from p2pnet.client.session import NetworkInfo
+from p2pnet.client.training import commits
 from p2pnet.client.training.data_sources import Data
-from p2pnet.errors import ForgedError, RemoteError, ResourceError, UsageError
-from p2pnet.features.governance import release_keys
-from p2pnet.features.governance.charters import find_charter
-from p2pnet.features.governance.releases import copy_of
-from p2pnet.features.language import import_export
-from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
-from p2pnet.graph.adapters import Adaptation, adapters_of
-from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.client.training.network_data import NetworkData
+from p2pnet.client.training.step_queue import StepQueue
+from p2pnet.client.training.trainer import NetworkTrainer
+from p2pnet.client.weights import FILE_SUFFIXES, NetworkWeights, copy_network
+from p2pnet.client.weights import fetch_weights as fetch_weights
+from p2pnet.errors import UsageError
+from p2pnet.graph.adapters import Adaptation
 from p2pnet.hops.tensors import Array
-from p2pnet.log.frozen import States
-from p2pnet.vnode.state import decode_state, encode_export, model_digest, weights_of
+from p2pnet.wiring import Slot
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-
-ONNX = ".onnx"
-WEIGHT_FILES = (".safetensors", ".npz", ".pt", ".pth")
+_LANGUAGE = Slot[
+    Callable[[NetworkTrainer, NetworkInference, NetworkWeights, Tokenizer | None], LanguageModel]
+]("client extension")
+_VERIFICATION = Slot[Callable[[NetworkHandle], HostStanding]]("client extension")
+_SIGNING = Slot[type[ReleaseSigner]]("client extension")
 
 
-async def fetch_weights(session: Session, network: NetworkInfo, states: States) -> dict[str, Array]:
-    """Fetches the parameters and buffers of a commit, by VNODE.PARAM.
+class AsyncNetwork:
+    """A network in the swarm. Get one from `AsyncClient.submit` or `AsyncClient.network`."""
 
-    Frozen VNodes have the state that they began with, after step 0.
+    def __init__(
+        self, client: Connected, info: NetworkInfo, tokenizer: Tokenizer | None = None
+    ) -> None:
+        self.info = info
+        """The network's record in the DHT."""
+        self._client = client
+        self._tokenizer = tokenizer  # spares an import from downloading its own tokenizer
+        self._handle = NetworkHandle(client, info)
+        self._trainer = NetworkTrainer(self._handle)
+        self._data, self._steps = self._trainer.data, self._trainer.steps
+        self._inference = NetworkInference(self._trainer)
+        self._weights = NetworkWeights(self._trainer)
 
-    Raises:
-        UnreachableError: no peer has one of the states.
-        ForgedError: the states are from different steps.
-    """
-    vnodes = sorted(states)
-    blobs = await asyncio.gather(
-        *(session.fetch(states[vnode], network.state_url) for vnode in vnodes)
-    )
-    weights: dict[str, Array] = {}
-    steps: list[int] = []
-    for vnode, data in zip(vnodes, blobs, strict=True):
-        tensors, step = decode_state(data)
-        steps += [step] if step else []
-        weights |= weights_of(vnode, tensors)
-    if len(dict.fromkeys(steps)) > 1:
-        raise ForgedError(f"the commit has states of several steps: {sorted(set(steps))}")
-    return weights
+    @cached_property
+    def _language(self) -> LanguageModel:
+        create = _LANGUAGE["language model"]
+        return create(self._trainer, self._inference, self._weights, self._tokenizer)
 
+    @cached_property
+    def _hosts(self) -> HostStanding:
+        return _VERIFICATION["host standing"](self._handle)
 
-def write_weights(path: Path, weights: Mapping[str, Array]) -> None:
-    """Writes weights atomically, for safetensors, numpy (.npz) or torch.load (.pt, .pth).
+    @property
+    def name(self) -> str:
+        """The name that the network was submitted with."""
+        return self.info.name
 
-    Raises:
-        UsageError: the path has another suffix.
-        ResourceError: it cannot be written.
-    """
-    check_weights_path(path)
-    file = io.BytesIO()
-    match path.suffix.lower():
-        case ".npz":
-            np.savez(file, allow_pickle=False, **weights)
-        case ".pt" | ".pth":
-            import torch
+    status = delegate("_handle", NetworkHandle.status)
+    graph = delegate("_handle", NetworkHandle.graph)
 
-            torch.save({name: torch.from_numpy(it.copy()) for name, it in weights.items()}, file)
-        case suffix if suffix == ONNX:
-            raise UsageError(f"{path} needs the whole network: use `export` instead")
-        case _:
-            file.write(encode_export(weights))
-    write_whole(path, file.getvalue())
+    async def locate(self, vnode: str | None = None) -> list[dict[str, Any]]:
+        """Lists the hosts of all VNodes, or of one, as `p2pnet whereis --json` prints them.
 
-
-def check_weights_path(path: Path) -> None:
-    """Checks what can be before the weights are there.
-
-    Raises:
-        UsageError: `write_weights` does not know the suffix.
-        ResourceError: there is no such directory.
-    """
-    if path.suffix.lower() not in ("", *WEIGHT_FILES, ONNX):
-        raise UsageError(
-            f"{path} must end in .safetensors, .npz, .pt or {ONNX}, which decides the format"
-        )
-    if path.suffix and not path.parent.is_dir():
-        why = f"there is no directory {path.parent}: create it first"
-        raise ResourceError(f"{path} cannot be written: {why}")
-
-
-class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
-    """A network in the swarm; from `AsyncClient.submit` or `AsyncClient.network`."""
-
-    async def __call__(self, x: Any) -> Any:
-        """The network's output: a Tensor for a Tensor, otherwise an array. Samples come first.
-
-        Raises:
-            UsageError: `x` has a wrong shape or dtype.
-            RemoteError: some samples failed; says which.
+        VNodes without a DHT record are omitted: they have just moved, or have no host.
         """
-        await self.finish()
-        passes = await self._open_passes()
-        asked = batched.infer_all(passes, await self._trainer.data.named_inputs(x))
-        outcome = await limited(asked, STEP_TIMEOUT_S)
-        if outcome.missing:
-            first = outcome.missing[0]
-            raise RemoteError(
-                f"no output for samples {first.first} to {first.last}: {first.reason}"
-            )
-        return _like(x, outcome.output)
+        vnodes = () if vnode is None else (vnode,)
+        rows = await limited(self._client.session.where_is(self.info, vnodes))
+        return [where_json(row) for row in rows]
 
-    async def copy(self, name: str, to: str | None = None) -> AsyncNetwork:
-        """A network of its own that goes on from this one's last commit, optimizers included.
+    # Data
 
-        Args:
-            to: where its log and states are kept: a URL as for `join --state`, "" for peers; None:
-                as networks are that you submit.
-
-        Raises:
-            UsageError: the name is taken, or the place cannot be used from here.
-        """
-        await self.finish()
-        session, owner = self._client.session, self._client.owner()
-        copied, _ = await copy_of(session, owner, self.info, name, to=to)
-        return AsyncNetwork(self._client, copied, self._tokenizer)
+    samples = delegate("_data", NetworkData.samples)
+    inputs = delegate("_data", NetworkData.inputs)
+    classes = delegate("_data", NetworkData.classes)
 
     async def register_data(self, data: Data) -> str:
-        """Has peers keep data for good, as a job of this network reads it; returns its id.
+        """Stores data on peers permanently, in the form that this network's jobs read.
 
-        That is a registered dataset's own id, unless the network needs it converted, as to tokens.
+        Returns the dataset's id. A registered dataset keeps its id, unless the network needs it
+        converted, for example to tokens.
 
         Raises:
-            UsageError: the data does not fit.
+            UsageError: the data does not fit the network.
         """
         session, owner = self._client.session, self._client.owner()
-        dataset_id, _ = await self._trainer.data.upload(data)
+        dataset_id, _ = await self._data.upload(data)
         dataset, holders = await limited(datasets.existing(session, dataset_id))
         if not dataset.about.expires_at_ms:
             return dataset_id
         found = await datasets.download(session, dataset, holders)
         name, source = f"{self.name[:50]}-{dataset_id[:8]}", dataset.about.source
-        named = datasets.register(session, owner, name, found.x, found.y, source, found.names)
-        return (await named).dataset_id
+        work = datasets.register(session, owner, name, found.x, found.y, source, found.names)
+        return (await work).dataset_id
 
-    async def weights(self, step: int | None = None) -> dict[str, Array]:
-        """The last commit's parameters and buffers as numpy arrays, by VNODE.PARAM.
+    # Training
 
-        `step`: those of an earlier one; raises NotFoundError if its states are not kept.
+    train = delegate("_trainer", NetworkTrainer.train)
+    begin_job = delegate("_trainer", NetworkTrainer.begin_job)
+    job = delegate("_trainer", NetworkTrainer.job)
+    stop_job = delegate("_trainer", NetworkTrainer.stop_job)
+    audit = delegate("_trainer", NetworkTrainer.audit)
+    train_step = delegate("_trainer", NetworkTrainer.train_step)
+    backward = delegate("_trainer", NetworkTrainer.backward)
+    backward_parts = delegate("_trainer", NetworkTrainer.backward_parts)
+    parts = delegate("_trainer", NetworkTrainer.parts)
+    give = delegate("_steps", StepQueue.give)
+    finish = delegate("_steps", StepQueue.finish)
+    abandon = delegate("_steps", StepQueue.abandon)
 
-        Raises:
-            ForgedError: it is a release, and has other weights than were signed.
+    @property
+    def recoveries(self) -> list[str]:
+        """The reason for each recovery that happened while this object trained the network."""
+        return self._steps.recoveries
+
+    @property
+    def uncommitted_step(self) -> int:
+        """The latest step of `backward` that is not committed yet, or 0.
+
+        To see its effect, pass it as `after_step` when you request outputs.
         """
-        weights = await self._fetch(await self._states(step))
-        if release_checks.signed_digest(self.info):
-            release_checks.check_digest(self.info, await asyncio.to_thread(model_digest, weights))
-        return weights
+        return self._steps.uncommitted_step
 
-    async def _states(self, step: int | None) -> States:
-        await self.finish()
-        found = release_checks.committed(self._client.session, self.info, await self.graph(), step)
-        return (await limited(found))[1]
+    async def learning_rate(self) -> float:
+        """Returns the learning rate that a run last set, or the spec's. A schedule scales it."""
+        return await limited(commits.rate(self._client.session, self.info, await self.graph()))
 
-    async def _verified_states(self, step: int | None) -> States:
-        """For who takes only some of them: the digest of a release is that of all."""
-        states = await self._states(step)
-        check = release_checks.check_states(self._client.session, self.info, states)
-        await limited(check, STEP_TIMEOUT_S)
-        return states
+    async def commits(self) -> list[dict[str, Any]]:
+        """Lists the commits that peers still keep, as `p2pnet revert --list --json` does."""
+        return await limited(commits.kept(self._client.session, self.info))
 
-    async def _fetch(self, states: States) -> dict[str, Array]:
-        return await limited(fetch_weights(self._client.session, self.info, states), STEP_TIMEOUT_S)
+    # Inference
 
-    async def _open_passes(self) -> Passes:
-        if self._passes is None:
-            check = release_checks.check_hosted(self._client.session, self.info)
-            await limited(check, STEP_TIMEOUT_S)
-        return await super()._open_passes()
+    __call__ = delegate("_inference", NetworkInference.__call__)
+    infer = delegate("_inference", NetworkInference.infer)
+    evaluate = delegate("_inference", NetworkInference.evaluate)
+    serve = delegate("_inference", NetworkInference.serve)
+    generate = delegate("_language", LanguageModel.generate)
+    chat = delegate("_language", LanguageModel.chat)
+    tokenizer = delegate("_language", LanguageModel.tokenizer)
+    writer = delegate("_language", LanguageModel.writer)
+
+    # Weights
+
+    weights = delegate("_weights", NetworkWeights.weights)
+    state_dict = delegate("_weights", NetworkWeights.state_dict)
+    digest = delegate("_weights", NetworkWeights.digest)
 
     async def export(
         self, directory: str | Path, step: int | None = None, *, sign: str | Path = ""
     ) -> dict[str, Array]:
-        """Writes the weights, as `p2pnet export`; returns them by the same names as `weights`.
-
-        A name that ends in .safetensors, .npz or .pt is a file of weights, one in .onnx a file for
-        programs that compute the network. An imported model can become a directory that
-        transformers loads; an adapter one with only its own weights, which `peft` loads.
+        """Writes the weights to disk, as `p2pnet export` does. Returns them, keyed like `weights`.
 
         Args:
+            directory: a weights file (.safetensors, .npz or .pt), an ONNX model (.onnx), or a
+                directory. An imported model becomes a directory that transformers loads. An adapter
+                becomes a directory with only its own weights, which peft loads.
+            step: the step of an earlier commit; by default the latest commit.
             sign: a PEM file with the private release key, if the network was found by its charter.
 
         Raises:
-            UsageError: the network was not imported, or the directory has files; for ONNX a package
-                is missing, or torch cannot export it.
-            ForgedError: it is a release, and has other weights than were signed.
+            UsageError: a directory is not empty, or the network was not imported. For ONNX, a
+                package is missing, or torch cannot export the network.
+            ForgedError: the network is a release, and its weights differ from the signed ones.
         """
-        path, key = Path(directory), None
+        path, signer = Path(directory), None
         if sign:
             if not self.info.charter:
                 raise UsageError("only a release is signed: name the model by its charter's id")
-            charter = find_charter(self._client.session, self.info.charter.partition("@")[0])
-            key = release_keys.read_private(Path(sign), (await limited(charter))[1])
-        is_imported = bool((await self.graph()).tokenizer)
-        if await asyncio.to_thread(path.is_dir) or (
-            is_imported and path.suffix.lower() not in (*WEIGHT_FILES, ONNX)
-        ):
-            weights = await self._export_checkpoint(path, step)
-        elif path.suffix.lower() == ONNX:
-            weights = await self._export_onnx(path, step)
+            session, charter_id = self._client.session, self.info.charter.partition("@")[0]
+            signer = await limited(_SIGNING["release signer"].load(session, charter_id, Path(sign)))
+        is_checkpoint = (await self.graph()).tokenizer and path.suffix.lower() not in FILE_SUFFIXES
+        if is_checkpoint or await asyncio.to_thread(path.is_dir):
+            weights = await self._language.export_checkpoint(path, step)
         else:
-            check_weights_path(path)
-            weights = await self.weights(step)
-            await asyncio.to_thread(write_weights, path, weights)
-        if key is not None:
-            await asyncio.to_thread(release_keys.sign, path, key)
+            weights = await self._weights.export_file(path, step)
+        if signer is not None:
+            await asyncio.to_thread(signer.sign, path)
         return weights
 
-    async def _export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:
-        import_export.check_directory(directory)  # before anything is fetched
-        graph = await self.graph()
-        files = await import_export.files_of(self._client.session, graph)
-        import_export.check_imported(graph, files)
-        if adapters := [node.id for node in adapters_of(graph).values()]:
-            states = await self._verified_states(step)
-            weights = await self._fetch({vnode: states[vnode] for vnode in adapters})
-            await asyncio.to_thread(write_adapter, directory, graph, weights, files)
-        else:
-            weights = await self.weights(step)
-            await asyncio.to_thread(import_export.write_checkpoint, directory, weights, files)
-        return weights
+    async def copy(self, name: str, to: str | None = None) -> AsyncNetwork:
+        """Creates an independent network from the latest commit, including the optimizer state.
 
-    async def _export_onnx(self, path: Path, step: int | None) -> dict[str, Array]:
-        from p2pnet.client.onnx_file import check_onnx, write_onnx
+        Args:
+            to: where the copy's log and states are stored: a URL as for `join --state`, or "" for
+                peers. By default they go where those of any network that you submit go.
 
-        check_onnx(graph := await self.graph())
-        weights = await self.weights(step)
-        await asyncio.to_thread(write_onnx, path, graph, weights, await self._trainer.data.names())
-        return weights
+        Raises:
+            UsageError: the name is taken, or the store cannot be used from this machine.
+        """
+        await self.finish()
+        session, owner = self._client.session, self._client.owner()
+        copied, _ = await copy_network(session, owner, self.info, name, to=to)
+        return AsyncNetwork(self._client, copied, self._tokenizer)
 
     async def adapter(
         self,
@@ -262,60 +214,92 @@ class AsyncNetwork(TrainedNetwork, AskedNetwork, OwnedNetwork):
         rounds: int = 0,
         path: str | Path = "",
     ) -> AsyncNetwork:
-        """A network that learns low-rank changes (LoRA) of this one, which stays as it is.
+        """Creates a network that fine-tunes this one with LoRA. This one stays unchanged.
 
-        It has the same weights, frozen, and can be trained, asked and exported as any other. If
-        there is one already, that is it.
+        The new network has the same weights, frozen, plus low-rank adapters. It can be trained, run
+        and exported like any other. If it already exists, it is returned.
 
         Args:
-            rank: of the changes: more can learn more.
-            alpha: they are multiplied by alpha / rank; by default twice the rank.
-            lr: the learning rate, of AdamW.
-            name: by default this one's with `-adapter`.
-            rounds: how many steps each peer trains alone, for slow lines; by default as here.
-            path: the directory of an adapter that `export` or `peft` wrote, with which it begins;
-                rank and alpha are then those of this.
+            rank: the adapters' rank. A higher rank can learn more.
+            alpha: the adapters' output is scaled by alpha / rank; by default twice the rank.
+            lr: the learning rate for AdamW.
+            name: by default this network's name plus `-adapter`.
+            rounds: train in rounds (DiLoCo) of this many local steps, for slow links; by default
+                as this network does.
+            path: an adapter's directory, written by `export` or peft, to start from. It also
+                determines rank and alpha.
 
         Raises:
-            SpecError: there is nothing to adapt, or an invalid setting.
-            UsageError: the name is taken by something else, or the swarm is too small.
+            SpecError: the network has no layers to adapt, or a setting is invalid.
+            UsageError: a different network has that name, or the swarm is too small.
         """
-        await self.finish()
-        client, graph = self._client, await self.graph()
-        how, file, files = Adaptation(rank, alpha, lr, name, rounds), None, {}
-        if path:
-            file = await asyncio.to_thread(AdapterFile, Path(path))
-            files = await import_export.files_of(client.session, graph)
-            import_export.check_imported(graph, files)
-            how = replace(how, rank=file.rank, alpha=file.alpha)
+        info = await self._language.submit_adapter(Adaptation(rank, alpha, lr, name, rounds), path)
+        return AsyncNetwork(self._client, info, self._tokenizer)
 
-        def learned(adapted: CompiledGraph) -> Mapping[str, bytes]:
-            return {} if file is None else file.states(adapted, files)
+    # Hosts
 
-        info = await adapt(client.session, client.owner(), self.info, graph, how, learned)
-        return AsyncNetwork(client, info, self._tokenizer)
+    quarantined = delegate("_hosts", HostStanding.quarantined)
+    lies = delegate("_hosts", HostStanding.lies)
+    pardon = delegate("_hosts", HostStanding.pardon)
+    credits = delegate("_hosts", HostStanding.credits)
 
-    async def state_dict(self, step: int | None = None) -> dict[str, Tensor]:
-        """The weights by torch's names, for `load_state_dict`; `step`: as for `weights`."""
-        import torch
+    # For the owner
 
-        from p2pnet.client.from_torch.models import torch_names
+    async def access(self, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
+        """Returns who may `train`, `infer` and `export`, in the format of `access` in a spec.
 
-        found = torch_names(await self.graph(), await self.weights(step))
-        return {name: torch.from_numpy(array) for name, array in found.items()}
+        The owner can change this by passing arguments: `await network.access(train="anyone")`.
 
-    async def digest(self) -> str:
-        """The `model_digest` of the weights, in hex."""
-        return model_digest(await self.weights())
+        Raises:
+            SpecError: the new terms are invalid.
+            UsageError: you are not the network's owner.
+        """
+        session, owner = self._client.session, self._client.owner()
+        return (await limited(ownership.change_access(session, self.info, owner, change))).shown()
 
+    async def ticket(self, peer_id: str, uses: Sequence[str], for_s: float) -> str:
+        """Issues a ticket that lets a peer `train`, `infer` or `export` for `for_s` seconds.
 
-def _like(given: Any, output: Array) -> Any:
-    if isinstance(given, Mapping):
-        given = next(iter(given.values()), None)
-    if isinstance(given, tuple):
-        given = next(iter(given), None)
-    if hasattr(given, "detach"):
-        import torch
+        Returns the ticket as text. That peer installs it with `p2pnet ticket use FILE`.
 
-        return torch.from_numpy(output)
-    return output
+        Raises:
+            SpecError: `uses` has an unknown entry.
+            UsageError: you are not the network's owner, or `peer_id` is invalid.
+        """
+        signed = ownership.issue_ticket(self.info, self._client.owner(), peer_id, uses, for_s)
+        return tickets.as_text(signed)
+
+    async def revoke_tickets(self, peer_id: str) -> None:
+        """Revokes all of a peer's tickets for this network.
+
+        Raises:
+            UsageError: you are not the network's owner, or `peer_id` is invalid.
+        """
+        session, owner = self._client.session, self._client.owner()
+        await limited(ownership.revoke_tickets(session, self.info, owner, peer_id))
+
+    async def revert(self, to: int | None = None) -> int:
+        """Rolls the network back to an earlier commit, and returns that commit's step.
+
+        Args:
+            to: a step from `commits`; by default the commit before the latest one.
+
+        Raises:
+            UsageError: you are not the network's owner, or there is no such commit.
+            NotFoundError: peers no longer keep that commit. The message names the nearest ones.
+        """
+        await self.abandon()
+        session, owner = self._client.session, self._client.owner()
+        return await limited(commits.revert(session, self.info, owner, to))
+
+    async def cancel(self, reason: str = "") -> None:
+        """Cancels the network permanently: it can no longer be hosted, trained or used.
+
+        Raises:
+            UsageError: you are not the network's owner, it is already cancelled, or the reason is
+                longer than 200 characters.
+        """
+        await self.abandon()
+        session, owner = self._client.session, self._client.owner()
+        await limited(ownership.cancel(session, self.info, owner, reason))
+        await names.forget(session, self.info.network_id, owner)

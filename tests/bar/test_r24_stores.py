@@ -24,8 +24,8 @@ from scale import SCALE, first
 from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
 from p2pnet.base.keys import sha256
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.log.network_log import LogOnPeers
 from p2pnet.log.replication.replica_shell import LogReplicaService
 from p2pnet.net import object_store

@@ -13,6 +13,7 @@ from memory_wire import keypair_of
 from small_network import SNAPSHOT_EVERY, batch, plain, plain_output, small_graph, submit, train
 
 from p2pnet.base.clock import wall_ms
+from p2pnet.client import ownership
 from p2pnet.client.inference import batched
 from p2pnet.client.inference.routing import Passes
 from p2pnet.errors import RefusedError, UsageError
@@ -58,15 +59,19 @@ async def test_the_owner_changes_it_and_a_new_orchestrator_knows(tmp_path: Path)
         owner, friend = MemorySession(swarm, "owner"), MemorySession(swarm, "friend")
         network = await submit(owner, swarm["a"].peer_id, access=ACCESS)
         with pytest.raises(UsageError, match="only its owner can change who may use it"):
-            await friend.change_access(network, keypair_of("friend"), {"train": "anyone"})
+            await ownership.change_access(
+                friend, network, keypair_of("friend"), {"train": "anyone"}
+            )
         # At once, also in the middle of a run; what is not named stays.
-        changed = await owner.change_access(network, keypair_of("owner"), {"train": [FRIEND]})
+        changed = await ownership.change_access(
+            owner, network, keypair_of("owner"), {"train": [FRIEND]}
+        )
         assert changed.shown() == {"train": [FRIEND], "infer": [FRIEND], "export": "anyone"}
         await train(friend, network, STEPS)
         swarm.kill(network.orchestrator)
         done = await train(friend, network, 2 * STEPS, first=STEPS + 1)
         assert done.digest == plain(2 * STEPS)[0]
-        assert await friend.change_access(network, keypair_of("friend"), {}) == changed
+        assert await ownership.change_access(friend, network, keypair_of("friend"), {}) == changed
         with pytest.raises(RefusedError, match="may train it"):
             await train(MemorySession(swarm), network, STEPS)
 
@@ -140,8 +145,10 @@ async def test_an_owner_takes_tickets_back(tmp_path: Path) -> None:
         network = await submit(owner, swarm["a"].peer_id, access={"train": "owner"})
         show(wall_ms())
         await train(friend, network, SNAPSHOT_EVERY)
-        await owner.change_access(network, keypair_of("owner"), {}, revoked=FRIEND)
-        await owner.change_access(network, keypair_of("owner"), {"infer": "owner"})  # and it stays
+        await ownership.change_access(owner, network, keypair_of("owner"), {}, revoked=FRIEND)
+        await ownership.change_access(
+            owner, network, keypair_of("owner"), {"infer": "owner"}
+        )  # and it stays
         with pytest.raises(RefusedError, match="only the owner of small may train it"):
             await train(friend, network, 2 * SNAPSHOT_EVERY, first=SNAPSHOT_EVERY + 1)
         host = next(row.peer_id for row in await owner.where_is(network, ["fc1"]))
@@ -161,10 +168,10 @@ async def test_an_owner_undoes_the_last_commit(tmp_path: Path) -> None:
         await train(friend, network, 3 * SNAPSHOT_EVERY, first=2 * SNAPSHOT_EVERY + 1, samples=3)
         key, back = keypair_of("owner"), 2 * SNAPSHOT_EVERY
         with pytest.raises(UsageError, match="only its owner can do that"):
-            await friend.change_access(network, keypair_of("friend"), {}, revert_to=back)
+            await ownership.change_access(friend, network, keypair_of("friend"), {}, revert_to=back)
         with pytest.raises(RefusedError, match="no earlier commit of it is kept"):
-            await owner.change_access(network, key, {}, revert_to=SNAPSHOT_EVERY)
-        await owner.change_access(network, key, {}, revert_to=back)
+            await ownership.change_access(owner, network, key, {}, revert_to=SNAPSHOT_EVERY)
+        await ownership.change_access(owner, network, key, {}, revert_to=back)
         done = await train(owner, network, 3 * SNAPSHOT_EVERY, first=back + 1)
         assert done.digest == plain(3 * SNAPSHOT_EVERY)[0]
         entries = [parse_entry(it) for it in (await swarm.log_of(network.network_id)).entries]

@@ -17,7 +17,7 @@ from memory_wire import contact_of, keypair_of
 from small_network import small_graph, train
 
 from p2pnet.base.clock import wall_ms
-from p2pnet.client import datasets
+from p2pnet.client import datasets, submission
 from p2pnet.errors import RemoteError
 from p2pnet.log.history import History
 from p2pnet.log.jobs import sign_job
@@ -247,8 +247,8 @@ async def test_every_wrong_caller_is_refused(tmp_path: Path) -> None:
         owner = MemorySession(swarm, "owner")
         orchestrator = swarm["a"].peer_id
         only_owner = small_graph(access=dict.fromkeys(USES, "owner"))
-        network = await owner.submit(
-            only_owner, keypair_of("owner"), {}, orchestrator, Terms(allow=(orchestrator,))
+        network = await submission.submit(
+            owner, only_owner, keypair_of("owner"), {}, orchestrator, Terms(allow=(orchestrator,))
         )
         await train(owner, network, STEPS)
         x, y = np.zeros((4, 6), np.float32), np.zeros(4, np.int64)

@@ -20,8 +20,8 @@ from test_training_jobs import FedSwarm, data, ended
 
 from p2pnet.base.keys import KeyPair
 from p2pnet.client import AsyncClient, AsyncNetwork, submission
-from p2pnet.client.network import write_weights
 from p2pnet.client.release_checks import digest_of
+from p2pnet.client.weights import write_weights
 from p2pnet.errors import ForgedError, RefusedError, UsageError
 from p2pnet.features.governance import charters, releases
 from p2pnet.log.frozen import Pin

@@ -11,8 +11,9 @@ from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
 from small_network import SNAPSHOT_EVERY, batch, plain, submit, train
 
-from p2pnet.client.network import fetch_weights
+from p2pnet.client import ownership
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import RefusedError
 from p2pnet.v1 import common_pb2
 from p2pnet.vnode.state import model_digest
@@ -67,7 +68,7 @@ async def test_only_the_owner_gets_the_weights_and_hosts_what_they_need(tmp_path
         new = next(row.peer_id for row in await owner.where_is(network, ["fc1"]))
         assert new != old
 
-        await owner.change_access(network, keypair_of("owner"), {"export": [FRIEND]})
+        await ownership.change_access(owner, network, keypair_of("owner"), {"export": [FRIEND]})
         assert await weights(friend, network, again.done.states) == again.digest
         with pytest.raises(RefusedError, match="and peers that the owner named, may have its"):
             await weights(MemorySession(swarm), network, again.done.states)

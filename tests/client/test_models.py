@@ -18,8 +18,8 @@ from p2pnet.client import submission
 from p2pnet.client.from_torch.models import spec_of, states_of, torch_names
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import Passes
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import SpecError
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms

@@ -15,8 +15,8 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from small_network import batch, plain, submit, train
 
-from p2pnet.client.network import fetch_weights, write_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights, write_weights
 from p2pnet.errors import ForgedError, ResourceError, UnreachableError, UsageError
 from p2pnet.vnode.state import model_digest
 

@@ -18,7 +18,7 @@ from p2pnet.client import ownership, submission
 from p2pnet.client import session as module
 from p2pnet.client.inference.batched import infer_all
 from p2pnet.client.inference.routing import Passes
-from p2pnet.client.network import fetch_weights
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import UnreachableError, UsageError
 from p2pnet.orchestrator.controller_shell import (
     CLOSED_TTL_S,

@@ -62,13 +62,17 @@ class Mine(nn.Module):
 @pytest.mark.parametrize(
     ("describe", "given", "says"),
     [
-        (described_loss, nn.functional.cross_entropy, "cross_entropy is no loss: pass for example"),
+        (
+            described_loss,
+            nn.functional.cross_entropy,
+            "cross_entropy is not a loss: pass for example",
+        ),
         (described_loss, Mine(), "Mine is not torch's"),
-        (described_optimizer, 0.1, "float is no optimizer: pass for example"),
+        (described_optimizer, 0.1, "float is not an optimizer: pass for example"),
         (
             described_optimizer,
             torch.optim.SGD([{"params": WEIGHTS}, {"params": [nn.Parameter(torch.ones(1))]}]),
-            "several groups",
+            "several parameter groups",
         ),
     ],
 )

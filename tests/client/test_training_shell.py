@@ -16,10 +16,10 @@ from scale import cases
 from small_network import Trained, batch, plain, small_graph, submit, train
 
 from p2pnet.client import ownership, submission
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo
 from p2pnet.client.training.feeder_shell import COPYING, TrainingRun
 from p2pnet.client.training.orchestrator_link import ORCHESTRATOR_GONE_S
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import (
     LocalError,
     NotFoundError,

@@ -14,8 +14,8 @@ from scale import first
 from small_network import Trained, plain_weights, submit, train
 from unlike_machines import MACHINES
 
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.weights import fetch_weights
 from p2pnet.features.demo.faulty_hosts import LIES, lying
 from p2pnet.hops.frames import Request
 from p2pnet.hops.tensors import Array

@@ -22,9 +22,9 @@ from torch import nn
 
 from p2pnet.client import submission
 from p2pnet.client.inference.routing import NotReached, Passes
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import RemoteError, SpecError, UsageError
 from p2pnet.features.hivemind import remote_stages
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways

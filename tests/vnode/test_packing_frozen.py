@@ -17,7 +17,7 @@ from torch import nn
 
 from p2pnet.client import submission
 from p2pnet.client.from_torch.models import spec_of, states_of
-from p2pnet.client.network import fetch_weights
+from p2pnet.client.weights import fetch_weights
 from p2pnet.errors import SpecError
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph

@@ -16,8 +16,8 @@ from memory_wire import keypair_of
 from small_network import batch
 
 from p2pnet.client import submission
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2

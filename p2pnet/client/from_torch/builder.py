@@ -71,7 +71,7 @@ class Weight:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """An Embedding lookup with constant indices, which may turn out to be a positional embedding."""
+    """An Embedding lookup with constant indices, possibly a positional embedding."""
 
     id: str
     config: dict[str, object]

@@ -50,8 +50,10 @@ def spec_of(
     """Returns a model's spec, with torch's own names as node ids.
 
     Args:
-        loss: a type, or a mapping with `type` and torch's settings. If inputs are tokens and predictions are [tokens, classes], CrossEntropyLoss takes the last dimension as classes.
-        input_shape: the shape of one sample, or one shape per argument name of the forward. It may be omitted if the first layer implies it.
+        loss: a type, or a mapping with `type` and torch's settings. If inputs are tokens and
+            predictions are [tokens, classes], CrossEntropyLoss takes the last dimension as classes.
+        input_shape: the shape of one sample, or one shape per argument name of the forward. It may
+            be omitted if the first layer implies it.
         fuse: group cheap operations with their inputs, so that they share a host.
         settings: further keys of a spec: micro_batches, learning, clip_norm, ...
 

@@ -100,7 +100,7 @@ def _reduction(name: str) -> Callable[[Builder, Call, Arguments], Any]:
 
 
 def _merged_dims(builder: Builder, call: Call, x: Ref, dims: Sequence[int]) -> tuple[Ref, int]:
-    """Merges adjacent dimensions, as torch does for a reduction. Returns the result and its index."""
+    """Merges adjacent dimensions, as torch reductions do. Returns the result and its index."""
     places = [builder.dim(call, x, dim) for dim in dims]
     first, length = places[0], len(places)
     if len(places) == 1:

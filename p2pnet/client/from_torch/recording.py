@@ -54,7 +54,8 @@ class Call:
     """An operation or module that the forward called.
 
     Attributes:
-        kind: "input", "weight", "function", "module", or "item" (an element of another call's result).
+        kind: "input", "weight", "function", "module", or "item" (an element of another call's
+            result).
         name: the function's name without underscores, or the path of the module or weight.
         value: the result for the traced batch.
         args, kwargs: the arguments, with each tensor replaced by the call that produced it.
@@ -386,7 +387,8 @@ def record(
         training: if False, the model runs in eval mode.
 
     Raises:
-        SpecError: the forward fails, or does something that a network cannot do. The message has the location.
+        SpecError: the forward fails, or does something that a network cannot do. The message has
+            the location.
     """
     lengths = {length for spec in inputs.values() for length in spec.shape}
     batch = next((size for size in _BATCH_SIZES if size not in lengths), _BATCH_SIZES[0])
@@ -477,7 +479,7 @@ def _rng_fingerprint() -> tuple[Any, ...]:
 
 
 def _name_of(function: Any) -> str:
-    """Returns the name of a torch function, method or property (such as mT), without underscores."""
+    """Returns the name of a torch function, method or property, without underscores."""
     name = getattr(function, "__name__", type(function).__name__)
     if name in ("__get__", "__set__"):
         whose = getattr(function.__self__, "__name__", name)

@@ -47,7 +47,8 @@ class PartCalls:
         Raises:
             NotReached: there was no answer. The next attempt looks up the subgraph's host again.
             RefusedError: the owner does not allow the call, or the inputs are invalid.
-            UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has stopped.
+            UsageError: a shape or dtype is wrong, the subgraph is unknown, or the local node has
+                stopped.
         """
         subgraph = self._graph.parts.get(part)
         outputs = () if subgraph is None else subgraph.outputs
@@ -167,7 +168,7 @@ class PartCalls:
         wanted: Sequence[str],
         samples: int,
     ) -> list[Array]:
-        """Sends a request to a VNode's host, then validates and decodes the tensors in the reply."""
+        """Sends a request to a VNode's host, then validates and decodes the reply."""
         reply, data = await self._send(vnode, request, payload)
         heads = [reply.tensor] if reply.HasField("tensor") else reply.tensors
         received = [(tuple(head.shape), dtype_name(head)) for head in heads]

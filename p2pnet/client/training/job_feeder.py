@@ -18,7 +18,6 @@ from p2pnet.base.backoff import Backoff
 from p2pnet.base.driver import TaskSet
 from p2pnet.base.keys import KeyPair
 from p2pnet.client.inference.routing import Passes
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.network_handle import NetworkHandle
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training import jobs
@@ -26,6 +25,7 @@ from p2pnet.client.training.drivers import RunProgress
 from p2pnet.client.training.evaluation import evaluate
 from p2pnet.client.training.loop import TrainingLoop
 from p2pnet.client.training.strategy import fetch_job_data, fit_job_data, strategy_of
+from p2pnet.client.weights import fetch_weights
 from p2pnet.data.shards import AssembledDataset
 from p2pnet.errors import (
     BatchError,

@@ -26,24 +26,6 @@ from p2pnet.v1 import log_pb2, orchestrator_pb2
 logger = logging.getLogger(__name__)
 
 
-async def terms_for(
-    session: Session, submitter: KeyPair, charter_id: str
-) -> Mapping[str, str | list[str]]:
-    """Who may use a network that is submitted under a charter, as in a spec.
-
-    Raises:
-        UsageError: its volunteers would not host what this user submits.
-    """
-    _, seen = await find_charter(session, charter_id)
-    last = standing_list(seen)
-    if submitter.public_key not in last.owners:
-        raise UsageError(
-            f"volunteers host for {last.name} what its governors submit, and you are none: ask one "
-            "of them, or submit it without --charter, and have them `propose --host` it"
-        )
-    return access_terms(seen)
-
-
 async def apply(
     session: Session, user: KeyPair, network: NetworkInfo, charter_id: str
 ) -> Mapping[str, str | list[str]]:

@@ -10,10 +10,10 @@ from tempfile import TemporaryDirectory
 
 from safetensors import SafetensorError, safe_open
 
+from p2pnet.client.extensions.release_signing import SIGNATURE_FILE
 from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.release_checks import signed_digest
 from p2pnet.errors import UsageError
-from p2pnet.features.governance.release_keys import SIGNATURE_FILE
 from p2pnet.vnode.state import hash_weights
 
 

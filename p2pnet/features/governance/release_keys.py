@@ -11,6 +11,7 @@ import hashlib
 import json
 from base64 import b64encode
 from pathlib import Path
+from typing import Self
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
@@ -18,11 +19,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from p2pnet.base.datadir import read_whole, write_whole
+from p2pnet.client.extensions.release_signing import ReleaseSigner, signature_path
+from p2pnet.client.session import Session
 from p2pnet.errors import MalformedError, NotFoundError, UsageError
 from p2pnet.features.governance.charter_actions import Governed
-from p2pnet.features.governance.charters import standing_list
+from p2pnet.features.governance.charters import find_charter, standing_list
 
-SIGNATURE_FILE = "model.sig"  # in a directory
 _PEM_BYTES_MAX = 4096
 _STATEMENT = "application/vnd.in-toto+json"
 
@@ -77,14 +79,24 @@ def read_private(path: Path, seen: Governed) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def signature_of(path: Path) -> Path:
-    """Where the signature of a file or directory is."""
-    return path / SIGNATURE_FILE if path.is_dir() else path.with_name(f"{path.name}.sig")
+class SigstoreSigner(ReleaseSigner):
+    """Signs with the private half of a charter's release key."""
+
+    def __init__(self, key: ec.EllipticCurvePrivateKey) -> None:
+        self._key = key
+
+    @classmethod
+    async def load(cls, session: Session, charter_id: str, key_file: Path) -> Self:
+        _, seen = await find_charter(session, charter_id)
+        return cls(read_private(key_file, seen))
+
+    def sign(self, path: Path) -> None:
+        sign(path, self._key)
 
 
 def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
     """Signs a file, or all in a directory; returns where the signature is."""
-    signature = signature_of(path)
+    signature = signature_path(path)
     files = sorted(it for it in path.rglob("*") if it.is_file()) if path.is_dir() else [path]
     digests = {it.relative_to(path).as_posix(): _sha256(it) for it in files if it != signature}
     whole = hashlib.sha256(b"".join(map(bytes.fromhex, digests.values()))).hexdigest()

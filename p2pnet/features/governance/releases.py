@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import names, submission
@@ -162,32 +161,3 @@ def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
     nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]
     settings = Settings(trainable=False, experts=experts, **kept)
     return changed(graph, settings, name=name, nodes=nodes)
-
-
-async def copy_of(
-    session: Session,
-    owner: KeyPair,
-    network: NetworkInfo,
-    name: str,
-    step: int | None = None,
-    to: str | None = None,
-) -> tuple[NetworkInfo, int]:
-    """A network that goes on from a commit of another one, by default the last; and its step.
-
-    `to`: where its log and states go, as `state_url` of `Session.submit`.
-
-    Raises:
-        NotFoundError: no peer keeps it; says which there are.
-        UsageError: the name is taken, or the swarm is too small.
-        ForgedError: it is a release, and has other weights than were signed.
-    """
-    graph = from_json((await session.status(network)).graph)
-    step, states = await committed(session, network, graph, step)
-    await check_states(session, network, states)
-    graph = replace(graph, name=name)
-    fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
-    labels = await names.find(session, network, graph)
-    copied = await submission.submit(session, graph, owner, fetch, step=step, state_url=to)
-    if labels != NAMELESS:
-        await names.keep(session, copied.network_id, owner, labels)
-    return copied, step

@@ -15,11 +15,10 @@ from typing import TypeVar
 import numpy as np
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.client.connection import Patience
+from p2pnet.client.connection import Patience, limited
 from p2pnet.client.inference.routing import NotReached, Passes
 from p2pnet.client.inference.subgraphs import PartCalls
 from p2pnet.client.network import AsyncNetwork
-from p2pnet.client.open_network import limited
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.batches import PARTS_MAX
 from p2pnet.errors import BatchError, LocalError, P2PNetError, RefusedError, UnreachableError

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from importlib import resources
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from aiohttp import web
 from pydantic import BaseModel
@@ -144,7 +144,7 @@ class Api:
     async def _writer(self, name: str) -> Writer:
         network = await self._network(name)
         try:
-            return await network.writer()
+            return cast(Writer, await network.writer())
         except P2PNetError:  # it may have been submitted anew
             self._networks = {key: it for key, it in self._networks.items() if it is not network}
             raise

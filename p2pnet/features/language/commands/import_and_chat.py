@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -28,6 +28,7 @@ from p2pnet.errors import ResourceError, TooLongError, UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client import Network
+    from p2pnet.features.language.text.tokenizer import Tokenizer
 
 _Talk = list[Mapping[str, str]]
 _TALK_BYTES_MAX = 64 << 20
@@ -125,11 +126,11 @@ def import_model(
                 optimizer={"type": "AdamW", "lr": lr},
                 orchestrator=orchestrator,
                 chat_template=template,
-                guesser=guesser,
+                draft_model=guesser,
                 stored=_lines("stored") if told else show,
             )
         graph = network.graph
-        tokenizer = network.tokenizer()
+        tokenizer = cast("Tokenizer", network.tokenizer())
     info = network.info
     size = sum(math.prod(it) for node in graph.nodes for it in node.param_shapes.values())
     if common.as_json:
@@ -296,7 +297,7 @@ def _recent(network: Network, talk: _Talk) -> _Talk:
     """The conversation as far as the model can still read it."""
     from p2pnet.features.language.generation.generator import recent
 
-    kept = recent(talk, network.tokenizer(), network.graph.context_tokens)
+    kept = recent(talk, cast("Tokenizer", network.tokenizer()), network.graph.context_tokens)
     if len(kept) < len(talk):
         click.echo(
             f"({network.name} cannot read such a long conversation: it has forgotten the first "

@@ -1,0 +1,166 @@
+"""What the governance feature adds to `AsyncClient` (docs/governance.md)."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pnet.client.networks import NetworkInfo
+from p2pnet.records.charter import LAPSE_MS
+
+Uses = Mapping[str, str | Sequence[str]]
+"""Who may `train`, `infer` and `export`, in the format of `access` in a spec."""
+
+
+class Governance(ABC):
+    """Charters, proposals, releases and forks.
+
+    Results are what the commands print with `--json`. An empty `charter` argument stands for the
+    default charter (see `choose_charter`).
+    """
+
+    @abstractmethod
+    async def new_charter(
+        self,
+        name: str,
+        governors: Sequence[str],
+        threshold: int,
+        *,
+        access: Uses | None = None,
+        why: str = "",
+    ) -> dict[str, Any]:
+        """Creates a charter and makes it the default. Returns its first version, as a proposal.
+
+        Args:
+            governors: their public keys, including your own, `client.owner().peer_id`.
+            threshold: how many governors must sign a decision.
+            access: who may use the model, as in a spec; by default anyone.
+        """
+
+    @abstractmethod
+    async def choose_charter(self, charter: str) -> None:
+        """Makes a charter the default for all methods and commands that use this data directory.
+
+        Raises:
+            NotFoundError: no peer knows the charter.
+        """
+
+    @abstractmethod
+    async def charter(self, charter: str = "") -> dict[str, Any]:
+        """Returns the charter's current terms, as `p2pnet charter show`; raises NotFoundError."""
+
+    @abstractmethod
+    async def charter_history(self, charter: str = "") -> list[dict[str, Any]]:
+        """Lists all decisions, including those before a fork, as `p2pnet charter history`."""
+
+    @abstractmethod
+    async def release_key(self, charter: str = "") -> str:
+        """Returns the public key that signs exported releases, as PEM; raises NotFoundError."""
+
+    @abstractmethod
+    async def apply_charter(self, network: str, charter: str = "") -> dict[str, str | list[str]]:
+        """Permanently hands control of your network's access to the governors. Returns access."""
+
+    @abstractmethod
+    async def proposals(self, charter: str = "", *, closed: bool = False) -> list[dict[str, Any]]:
+        """Lists the open proposals; with `closed`, also those that can no longer be decided.
+
+        If the default charter is a fork, this warns of proposals in the original charter that await
+        your signature.
+        """
+
+    @abstractmethod
+    async def propose(
+        self,
+        charter: str = "",
+        *,
+        release: int | None = None,
+        of: str = "",
+        name: str = "",
+        allow: Sequence[str] = (),
+        add_governors: Sequence[str] = (),
+        remove_governors: Sequence[str] = (),
+        threshold: int | None = None,
+        access: Uses | None = None,
+        train_on: Sequence[str] | None = None,
+        host: Sequence[str] = (),
+        drop: Sequence[str] = (),
+        release_key: str | Path = "",
+        why: str = "",
+        lapses_in_s: float = LAPSE_MS / 1000,
+    ) -> dict[str, Any]:
+        """Proposes a change to the charter and signs it. Returns the proposal.
+
+        Args:
+            release: release the weights as committed after this step.
+            of: the network that `release` and `train_on` refer to; by default as last time.
+            name: the release's name; by default the network's name plus `-STEP`.
+            allow: the peers that may orchestrate the release; by default as for the network.
+            add_governors, remove_governors: public keys.
+            threshold: how many governors must sign future decisions.
+            access: who may use the model, as in a spec.
+            train_on: the only data that the model may be trained on, named as for `p2pnet train
+                --data`. An empty list allows any data.
+            host, drop: networks that volunteers start or stop hosting.
+            release_key: a PEM file with the public P-256 key that signs exported releases.
+            lapses_in_s: how long the proposal stays open.
+
+        Raises:
+            UsageError: the proposal is invalid or changes nothing, or you are not a governor.
+        """
+
+    @abstractmethod
+    async def sign(self, proposal: str, charter: str = "") -> dict[str, Any]:
+        """Signs a proposal, given a prefix of its id. Returns the updated proposal.
+
+        If it proposes a release, the weights are downloaded and verified first.
+
+        Raises:
+            UsageError: the proposal cannot be signed, or you are not a governor.
+            ForgedError: the release's weights differ from what the proposal states.
+        """
+
+    @abstractmethod
+    async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
+        """Publishes an objection, as `p2pnet object` does. Returns the updated proposal."""
+
+    @abstractmethod
+    async def verify_release(
+        self, path: str | Path = "", charter: str = "", *, step: int | None = None
+    ) -> dict[str, Any]:
+        """Verifies weights against the model digest that the governors signed. Returns the release.
+
+        Args:
+            path: an exported .safetensors file or directory; by default the weights in the swarm.
+            step: the step of an earlier release; by default the latest release.
+
+        Raises:
+            UsageError: `path` is not this release.
+            ForgedError: the weights in the swarm differ from the signed ones.
+        """
+
+    @abstractmethod
+    async def fork(
+        self, name: str, charter: str = "", *, of: str = "", step: int | None = None
+    ) -> dict[str, Any]:
+        """Copies a model under a new charter that you govern, and makes that charter the default.
+
+        Args:
+            name: the name of the new network and charter.
+            of: the network to copy; by default the one from which the latest release was made.
+            step: the step of the commit to continue from; by default the latest commit.
+        """
+
+    @abstractmethod
+    async def submission_access(self, charter: str) -> Uses:
+        """Returns the access for a network that this user submits under a charter.
+
+        Raises:
+            UsageError: the charter's volunteers would not host what this user submits.
+        """
+
+    @abstractmethod
+    async def govern(self, network: NetworkInfo, charter: str) -> dict[str, str | list[str]]:
+        """Does `apply_charter` for a network that is already looked up, and a charter id."""

@@ -1,0 +1,123 @@
+"""The inference methods of `AsyncNetwork`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import Any
+
+from p2pnet.client.connection import STEP_TIMEOUT_S, limited
+from p2pnet.client.inference import batched
+from p2pnet.client.inference.batched import Chunk, Missing
+from p2pnet.client.inference.routing import Passes
+from p2pnet.client.inference.serving import COPIES_MAX, Serving, serve
+from p2pnet.client.release_checks import check_hosted
+from p2pnet.client.training.epochs import all_samples
+from p2pnet.client.training.evaluation import ErrorMetrics, evaluate, score_json
+from p2pnet.client.training.trainer import NetworkTrainer
+from p2pnet.errors import RemoteError, UsageError
+from p2pnet.graph.draft import TRAIN
+from p2pnet.hops.tensors import Array
+
+
+class NetworkInference:
+    """Runs inference on one network, after committing the steps that this client has trained."""
+
+    def __init__(self, trainer: NetworkTrainer) -> None:
+        self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
+        self._passes: Passes | None = None
+
+    async def passes(self) -> Passes:
+        """Returns the sender of forward passes. The first call verifies a release's weights."""
+        if self._passes is None:
+            session, info = self._network.session, self._network.info
+            await limited(check_hosted(session, info), STEP_TIMEOUT_S)
+            graph = await self._network.graph()
+            self._passes = self._passes or Passes(session, info, graph)
+        return self._passes
+
+    async def __call__(self, x: Any) -> Any:
+        """Returns the network's output for a batch: a Tensor for a Tensor, otherwise an array.
+
+        The batch dimension comes first.
+
+        Raises:
+            UsageError: `x` has a wrong shape or dtype.
+            RemoteError: some samples failed. The message names them.
+        """
+        await self._steps.finish()
+        work = batched.infer_all(await self.passes(), await self._data.named_inputs(x))
+        outcome = await limited(work, STEP_TIMEOUT_S)
+        if outcome.missing:
+            first = outcome.missing[0]
+            raise RemoteError(
+                f"no output for samples {first.first} to {first.last}: {first.reason}"
+            )
+        return _same_type_as(x, outcome.output)
+
+    async def infer(self, x: Any) -> AsyncGenerator[Chunk | Missing, None]:
+        """Yields the outputs for any number of samples, in order, as each `Chunk` arrives.
+
+        For samples that fail, it yields a `Missing` with the reason and continues.
+        """
+        await self._steps.finish()
+        items = batched.infer(await self.passes(), await self._data.named_inputs(x))
+        async with aclosing(items):
+            async for item in items:
+                yield item
+
+    async def evaluate(self, data: Any) -> dict[str, Any]:
+        """Evaluates the network on data. Returns the dict that `p2pnet evaluate --json` prints.
+
+        Args:
+            data: samples and targets, in any form that `train` accepts.
+
+        Raises:
+            UsageError: the data does not fit the network.
+            UnreachableError: the network's hosts do not answer.
+        """
+        step = await self._steps.finish() or int((await self._network.status()).committed_step)
+        graph = await self._network.graph()
+        x, y = await all_samples(self._data, data)
+        errors = ErrorMetrics(graph)
+        score = await evaluate(await self.passes(), x, y, step, errors.add)
+        if (release := self._network.info.release) is not None:
+            score.step = release.step  # the release's own network is always at step 0
+        more = {"samples": len(y), "answers": int(score.answers), **errors.figures(score)}
+        return score_json(score, graph) | more | {"classes": list(await self._data.classes())}
+
+    async def serve(self, copies: int = 0) -> AsyncGenerator[Serving, None]:
+        """Has additional peers serve inference from the latest commit, while you iterate.
+
+        Yields the serving peers whenever they change. They load each new commit within seconds.
+
+        Args:
+            copies: the number of peers, up to 64; 0 for all idle ones.
+
+        Raises:
+            UsageError: callers train the network (`experts: train`), or it has been cancelled.
+        """
+        network = self._network
+        if not 0 <= copies <= COPIES_MAX:
+            raise UsageError(f"{copies} peers cannot serve a network: use 1 to {COPIES_MAX}")
+        if (await network.graph()).experts == TRAIN:
+            raise UsageError(
+                f"{network.name} is trained by its callers, who need its newest weights: only "
+                "its own hosts can answer"
+            )
+        async with aclosing(serve(network.session, network.info, copies)) as changes:
+            async for state in changes:
+                yield state
+
+
+def _same_type_as(given: Any, output: Array) -> Any:
+    """Converts the output to a Tensor if the (first) input was one."""
+    if isinstance(given, Mapping):
+        given = next(iter(given.values()), None)
+    if isinstance(given, tuple):
+        given = next(iter(given), None)
+    if hasattr(given, "detach"):
+        import torch
+
+        return torch.from_numpy(output)
+    return output

@@ -1,0 +1,193 @@
+"""Downloads a network's weights, writes them to files, and copies them to a new network."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from p2pnet.base.datadir import write_whole
+from p2pnet.base.keys import KeyPair
+from p2pnet.client import names, submission
+from p2pnet.client.connection import STEP_TIMEOUT_S, limited
+from p2pnet.client.release_checks import check_digest, check_states, committed, signed_digest
+from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.client.training.trainer import NetworkTrainer
+from p2pnet.data.labels import NAMELESS
+from p2pnet.errors import ForgedError, ResourceError, UsageError
+from p2pnet.graph.compiler import from_json
+from p2pnet.hops.tensors import Array
+from p2pnet.log.frozen import States
+from p2pnet.vnode.state import decode_state, encode_export, model_digest, weights_of
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+ONNX = ".onnx"
+FILE_SUFFIXES = (".safetensors", ".npz", ".pt", ".pth", ONNX)
+
+
+class NetworkWeights:
+    """Reads one network's weights, after committing the steps that this client has trained."""
+
+    def __init__(self, trainer: NetworkTrainer) -> None:
+        self._network, self._data, self._steps = trainer.network, trainer.data, trainer.steps
+
+    async def weights(self, step: int | None = None) -> dict[str, Array]:
+        """Returns the parameters and buffers as numpy arrays, keyed by VNODE.PARAM.
+
+        Args:
+            step: the step of an earlier commit; by default the latest commit.
+
+        Raises:
+            NotFoundError: peers no longer keep that commit.
+            ForgedError: the network is a release, and its weights differ from the signed ones.
+        """
+        info = self._network.info
+        weights = await self._fetch(await self._states(step))
+        if signed_digest(info):
+            check_digest(info, await asyncio.to_thread(model_digest, weights))
+        return weights
+
+    async def state_dict(self, step: int | None = None) -> dict[str, Tensor]:
+        """Returns the weights under torch's names, for `load_state_dict`. See `weights`."""
+        import torch
+
+        from p2pnet.client.from_torch.models import torch_names
+
+        found = torch_names(await self._network.graph(), await self.weights(step))
+        return {name: torch.from_numpy(array) for name, array in found.items()}
+
+    async def digest(self) -> str:
+        """Returns the model digest: the SHA-256 of the weights, in hex."""
+        return model_digest(await self.weights())
+
+    async def of_vnodes(self, vnodes: list[str], step: int | None) -> dict[str, Array]:
+        """Returns some VNodes' weights. A release is verified in full, as its digest covers all."""
+        network, states = self._network, await self._states(step)
+        await limited(check_states(network.session, network.info, states), STEP_TIMEOUT_S)
+        return await self._fetch({vnode: states[vnode] for vnode in vnodes})
+
+    async def export_file(self, path: Path, step: int | None) -> dict[str, Array]:
+        """Writes a single file in the format that its suffix names. Returns the weights."""
+        if path.suffix.lower() == ONNX:
+            from p2pnet.client.onnx_file import check_onnx, write_onnx
+
+            check_onnx(graph := await self._network.graph())
+            weights = await self.weights(step)
+            await asyncio.to_thread(write_onnx, path, graph, weights, await self._data.names())
+        else:
+            check_weights_path(path)
+            weights = await self.weights(step)
+            await asyncio.to_thread(write_weights, path, weights)
+        return weights
+
+    async def _states(self, step: int | None) -> States:
+        await self._steps.finish()
+        network = self._network
+        work = committed(network.session, network.info, await network.graph(), step)
+        return (await limited(work))[1]
+
+    async def _fetch(self, states: States) -> dict[str, Array]:
+        network = self._network
+        return await limited(fetch_weights(network.session, network.info, states), STEP_TIMEOUT_S)
+
+
+async def fetch_weights(session: Session, network: NetworkInfo, states: States) -> dict[str, Array]:
+    """Downloads the parameters and buffers of a commit, keyed by VNODE.PARAM.
+
+    Frozen VNodes keep their initial state, from step 0.
+
+    Raises:
+        UnreachableError: no peer has one of the states.
+        ForgedError: the states are from different steps.
+    """
+    vnodes = sorted(states)
+    blobs = await asyncio.gather(
+        *(session.fetch(states[vnode], network.state_url) for vnode in vnodes)
+    )
+    weights: dict[str, Array] = {}
+    steps: set[int] = set()
+    for vnode, data in zip(vnodes, blobs, strict=True):
+        tensors, step = decode_state(data)
+        steps.add(step)
+        weights |= weights_of(vnode, tensors)
+    if len(steps - {0}) > 1:
+        raise ForgedError(f"the commit has states of several steps: {sorted(steps - {0})}")
+    return weights
+
+
+def write_weights(path: Path, weights: Mapping[str, Array]) -> None:
+    """Writes weights atomically, for safetensors, numpy (.npz) or torch.load (.pt, .pth).
+
+    Raises:
+        UsageError: the path has another suffix.
+        ResourceError: the file cannot be written.
+    """
+    check_weights_path(path)
+    file = io.BytesIO()
+    match path.suffix.lower():
+        case ".npz":
+            np.savez(file, allow_pickle=False, **weights)
+        case ".pt" | ".pth":
+            import torch
+
+            torch.save({key: torch.from_numpy(w.copy()) for key, w in weights.items()}, file)
+        case suffix if suffix == ONNX:
+            raise UsageError(f"{path} needs the whole network: use `export` instead")
+        case _:
+            file.write(encode_export(weights))
+    write_whole(path, file.getvalue())
+
+
+def check_weights_path(path: Path) -> None:
+    """Validates an output path, so that a bad one fails before the download.
+
+    Raises:
+        UsageError: the suffix names no supported format.
+        ResourceError: the directory does not exist.
+    """
+    if path.suffix.lower() not in ("", *FILE_SUFFIXES):
+        raise UsageError(
+            f"{path} must end in .safetensors, .npz, .pt or {ONNX}, which decides the format"
+        )
+    if path.suffix and not path.parent.is_dir():
+        why = f"there is no directory {path.parent}: create it first"
+        raise ResourceError(f"{path} cannot be written: {why}")
+
+
+async def copy_network(
+    session: Session,
+    owner: KeyPair,
+    network: NetworkInfo,
+    name: str,
+    step: int | None = None,
+    to: str | None = None,
+) -> tuple[NetworkInfo, int]:
+    """Submits a network that continues from another one's commit. Returns it and that step.
+
+    Args:
+        step: the commit's step; by default the latest commit.
+        to: where the new log and states are stored; see `state_url` of `submission.submit`.
+
+    Raises:
+        NotFoundError: peers no longer keep the commit. The message lists those that they keep.
+        UsageError: the name is taken, or the swarm is too small.
+        ForgedError: the network is a release, and its weights differ from the signed ones.
+    """
+    graph = from_json((await session.status(network)).graph)
+    step, states = await committed(session, network, graph, step)
+    await check_states(session, network, states)
+    graph = replace(graph, name=name)
+    fetch = {vnode: partial(session.fetch, ref, network.state_url) for vnode, ref in states.items()}
+    labels = await names.find(session, network, graph)
+    copied = await submission.submit(session, graph, owner, fetch, step=step, state_url=to)
+    if labels != NAMELESS:
+        await names.keep(session, copied.network_id, owner, labels)
+    return copied, step

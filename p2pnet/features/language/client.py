@@ -1,0 +1,202 @@
+"""Implements the client's methods for language models: import, generation, export and adapters."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from p2pnet.client import submission
+from p2pnet.client.connection import limited
+from p2pnet.client.extensions.language import LanguageModel
+from p2pnet.client.extensions.model_import import ModelImporter
+from p2pnet.client.inference.network_inference import NetworkInference
+from p2pnet.client.network import AsyncNetwork
+from p2pnet.client.network_handle import Connected
+from p2pnet.client.networks import NetworkInfo
+from p2pnet.client.training.trainer import NetworkTrainer
+from p2pnet.client.weights import NetworkWeights
+from p2pnet.errors import UsageError
+from p2pnet.features.language import import_export
+from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
+from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
+from p2pnet.features.language.checkpoints.model_files import TEMPLATE
+from p2pnet.features.language.generation import generator
+from p2pnet.features.language.generation.draft_model import SmallModel, find_guesser, in_own_node
+from p2pnet.features.language.generation.sampling import Sampling
+from p2pnet.features.language.text.tokenizer import Published, Tokenizer
+from p2pnet.graph.adapters import Adaptation, adapters_of
+from p2pnet.graph.compiled import CompiledGraph
+from p2pnet.graph.spec import with_access
+from p2pnet.hops.tensors import Array
+
+
+class CheckpointImporter(ModelImporter):
+    """Imports safetensors and GGUF checkpoints."""
+
+    def __init__(self, client: Connected) -> None:
+        self._client = client
+
+    async def import_model(
+        self,
+        path: str | Path,
+        *,
+        name: str,
+        context: int = 0,
+        weights: str = "",
+        train: Sequence[str] = (),
+        optimizer: Mapping[str, Any] | None = None,
+        orchestrator: str = "",
+        access: Mapping[str, str | Sequence[str]] | None = None,
+        progress: Callable[[int, int], object] = lambda done, total: None,
+        chat_template: str = "",
+        draft_model: str = "",
+        guesser: str = "",
+        stored: Callable[[int, int], object] = lambda done, total: None,
+    ) -> AsyncNetwork:
+        if draft_model and guesser:
+            raise UsageError("guesser is an alias of draft_model: pass only one of them")
+        session, draft_model = self._client.session, draft_model or guesser
+        checkpoint = await asyncio.to_thread(open_checkpoint, Path(path))
+        graph, plan = import_export.network_of(checkpoint, name, context, weights, train, optimizer)
+        states = import_export.States(graph, checkpoint, plan)
+        files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
+        files = import_export.with_guesser(files, draft_model)
+        tokenizer = await asyncio.to_thread(Published, files)
+        tokenizer.check()
+        if draft_model:
+            await limited(find_guesser(session, draft_model, tokenizer))
+        sizes = {node.id: node.param_bytes for node in graph.nodes if node.id in states}
+        uploaded: list[int] = []
+
+        def report(vnode: str) -> None:
+            uploaded.append(sizes[vnode])
+            progress(len(uploaded), len(sizes))
+            stored(sum(uploaded), sum(sizes.values()))
+
+        graph = with_access(graph, access or {})
+        if (taken := await limited(session.look_up(name))) is not None:
+            is_same = await import_export.is_import(session, taken, graph, files)
+            if is_same and await import_export.has_states(session, taken, states, report):
+                return AsyncNetwork(self._client, taken, tokenizer)
+            raise submission.name_taken(taken)
+        owner = self._client.owner()
+        dataset, upload = await import_export.prepare_files(session, owner, files)
+        graph = replace(graph, tokenizer=dataset)
+        info = await submission.submit(
+            session, graph, owner, states, orchestrator, stored=report, after_upload=upload
+        )
+        return AsyncNetwork(self._client, info, tokenizer)
+
+
+class NetworkLanguageModel(LanguageModel):
+    """One network, used as a language model. Caches its tokenizer, generator and draft model."""
+
+    def __init__(
+        self,
+        trainer: NetworkTrainer,
+        inference: NetworkInference,
+        weights: NetworkWeights,
+        tokenizer: Tokenizer | None,
+    ) -> None:
+        self._network, self._steps = trainer.network, trainer.steps
+        self._inference, self._weights = inference, weights
+        self._tokenizer = tokenizer  # None until it is downloaded
+        self._writer: generator.Writer | None = None
+        self._draft_model: SmallModel | None = None
+
+    async def generate(
+        self,
+        prompt: str,
+        *,
+        tokens: int = 100,
+        temperature: float = 1.0,
+        top_k: int = 0,
+        seed: int = 0,
+    ) -> AsyncGenerator[str, None]:
+        await self._steps.finish()
+        writer = await self._new_writer()
+        sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
+        encoded = writer.tokenizer.encode(prompt or generator.BEGINNING)
+        async with aclosing(writer.text(encoded, sampling, endless=True)) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def chat(
+        self,
+        messages: str | Sequence[Mapping[str, Any]],
+        *,
+        tokens: int = 1000,
+        temperature: float | None = None,
+        top_p: float | None = None,
+        top_k: int | None = None,
+        stop: Sequence[str] = (),
+        seed: int = 0,
+        tools: Sequence[Mapping[str, Any]] = (),
+    ) -> AsyncGenerator[str, None]:
+        if isinstance(messages, str):
+            messages = [{"role": "user", "content": messages}]
+        writer = await self.writer()
+        prompt = await asyncio.to_thread(
+            writer.tokenizer.converse, messages, tools, limit=writer.context
+        )
+        wanted = {"temperature": temperature, "top_p": top_p, "top_k": top_k}
+        given: dict[str, Any] = {key: value for key, value in wanted.items() if value is not None}
+        settings = {"temperature": 0.7, **writer.tokenizer.advice, **given}
+        sampling = Sampling(tokens=tokens, **settings, stops=tuple(stop), seed=seed)
+        async with aclosing(writer.text(prompt, sampling, begins=True)) as pieces:
+            async for piece in pieces:
+                yield piece
+
+    async def tokenizer(self) -> Tokenizer:
+        if self._tokenizer is None:
+            graph = await self._network.graph()
+            self._tokenizer = await import_export.tokenizer_of(self._network.session, graph)
+        return self._tokenizer
+
+    async def writer(self) -> generator.Writer:
+        if self._writer is None:
+            self._writer = await self._new_writer(together=True)
+        return self._writer
+
+    async def _new_writer(self, *, together: bool = False) -> generator.Writer:
+        tokenizer = await self.tokenizer()
+        if self._draft_model is None and tokenizer.guesser:
+            load = in_own_node(self._network.session, tokenizer.guesser, tokenizer)
+            self._draft_model = SmallModel(tokenizer.guesser, load)
+        passes = await self._inference.passes()
+        return generator.Writer(passes, tokenizer, together=together, small=self._draft_model)
+
+    async def export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:
+        import_export.check_directory(directory)  # before anything is downloaded
+        graph, files = await self._network.graph(), await self._checkpoint_files()
+        if adapters := [node.id for node in adapters_of(graph).values()]:
+            weights = await self._weights.of_vnodes(adapters, step)
+            await asyncio.to_thread(write_adapter, directory, graph, weights, files)
+        else:
+            weights = await self._weights.weights(step)
+            await asyncio.to_thread(import_export.write_checkpoint, directory, weights, files)
+        return weights
+
+    async def submit_adapter(self, settings: Adaptation, path: str | Path) -> NetworkInfo:
+        await self._steps.finish()
+        network, graph, file, files = self._network, await self._network.graph(), None, {}
+        if path:
+            file = await asyncio.to_thread(AdapterFile, Path(path))
+            files = await self._checkpoint_files()
+            settings = replace(settings, rank=file.rank, alpha=file.alpha)
+
+        def states(adapted: CompiledGraph) -> Mapping[str, bytes]:
+            return {} if file is None else file.states(adapted, files)
+
+        return await adapt(network.session, network.owner(), network.info, graph, settings, states)
+
+    async def _checkpoint_files(self) -> dict[str, str]:
+        """Downloads the config and tokenizer files; raises UsageError unless it was imported."""
+        graph = await self._network.graph()
+        files = await import_export.files_of(self._network.session, graph)
+        import_export.check_imported(graph, files)
+        return files
