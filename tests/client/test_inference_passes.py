@@ -183,7 +183,7 @@ async def test_several_inputs_each_with_its_dtype(tmp_path: Path) -> None:
         torch.manual_seed(init_seed(1, "embed"))
         embedded = torch.nn.Embedding(9, 6)(torch.from_numpy(tokens)).detach().numpy()
         np.testing.assert_allclose(outcome.output, embedded + x, rtol=1e-6)
-        with pytest.raises(UsageError, match="as many samples"):
+        with pytest.raises(UsageError, match="same number of samples"):
             await client.infer_all(passes, {"x": x, "tokens": tokens[:7]})
         tokens[17, 2] = 9
         outcome = await client.infer_all(passes, {"x": x, "tokens": tokens})

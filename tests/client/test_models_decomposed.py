@@ -607,9 +607,9 @@ BAD: dict[str, tuple[nn.Module, str]] = {
     "the batch is mixed": (Lambda(lambda x: x.reshape(-1, 6)), "keep the batch as dim"),
     "the batch is transposed": (Lambda(lambda x: x.transpose(0, 1)), "keep the batch as dim"),
     "branch": (
-        Lambda(branching), r"bool in .*line \d+\): what the forward does depends on values of ten",
+        Lambda(branching), r"bool in .*line \d+\): the control flow depends on values of ten",
     ),
-    "chance": (Lambda(by_chance), r"depends on chance, .* turn that off in the model's settings"),
+    "chance": (Lambda(by_chance), r"depends on random numbers, .* turn that off"),
     "Python's chance": (
         Lambda(lambda x: x * random.random()), "draws random numbers with Python or numpy before",
     ),
@@ -798,7 +798,7 @@ def test_a_forward_with_two_modes_is_mentioned(caplog: pytest.LogCaptureFixture)
     graph_of(nn.Sequential(nn.Linear(6, 6), nn.Dropout(0.5), nn.BatchNorm1d(6)), (6,))
     assert not caplog.messages
     graph_of(Model(), (6,))
-    assert "does otherwise after model.eval(), first at softmax in the forward" in caplog.text
+    assert "differs after model.eval(), first at softmax in the forward" in caplog.text
 
 
 def test_heads_may_share_keys() -> None:
