@@ -63,7 +63,13 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     # Which networks a node hosts.
     "host policy": {"service": "p2pnet.features.governance.service_policy:restrict_to"},
     # What the client's methods delegate to.
-    "client extension": {},
+    "client extension": {
+        "governance": "p2pnet.features.governance.client:CharterGovernance",
+        "release signer": "p2pnet.features.governance.release_keys:SigstoreSigner",
+        "model importer": "p2pnet.features.language.client:CheckpointImporter",
+        "language model": "p2pnet.features.language.client:NetworkLanguageModel",
+        "host standing": "p2pnet.features.verification.client:LoggedStanding",
+    },
     # Subcommands of `p2pnet`.
     "command": {
         "join": "p2pnet.cli.node.join:join",
@@ -96,7 +102,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "revert": "p2pnet.cli.networks:revert",
         "access": "p2pnet.cli.networks:access",
         "ticket": "p2pnet.cli.ticket:ticket",
-        "credits": "p2pnet.features.verification.commands.hosts:credits",
+        "credits": "p2pnet.features.governance.commands.credits:credits",
         "quarantine": "p2pnet.features.verification.commands.hosts:quarantine",
         "trust": "p2pnet.features.verification.commands.trust:trust",
         "charter": "p2pnet.features.governance.commands.charter:charter",
