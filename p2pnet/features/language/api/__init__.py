@@ -1,1 +1,1 @@
-"""Doors for programs and browsers that speak HTTP."""
+"""The HTTP API for language models, compatible with OpenAI's and Anthropic's."""

@@ -1,4 +1,4 @@
-"""Who may use the HTTP API: callers with its key, and the pages of allowed origins (CORS)."""
+"""Access control for the HTTP API: the API key, and allowed origins (CORS)."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from p2pnet.client.http_server import stranger
 from p2pnet.errors import UsageError
 
 ANY_ORIGIN = "*"
-PREFLIGHT_S = 600  # for how long a browser may remember a preflight's answer
-_OPAQUE = "null"  # the origin of files, but also of any site's sandboxed frames
+PREFLIGHT_S = 600  # how long a browser may cache a preflight response
+_OPAQUE = "null"  # the origin of local files, but also of any site's sandboxed frames
 _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^/?#@*,\s]+")
-_DEFAULT_PORT = re.compile(r"^(http://.+):80$|^(https://.+):443$")  # which browsers leave out
+_DEFAULT_PORT = re.compile(r"^(http://.+):80$|^(https://.+):443$")  # browsers omit these
 _PUBLIC_PATHS = ("/", "/health")
 
 
 class Access:
-    """The rules of one server.
+    """One server's access rules.
 
     Args:
-        token: the API key; "": none is needed, and only this machine's programs are answered.
-        origins: whose pages browsers may let call the server.
+        token: the API key; with "", none is needed and only local programs are served.
+        origins: the origins whose pages may call the server.
 
     Raises:
-        UsageError: one is no origin, or stands for every site though there is no key.
+        UsageError: an origin is invalid, or matches every site although there is no key.
     """
 
     def __init__(self, token: str = "", origins: Collection[str] = ()) -> None:
@@ -35,7 +35,7 @@ class Access:
         self._origins = {_origin(given, token) for given in origins}
 
     def refusal(self, request: web.Request) -> tuple[int, str] | None:
-        """The status and sentence with which a request is refused; None if it may go on."""
+        """The status and message with which to refuse a request; None if it is allowed."""
         allowed = self._allowed_origin(request)
         if is_preflight(request) and not allowed:
             origin = request.headers["Origin"]
@@ -43,14 +43,14 @@ class Access:
         if not self._token:
             sentence = stranger(request, allowed_origin=allowed)
             return (403, sentence) if sentence else None
-        if request.path in _PUBLIC_PATHS or is_preflight(request):  # which never has a key
+        if request.path in _PUBLIC_PATHS or is_preflight(request):  # preflights never carry a key
             return None
         headers = request.headers
         keys = (headers.get("Authorization", "").removeprefix("Bearer "), headers.get("X-Api-Key"))
         token = self._token.encode()
         if any(key and hmac.compare_digest(key.encode(errors="replace"), token) for key in keys):
             return None
-        return 401, "the API key is not that of this server"
+        return 401, "the API key is wrong or missing"
 
     async def add_cors_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         """Lets a page of an allowed origin read any response, also an error or a stream."""
@@ -72,13 +72,13 @@ class Access:
 
 
 def is_preflight(request: web.Request) -> bool:
-    """Whether a browser asks if a page may make a request."""
+    """Whether a request is a CORS preflight."""
     wanted = ("Origin", "Access-Control-Request-Method")
     return request.method == "OPTIONS" and all(name in request.headers for name in wanted)
 
 
 def _origin(given: str, token: str) -> str:
-    """An origin as browsers write it."""
+    """Normalizes an origin to the form that browsers send."""
     origin = given.lower().removesuffix("/")
     if origin in (ANY_ORIGIN, _OPAQUE):
         if not token:
@@ -88,7 +88,7 @@ def _origin(given: str, token: str) -> str:
             )
     elif not _ORIGIN.fullmatch(origin):
         raise UsageError(
-            f"--allow-origin {given!r} is no origin: give scheme and host without a path, as in "
+            f"--allow-origin {given!r} is not an origin: give scheme and host without a path, as in "
             "https://chat.example or http://localhost:3000"
         )
     return _DEFAULT_PORT.sub(r"\1\2", origin)

@@ -1,4 +1,4 @@
-"""The protocol of Anthropic's /v1/messages: requests in, answers out. No I/O."""
+"""Requests and responses of Anthropic's /v1/messages. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from p2pnet.features.language.api.openai import NO_THOUGHTS, ChatAsked
 from p2pnet.features.language.api.sse import Event
 from p2pnet.features.language.generation.generator import LENGTH
 
-# Claude Code begins its system prompt with such a line, which differs in each request. It says
-# nothing to a model, and would keep the KV cache from ever being reused.
+# Claude Code starts its system prompt with this line, which differs in each request. It means
+# nothing to a model, and would prevent any reuse of the KV cache.
 _BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
-_SERVER_BLOCKS = ("_tool_use", "_tool_result")  # how the types of server tools' blocks end
+_SERVER_BLOCKS = ("_tool_use", "_tool_result")  # suffixes of the block types of server tools
 
 
 class _Block(Given):
@@ -44,13 +44,13 @@ class _Result(Given):
     content: str | list[_Block] = ""
 
 
-class _Said(Given):
+class _InputMessage(Given):
     role: Literal["user", "assistant", "system"]
     content: str | list[_Block]
 
 
 class _Tool(Given):
-    """A function; or, with another type, a tool that only Anthropic's servers or models know."""
+    """A function tool; other types exist only on Anthropic's servers or in its models."""
 
     type: str = "custom"
     name: str = ""
@@ -59,7 +59,7 @@ class _Tool(Given):
     strict: bool = False
 
     def function(self) -> dict[str, Any]:
-        """In the words of /v1/chat/completions."""
+        """The tool in the format of /v1/chat/completions."""
         given = self.model_dump(include={"description", "strict"})
         function = {"name": self.name or None, **given, "parameters": self.input_schema}
         return {"type": "function", "function": function}
@@ -71,7 +71,7 @@ class _Choice(Given):
     disable_parallel_tool_use: bool = False
 
     def chosen(self) -> Any:
-        """In the words of /v1/chat/completions."""
+        """The choice in the format of /v1/chat/completions."""
         if self.type == "tool":
             return {"type": "function", "function": {"name": self.name}}
         return "required" if self.type == "any" else self.type
@@ -96,7 +96,7 @@ class CountAsked(Given):
     hints = {"container": [], "mcp_servers": [[]], "context_management": [{}]}
 
     model: str
-    messages: Annotated[list[_Said], Field(min_length=1)]
+    messages: Annotated[list[_InputMessage], Field(min_length=1)]
     system: str | list[_Block] = ""
     tools: list[_Tool] = []
     tool_choice: _Choice = _Choice(type="auto")
@@ -104,7 +104,7 @@ class CountAsked(Given):
     thinking: _Thinking = _Thinking()
 
     def chat(self, **more: Any) -> ChatAsked:
-        """The same request in the words of /v1/chat/completions."""
+        """Translates the request to /v1/chat/completions."""
         unused = [
             *self.unused,
             *self.thinking.unused_in("thinking"),
@@ -112,7 +112,11 @@ class CountAsked(Given):
         ]
         system = _BILLING_LINE.sub("", _texts(self.system))
         messages = [{"role": "system", "content": system}] if system else []
-        messages += [message for said in self.messages for message in _messages(said, unused)]
+        messages += [
+            message
+            for given_message in self.messages
+            for message in _messages(given_message, unused)
+        ]
         if len(messages) > 1 and _is_prefill(messages[-1]) and not messages[-1]["content"]:
             messages.pop()
         if schema := self.output_config.format.get("schema"):
@@ -120,7 +124,7 @@ class CountAsked(Given):
         disabled = self.thinking.type == "disabled"
         thinks = bool(self.thinking.type) and not disabled
         effort = NO_THOUGHTS if disabled else self.output_config.effort
-        if not thinks and not disabled and effort:  # it would turn on thinking blocks
+        if not thinks and not disabled and effort:  # it would enable thinking blocks
             effort = ""
             unused.append("output_config.effort")
         chat = ChatAsked.model_validate(
@@ -141,7 +145,7 @@ class CountAsked(Given):
         return chat
 
     def _functions(self, unused: list[str]) -> list[dict[str, Any]]:
-        """The tools that can be offered. Raises UsageError if another one must be used."""
+        """The function tools. Raises UsageError if `tool_choice` requires another type."""
         functions = [tool.function() for tool in self.tools if tool.type == "custom"]
         choice = self.tool_choice
         for tool in self.tools:
@@ -168,18 +172,17 @@ class MessageAsked(CountAsked):
     top_k: int | None = None
 
     def chat(self, **more: Any) -> ChatAsked:
-        """See `CountAsked`."""
         same = {"max_tokens", "stream", "temperature", "top_p", "top_k"}
         return super().chat(stop=self.stop_sequences, **self.model_dump(include=same), **more)
 
 
-def _messages(said: _Said, unused: list[str]) -> Iterator[dict[str, Any]]:
-    """What was said, with the results of tools as messages of their own."""
-    if isinstance(said.content, str):
-        yield {"role": said.role, "content": said.content}
+def _messages(given_message: _InputMessage, unused: list[str]) -> Iterator[dict[str, Any]]:
+    """Translates a message; each tool result becomes a separate message."""
+    if isinstance(given_message.content, str):
+        yield {"role": given_message.role, "content": given_message.content}
         return
     rest, calls, reasoning = [], [], ""
-    for block in said.content:
+    for block in given_message.content:
         if block.type == "tool_result":
             result = _result(block, unused)
             yield {"role": "tool", "tool_call_id": block.tool_use_id, "content": result}
@@ -194,11 +197,11 @@ def _messages(said: _Said, unused: list[str]) -> Iterator[dict[str, Any]]:
             rest.append(block)
     if rest or calls:
         content = {"content": _texts(rest), "reasoning_content": reasoning}
-        yield {"role": said.role, **content, "tool_calls": calls}
+        yield {"role": given_message.role, **content, "tool_calls": calls}
 
 
 def _is_prefill(message: dict[str, Any]) -> bool:
-    """Whether a last message is the beginning of the answer."""
+    """Whether a last message is the start of the reply, for the model to continue."""
     return message["role"] == "assistant" and not message.get("tool_calls")
 
 
@@ -222,15 +225,14 @@ def _texts(given: str | list[_Block]) -> str:
 
 
 class Message(Protocol):
-    """An answer to such a request."""
+    """Encodes the response to a /v1/messages request."""
 
     def __init__(self, model: str) -> None:
         super().__init__()
         self._model, self._id = model, f"msg_{os.urandom(12).hex()}"
-        self._read = 0
+        self._prompt_tokens = 0
 
     def whole(self) -> dict[str, Any]:
-        """See `Protocol`."""
         return {
             "id": self._id,
             "type": "message",
@@ -242,17 +244,14 @@ class Message(Protocol):
         }
 
     def begun(self, read: int) -> Iterator[Event]:
-        """See `Protocol`."""
-        self._read = read
+        self._prompt_tokens = read
         yield {"type": "message_start", "message": self.whole()}
 
     def opened(self, block: Block) -> Iterator[Event]:
-        """See `Protocol`."""
         begin = {"index": block.index, "content_block": _block(block)}
         yield {"type": "content_block_start", **begin}
 
     def extended(self, block: Block, text: str) -> Iterator[Event]:
-        """See `Protocol`."""
         delta = {"type": "text_delta", "text": text}
         if block.call:
             delta = {"type": "input_json_delta", "partial_json": text}
@@ -261,23 +260,19 @@ class Message(Protocol):
         yield {"type": "content_block_delta", "index": block.index, "delta": delta}
 
     def closed(self, block: Block) -> Iterator[Event]:
-        """See `Protocol`."""
         if block.reasons:
             delta = {"type": "signature_delta", "signature": _signature(block.text)}
             yield {"type": "content_block_delta", "index": block.index, "delta": delta}
         yield {"type": "content_block_stop", "index": block.index}
 
     def ended(self) -> Iterator[Event]:
-        """See `Protocol`."""
         yield {"type": "message_delta", "delta": self._end(), "usage": self._usage()}
         yield {"type": "message_stop"}
 
     def failed(self, failure: Failure) -> Iterator[Event]:
-        """See `Protocol`."""
         yield failure.for_anthropic()
 
     def keep_alive(self) -> Event | None:
-        """See `Protocol`."""
         return {"type": "ping"}
 
     def _end(self) -> dict[str, Any]:
@@ -286,17 +281,17 @@ class Message(Protocol):
         reason = "stop_sequence" if self.ending.stop else "end_turn"
         if self.ending.end == LENGTH:
             reason = "max_tokens"
-        elif any(it.call for it in self.blocks):
+        elif any(block.call for block in self.blocks):
             reason = "tool_use"
         return {"stop_reason": reason, "stop_sequence": self.ending.stop or None}
 
     def _usage(self) -> dict[str, int]:
         written = self.ending.written if self.ending else 0
-        return {"input_tokens": self._read, "output_tokens": written}
+        return {"input_tokens": self._prompt_tokens, "output_tokens": written}
 
 
 def _arguments(text: str) -> Any:
-    """A call's, as an object; an empty one if the answer was cut off in it."""
+    """Parses a call's arguments; an empty object if they were truncated."""
     try:
         return json.loads(text)
     except ValueError:
@@ -313,5 +308,5 @@ def _block(block: Block) -> dict[str, Any]:
 
 
 def _signature(thinking: str) -> str:
-    """Nothing verifies it, but clients send back only thinking that has one."""
+    """A placeholder signature: clients send back only thinking blocks that have one."""
     return sha256(thinking.encode()).hexdigest() if thinking else ""

@@ -13,7 +13,7 @@ from pydantic_core import from_json
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.fields import Given
 
-_ID = re.compile(r"[a-zA-Z0-9]{9}")  # Mistral's templates take no other
+_ID = re.compile(r"[a-zA-Z0-9]{9}")  # the only ids that Mistral's templates accept
 
 
 class _Function(Given):
@@ -35,7 +35,7 @@ class _Part(Given):
 
 
 class Message(Given):
-    """One of a conversation."""
+    """A message in a conversation."""
 
     undone = {"audio": [], "function_call": []}
 
@@ -50,7 +50,7 @@ class Message(Given):
     ] = ""
 
     def plain(self) -> dict[str, Any]:
-        """As chat templates take it. Raises UsageError for pictures and sounds."""
+        """The message for a chat template. Raises UsageError for images and audio."""
         content = self.content or self.refusal
         if not isinstance(content, str):
             other = next(
@@ -73,9 +73,9 @@ class Message(Given):
 
 
 def tool_output(parts: Iterable[tuple[str, str | None]], unused: list[str]) -> str:
-    """The text of a tool's result, from each part's type and text (None if it is no text).
+    """The text of a tool result, from each part's type and text (None if it is not text).
 
-    An agent cannot take back an image that a tool has returned, so a refusal would end its session.
+    An agent cannot retract an image that a tool has returned, so a refusal would end its session.
     """
     lines = []
     for kind, text in parts:
@@ -86,7 +86,7 @@ def tool_output(parts: Iterable[tuple[str, str | None]], unused: list[str]) -> s
 
 
 def parsed_arguments(text: str) -> dict[str, Any]:
-    """A call's arguments as an object; as far as they go, if the call was cut off or is broken."""
+    """Parses a call's arguments to an object, as far as possible if they are truncated."""
     try:
         found = from_json(text.encode(errors="replace") or b"{}", allow_partial="trailing-strings")
     except ValueError:
@@ -102,5 +102,5 @@ def _plain_call(call: _Call) -> dict[str, Any]:
 
 
 def _call_id(given: str) -> str:
-    """A call's id as every template takes it, the same for the same one."""
+    """Maps a call id deterministically to one that every template accepts."""
     return given if _ID.fullmatch(given) else sha256(given.encode(errors="replace")).hexdigest()[:9]

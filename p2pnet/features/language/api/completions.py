@@ -1,4 +1,4 @@
-"""The answers of /v1/chat/completions and /v1/completions, whole or in chunks."""
+"""The responses of /v1/chat/completions and /v1/completions, complete or streamed."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ Choice = dict[str, Any]
 
 
 class Completion(ABC):
-    """The choices of one request.
+    """The response to one request, with all its choices.
 
     Args:
-        kind, chunk_kind: the `object` of the whole response, and of a chunk.
-        prefix: of its id.
+        kind, chunk_kind: the `object` field of a complete response, and of a chunk.
+        prefix: the prefix of its id.
     """
 
     def __init__(self, generation: Generation, kind: str, chunk_kind: str, prefix: str) -> None:
@@ -57,11 +57,11 @@ class Completion(ABC):
 
     @abstractmethod
     async def _choice(self, answer: Answer) -> Choice:
-        """Writes an answer to its end."""
+        """Generates a complete choice."""
 
     @abstractmethod
     def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
-        """Writes an answer, and yields what each chunk adds."""
+        """Generates a choice, and yields the delta of each chunk."""
 
     async def _parts(self, answer: Answer) -> list[Part]:
         async with aclosing(self._generation.write(answer)) as pieces:
@@ -75,7 +75,7 @@ class Completion(ABC):
 
 
 class ChatCompletion(Completion):
-    """For /v1/chat/completions."""
+    """A response of /v1/chat/completions."""
 
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation, "chat.completion", "chat.completion.chunk", "chatcmpl")
@@ -120,7 +120,7 @@ class ChatCompletion(Completion):
         yield choice({}, _finish_reason(answer, called=called))
 
     def _logprobs(self, answer: Answer) -> dict[str, Any]:
-        """How likely the tokens were that have not been reported yet."""
+        """The logprobs of the tokens that have not been reported yet."""
 
         def shown(token: int, logprob: float | None) -> dict[str, Any]:
             spelled = self._tokenizer.spell(token)
@@ -136,7 +136,7 @@ class ChatCompletion(Completion):
 
 
 class TextCompletion(Completion):
-    """For /v1/completions."""
+    """A response of /v1/completions."""
 
     def __init__(self, generation: Generation, asked: TextAsked) -> None:
         super().__init__(generation, "text_completion", "text_completion", "cmpl")
@@ -158,7 +158,7 @@ class TextCompletion(Completion):
                     yield self._with_text(answer, "".join(map(str, texts)))
 
     async def _echo(self, answer: Answer) -> str:
-        """The prompt's text, if it is asked for; it is scored if logprobs are, too."""
+        """The prompt's text if `echo` is set; also computes its logprobs if requested."""
         if not self._asked.echo:
             return ""
         if (count := self._asked.logprobs) is not None:
@@ -177,21 +177,21 @@ class TextCompletion(Completion):
 
 
 class _TextLogprobs:
-    """The logprobs of /v1/completions, where each token also has its place in the text."""
+    """Formats logprobs for /v1/completions, which includes each token's text offset."""
 
     def __init__(self, tokenizer: Tokenizer, *, begins: bool) -> None:
         self._tokenizer, self._decoder = tokenizer, tokenizer.decoder(begins=begins)
         self._length = 0  # of the text so far
 
     def of(self, chances: Iterable[Chance]) -> dict[str, Any]:
-        """How likely the next tokens were."""
+        """The `logprobs` object for the next tokens."""
         found: dict[str, list[Any]] = {
             "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
         }  # fmt: skip
         for chosen in chances:
             text = self._show(chosen.token)
             top: dict[str, float] | None = None
-            if chosen.logprob is not None:  # the first token of a text follows nothing
+            if chosen.logprob is not None:  # the first token has no logprob
                 top = {}
                 for token, logprob in (*chosen.top, (chosen.token, chosen.logprob)):
                     top.setdefault(self._show(token), logprob)
@@ -206,7 +206,7 @@ class _TextLogprobs:
 
 
 def _readable(token: bytes, mark: str = "") -> str:
-    """A token's text; its bytes, if they are only a part of a character."""
+    """A token's text, or its escaped bytes if they are not valid UTF-8."""
     try:
         return token.decode()
     except UnicodeDecodeError:
@@ -218,13 +218,13 @@ def _finish_reason(answer: Answer, *, called: bool) -> str:
 
 
 def _call(part: CallPart) -> dict[str, Any]:
-    """A call as messages have it."""
+    """A tool call in a message's format."""
     function = {"name": part.name, "arguments": part.arguments}
     return {"id": part.id, "type": "function", "function": function}
 
 
 def _delta(part: Part) -> dict[str, Any]:
-    """What a part of an answer adds to its message."""
+    """The stream delta for a part of a reply."""
     if isinstance(part, str):
         return {"content": part}
     if isinstance(part, Reasoning):

@@ -1,4 +1,4 @@
-"""An answer in blocks of reasoning, text and calls, for /v1/responses and /v1/messages."""
+"""A reply as content blocks (reasoning, text, tool calls), for /v1/responses and /v1/messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pnet.features.language.text.tool_calls import CallPart
 
 @dataclass(slots=True)
 class Block:
-    """A part of an answer: reasoning, text, or the arguments of the tool that is called."""
+    """A content block: reasoning, text, or the arguments of a tool call."""
 
     index: int
     call: CallPart | None
@@ -27,7 +27,7 @@ class Block:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """How an answer ended: see `Piece`; and how many tokens were read, written and reasoned."""
+    """How a reply ended (see `Piece`), with its prompt, output and reasoning token counts."""
 
     end: str
     stop: str
@@ -37,14 +37,14 @@ class Ending:
 
 
 class Protocol(ABC):
-    """Says one answer as events while it is written, and then whole."""
+    """Encodes one reply as stream events, and as a complete response."""
 
     def __init__(self) -> None:
         self.blocks: list[Block] = []
-        self.ending: Ending | None = None  # while it is written
+        self.ending: Ending | None = None  # None until the reply has ended
 
     def add(self, part: Part) -> Iterator[Event]:
-        """The answer goes on."""
+        """The events for the next part of the reply."""
         call, reasons = part if isinstance(part, CallPart) else None, isinstance(part, Reasoning)
         last = self.blocks[-1] if self.blocks else None
         if not last or (last.call and last.call.id, last.reasons) != (call and call.id, reasons):
@@ -56,7 +56,7 @@ class Protocol(ABC):
             yield from self.extended(self.blocks[-1], text)
 
     def end(self, ending: Ending) -> Iterator[Event]:
-        """The answer is complete."""
+        """The events for the end of the reply."""
         if self.blocks:
             self.blocks[-1].cut_off = ending.end == LENGTH
         yield from self._close()
@@ -69,19 +69,19 @@ class Protocol(ABC):
 
     @abstractmethod
     def begun(self, read: int) -> Iterator[Event]:
-        """The first events; `read`: the tokens of the conversation."""
+        """The first events; `read` is the number of prompt tokens."""
 
     @abstractmethod
     def opened(self, block: Block) -> Iterator[Event]:
-        """A block begins."""
+        """The events for the start of a block."""
 
     @abstractmethod
     def extended(self, block: Block, text: str) -> Iterator[Event]:
-        """More of the block is there."""
+        """The events for more text in a block."""
 
     @abstractmethod
     def closed(self, block: Block) -> Iterator[Event]:
-        """The block is complete."""
+        """The events for the end of a block."""
 
     @abstractmethod
     def ended(self) -> Iterator[Event]:
@@ -93,11 +93,11 @@ class Protocol(ABC):
 
     @abstractmethod
     def keep_alive(self) -> Event | None:
-        """What a stream sends while nothing happens; None: a comment."""
+        """The event to send while the stream is idle; None: an SSE comment."""
 
     @abstractmethod
     def whole(self) -> dict[str, Any]:
-        """The answer so far, as a request without `stream` gets it."""
+        """The reply so far, as the response to a request without `stream`."""
 
 
 def _text(part: Part) -> str:

@@ -1,4 +1,4 @@
-"""The protocol of OpenAI's /v1/embeddings. No I/O."""
+"""Requests and responses of OpenAI's /v1/embeddings. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ class EmbeddingAsked(Given):
     dimensions: Annotated[int, Field(ge=1)] | None = None
 
     def texts(self) -> list[str]:
-        """Each text. Raises UsageError for an empty one, for too many, and for tokens."""
+        """The input texts. Raises UsageError for an empty one, too many, or token ids."""
         given = [self.input] if isinstance(self.input, str) else self.input
         if not given or "" in given:
-            raise UsageError("input must have a text, or several, and none that is empty")
+            raise UsageError("input must be one or more texts, none of them empty")
         if len(given) > TEXTS_MAX:
             raise UsageError(f"input has {len(given)} texts: at most {TEXTS_MAX} at a time")
         found = [text for text in given if isinstance(text, str)]
         if len(found) < len(given):
-            # Programs send OpenAI's own, which mean something else to every other model.
+            # Clients send ids of OpenAI's tokenizer, which are wrong for every other model.
             raise UsageError(
-                "input has token numbers, which mean other words to each model: send texts "
+                "input has token ids, which differ between models: send texts "
                 "(langchain does with OpenAIEmbeddings(check_embedding_ctx_length=False))"
             )
         return found
 
     def row(self, index: int, pieces: Sequence[Array], tokens: Sequence[int]) -> dict[str, Any]:
-        """A text's embedding: that of its only piece, or their mean, weighted by their tokens.
+        """A text's embedding: the mean of its pieces', weighted by their token counts.
 
-        Raises UsageError for more dimensions than it has.
+        Raises UsageError if `dimensions` exceeds the embedding's size.
         """
         vector = pieces[0]
         if self.dimensions and self.dimensions > len(vector):

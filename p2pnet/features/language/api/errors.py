@@ -18,11 +18,11 @@ _ANTHROPIC_TYPES = {401: "authentication_error", 403: "permission_error", 404: "
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Why a request failed.
+    """An error response.
 
     Attributes:
-        param: the field that is wrong.
-        code: a name for the cause, by which programs can handle it.
+        param: the invalid field.
+        code: a machine-readable cause.
     """
 
     status: int
@@ -36,7 +36,7 @@ class Failure:
         return self._body(kind, self.message)
 
     def for_anthropic(self) -> dict[str, Any]:
-        """The same in Anthropic's, whose clients know a long prompt by the message's beginning."""
+        """The body for Anthropic's clients, which detect a long prompt by the message's prefix."""
         kind = "api_error" if self.status >= 500 else "invalid_request_error"
         prefix = "prompt is too long: " if self.code == TOO_LONG else ""
         return self._body(_ANTHROPIC_TYPES.get(self.status, kind), prefix + self.message)
@@ -47,7 +47,7 @@ class Failure:
 
 
 def failure_of(error: Exception) -> Failure:
-    """What a caller is told of an error. One that nobody expected is logged."""
+    """The response for an exception. An unexpected one is logged."""
     match error:
         case ValidationError():
             return _invalid(error)
@@ -66,7 +66,7 @@ def failure_of(error: Exception) -> Failure:
 
 
 def _invalid(error: ValidationError) -> Failure:
-    """The first thing that is wrong with a request."""
+    """The response for a request's first validation error."""
     first = error.errors(include_url=False)[0]
     path = [str(part) for part in first["loc"] if not str(part).startswith("list[")]
     if first["type"] == "undone":

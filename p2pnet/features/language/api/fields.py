@@ -1,8 +1,8 @@
-"""How the fields of requests are read, in all protocols.
+"""How request fields are parsed, in all protocols.
 
-A field that is null counts as not given. One with a wrong value is refused, and so is one that
-requires something that p2pnet does not do. Hints that it cannot follow are accepted and logged.
-Unknown fields are ignored.
+A null field counts as omitted. An invalid value is refused, and so is one that requires something
+that p2pnet does not support. Hints that it cannot follow are accepted and logged. Unknown fields
+are ignored.
 """
 
 from __future__ import annotations
@@ -15,12 +15,11 @@ from pydantic_core import PydanticCustomError
 
 
 class Given(BaseModel):
-    """An object of a request.
+    """The base class of all objects in a request.
 
     Attributes:
-        undone: fields that require what is not done here, each with the values that ask for
-            nothing.
-        hints: in the same way, fields that an answer can do without.
+        undone: unsupported fields, each with its neutral values, which are accepted.
+        hints: likewise, fields that are ignored because a reply is valid without them.
         unused: the names of the hints that were given.
     """
 
@@ -31,20 +30,20 @@ class Given(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _what_is_asked(cls, given: Any) -> Any:
+    def _screen_fields(cls, given: Any) -> Any:
         if not isinstance(given, Mapping):
             return given
-        asked = {name: value for name, value in given.items() if value is not None}
-        for name, nothing in cls.undone.items():
-            if name in asked and asked[name] not in nothing:
+        fields = {name: value for name, value in given.items() if value is not None}
+        for name, neutral in cls.undone.items():
+            if name in fields and fields[name] not in neutral:
                 raise PydanticCustomError("undone", "", {"field": name, "value": given[name]})
-        asked["unused"] = [
+        fields["unused"] = [
             name
-            for name, nothing in cls.hints.items()
-            if name in asked and asked[name] not in nothing
+            for name, neutral in cls.hints.items()
+            if name in fields and fields[name] not in neutral
         ]
-        return asked
+        return fields
 
     def unused_in(self, name: str) -> list[str]:
-        """`unused`, for an object that is this field of a request."""
+        """`unused`, qualified by this object's field name."""
         return [f"{name}.{hint}" for hint in self.unused]

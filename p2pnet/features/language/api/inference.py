@@ -1,4 +1,4 @@
-"""Turns a request into prompts and generates its answers, whatever protocol it came in."""
+"""Turns a request of any protocol into prompts, and generates its replies."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.encoding import too_long
 from p2pnet.features.language.text.reasoning import Part, Reasoning, ReplyReader
 
-USUAL = 16  # tokens of a text's continuation, as the protocol has it
+COMPLETION_TOKENS = 16  # the default `max_tokens` of /v1/completions
 COUNTED_TOKENS_MAX = 1 << 18  # or the context, if that is longer
 
 
 @dataclass(slots=True)
 class Answer:
-    """An answer while it is written.
+    """The state of one reply during generation.
 
     Attributes:
-        sampling: None if no token is asked for.
-        reader: finds its reasoning and tool calls; None: it is only text.
+        sampling: None if no tokens are requested.
+        reader: parses reasoning and tool calls; None for plain text.
         end, stop: see `Piece`.
-        chances: those of its tokens that were not sent yet.
+        chances: the logprobs that have not been sent yet.
     """
 
     index: int
@@ -40,7 +40,7 @@ class Answer:
     chances: list[Chance] = field(default_factory=list)
 
     def add(self, piece: Piece) -> list[Part]:
-        """The parts that the next piece completes."""
+        """Takes the next piece; returns the parts that are now known."""
         self.tokens, self.end, self.stop = piece.tokens, piece.end, piece.stop
         if piece.chance:
             self.chances.append(piece.chance)
@@ -52,20 +52,20 @@ class Answer:
         return parts
 
     def take_chances(self) -> list[Chance]:
-        """Each token's, once."""
+        """Removes and returns the logprobs that have not been sent yet."""
         found, self.chances = self.chances, []
         return found
 
 
 class Generation:
-    """The answers to one request. Making it renders and tokenizes: do that off the event loop.
+    """The replies to one request. The constructor renders and tokenizes: call it in a thread.
 
     Attributes:
-        dropped: how many of the oldest messages had no room in the prompt.
+        dropped: the number of oldest messages that were truncated from the prompt.
         unused: the request's hints that have no effect with this model.
 
     Raises:
-        UsageError: the model cannot take the request.
+        UsageError: the request is invalid for this model.
     """
 
     def __init__(self, writer: Writer, asked: ChatAsked | TextAsked) -> None:
@@ -78,7 +78,10 @@ class Generation:
             prompts, tokens = [self._conversation(asked, form)], asked.longest(context, context)
         else:
             form = asked.form()
-            prompts, tokens = asked.texts(tokenizer, context), asked.longest(USUAL, context)
+            prompts, tokens = (
+                asked.texts(tokenizer, context),
+                asked.longest(COMPLETION_TOKENS, context),
+            )
         self.answers = [
             Answer(
                 index,
@@ -90,12 +93,12 @@ class Generation:
         ]
 
     async def check(self) -> None:
-        """Raises what can be known before a token is computed, while it can have a status."""
+        """Raises the errors that are known before generation, while a status can still be sent."""
         if sampling := self.answers[0].sampling:
             await self.writer.check(sampling)
 
     async def write(self, answer: Answer) -> AsyncGenerator[list[Part], None]:
-        """Writes an answer, and yields what each token completes."""
+        """Generates a reply; yields the new parts after each token."""
         if answer.sampling is None:
             answer.end = LENGTH
             yield []
@@ -131,7 +134,7 @@ class Generation:
 
 
 def count_tokens(writer: Writer, asked: ChatAsked) -> int:
-    """The length of a request's prompt, also if it does not fit: agents ask to find that out."""
+    """A prompt's length, even beyond the context: agents ask in order to detect that."""
     limit = max(writer.context, COUNTED_TOKENS_MAX)
     messages = [message.plain() for message in asked.messages]
     settings, _ = asked.settings_for(writer.tokenizer)

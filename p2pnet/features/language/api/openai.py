@@ -1,4 +1,4 @@
-"""The requests of OpenAI's /v1/chat/completions and /v1/completions. No I/O."""
+"""The requests of OpenAI's /v1/chat/completions and /v1/completions. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.features.language.text.tool_calls import CALLS_MAX, CallFormat, CallReader
 
 CHOICES_MAX = 8
-UNLIMITED = -1  # as `max_tokens`, in the words of llama.cpp's clients
+UNLIMITED = -1  # `max_tokens` from llama.cpp's clients
 ANY_SEED = -1
-NO_THOUGHTS = "none"  # as `reasoning_effort`
-_EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}  # open models know three levels
+NO_THOUGHTS = "none"  # a value of `reasoning_effort`
+_EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}  # open models have three levels
 
 
 def _texts(given: object) -> object:
@@ -37,19 +37,19 @@ class _Schema(Given):
 
 
 class _Format(Given):
-    """As `response_format`."""
+    """The `response_format` field."""
 
     type: Literal["text", "json_object", "json_schema"]
     json_schema: _Schema = _Schema()
 
     @property
     def schema_asked(self) -> dict[str, Any] | None:
-        """What the answer must be; None: any text."""
+        """The reply's JSON schema; None for plain text."""
         return None if self.type == "text" else self.json_schema.schema_
 
 
 class _Structured(Given):
-    """Forms by the names that vLLM's clients have for them."""
+    """vLLM's `structured_outputs` field."""
 
     undone = {"structural_tag": [], "json_object": [False]}
 
@@ -60,16 +60,16 @@ class _Structured(Given):
 
 
 class Asked(Given):
-    """What both kinds of requests have.
+    """The fields common to chat and text completion requests.
 
     Attributes:
-        usual: the temperature, if neither the request nor the model's makers say one.
+        usual: the temperature if neither the request nor the model's generation config has one.
     """
 
     usual: ClassVar[float] = 1.0
     undone = {
         "moderation": [],
-        # Of other servers, whose clients send them here too.
+        # Extensions of other servers, which their clients also send here.
         "min_p": [0],
         "typical_p": [1],
         "min_tokens": [0],
@@ -91,11 +91,11 @@ class Asked(Given):
     ] = None
     temperature: Annotated[float, Field(ge=0, le=2)] | None = None
     top_p: Annotated[float, Field(ge=0, le=1)] | None = None
-    top_k: Annotated[int, Field(ge=-1)] | None = None  # -1, as 0: among all
+    top_k: Annotated[int, Field(ge=-1)] | None = None  # -1 and 0: no limit
     repetition: Annotated[
         float | None,
         Field(gt=0, validation_alias=AliasChoices("repetition_penalty", "repeat_penalty")),
-    ] = None  # as top_k not of OpenAI's API, but of others'
+    ] = None  # like top_k, an extension of other servers
     seed: int = ANY_SEED
     stop: Annotated[list[str], BeforeValidator(_texts)] = []
     presence_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
@@ -103,7 +103,7 @@ class Asked(Given):
     logit_bias: dict[int, Annotated[float, Field(ge=-100, le=100)]] = {}
     response_format: _Format = _Format(type="text")
     structured_outputs: _Structured = _Structured()
-    # The same of other servers, older vLLM and llama.cpp.
+    # The equivalent fields of older vLLM and of llama.cpp.
     guided_json: Json[Any] | dict[str, Any] | None = None
     guided_regex: str = ""
     guided_choice: list[str] = []
@@ -113,16 +113,16 @@ class Asked(Given):
 
     @property
     def schema_asked(self) -> dict[str, Any] | None:
-        """The schema of the JSON that the answer must be; None: there is none."""
+        """The reply's JSON schema; None if there is none."""
         given = (
             self.response_format.schema_asked, self.structured_outputs.json_, self.guided_json,
             self.json_schema or None,
         )  # fmt: skip
-        return next((it for it in given if it is not None), None)
+        return next((schema for schema in given if schema is not None), None)
 
     def form(self) -> str:
-        """The only form that an answer may have; "": any. Raises UsageError for two."""
-        # A second to load, which those who ask for none do not wait for.
+        """The grammar for constrained decoding, or "". Raises UsageError if several are given."""
+        # Imported here, as it takes a second to load.
         from p2pnet.features.language.generation import constrained_decoding
 
         more, found = self.structured_outputs, []
@@ -135,11 +135,11 @@ class Asked(Given):
         if grammar := more.grammar or self.guided_grammar or self.grammar:
             found.append(constrained_decoding.grammar_form(grammar))
         if len(found) > 1:
-            raise UsageError("an answer can have only one form: ask for a schema or for another")
+            raise UsageError("give only one of a JSON schema, a regex, a choice and a grammar")
         return found[0] if found else ""
 
     def longest(self, usual: int, context: int) -> int:
-        """The most tokens of an answer; `usual`: if the request does not say."""
+        """The maximum number of tokens to generate; `usual` if the request sets none."""
         if self.max_tokens is None:
             return usual
         return context if self.max_tokens == UNLIMITED else min(self.max_tokens, context)
@@ -147,19 +147,19 @@ class Asked(Given):
     def sampling(
         self, choice: int, tokens: int, advice: Mapping[str, float], form: str
     ) -> Sampling:
-        """How answer number `choice` is chosen.
+        """The sampling parameters for the choice with this index.
 
         Args:
-            tokens: the longest answer.
-            form: of the answer.
-            advice: see `Tokenizer`.
+            tokens: the maximum number of tokens to generate.
+            advice: the model's defaults, see `Tokenizer`.
+            form: the grammar.
         """
         usual: dict[str, Any] = {
             "temperature": self.usual, "top_p": 1.0, "top_k": 0, "repetition": 1.0, **advice,
         }  # fmt: skip
         chosen = {name: getattr(self, name) for name in usual if getattr(self, name) is not None}
         wanted = {**usual, **chosen}
-        wanted["top_p"] = wanted["top_p"] or 1e-9  # the likeliest token alone
+        wanted["top_p"] = wanted["top_p"] or 1e-9  # only the likeliest token
         wanted["top_k"] = max(0, wanted["top_k"])
         seed = int.from_bytes(os.urandom(4), "big") if self.seed == ANY_SEED else self.seed % 2**64
         return Sampling(
@@ -174,8 +174,8 @@ class Asked(Given):
         )
 
 
-class _Described(Given):
-    model_config = ConfigDict(extra="allow")  # the template has the rest
+class _Function(Given):
+    model_config = ConfigDict(extra="allow")  # other fields go to the template
 
     name: str
     strict: bool = False
@@ -189,18 +189,18 @@ class _Described(Given):
 
 class _Tool(Given):
     type: Literal["function"] = "function"
-    function: _Described
+    function: _Function
 
 
-class _Chosen(Given):
+class _NamedChoice(Given):
     type: Literal["function"]
-    function: _Described
+    function: _Function
 
 
 class ChatAsked(Asked):
     """A request for /v1/chat/completions."""
 
-    usual = 0.7  # as with `p2pnet chat`
+    usual = 0.7  # the same as `p2pnet chat`
     undone = {
         **Asked.undone,
         "functions": [[]],
@@ -214,15 +214,15 @@ class ChatAsked(Asked):
     hints = {**Asked.hints, "verbosity": ["medium"], "web_search_options": [], "store": [False]}
 
     messages: Annotated[list[Message], Field(min_length=1)]
-    tool_choice: Literal["auto", "none", "required"] | _Chosen = "auto"
+    tool_choice: Literal["auto", "none", "required"] | _NamedChoice = "auto"
     chat_template_kwargs: dict[str, Any] = {}
     reasoning_effort: str = ""
-    include_reasoning: bool = False  # apart from the content, as `reasoning_effort` also asks
-    continue_final_message: bool = False  # these two as vLLM has them
+    include_reasoning: bool = False  # separately from the content; `reasoning_effort` implies it
+    continue_final_message: bool = False  # this and the next are vLLM's
     add_generation_prompt: bool | None = None
     tools: list[_Tool] = []
     parallel_tool_calls: bool = True
-    truncation: Literal["auto", "disabled"] = "disabled"  # as in OpenAI's later protocol
+    truncation: Literal["auto", "disabled"] = "disabled"  # from /v1/responses
     logprobs: bool = False
     top_logprobs: Annotated[int, Field(ge=0, le=SHOWN_MAX)] = 0
 
@@ -238,7 +238,7 @@ class ChatAsked(Asked):
         return self
 
     def settings_for(self, tokenizer: Tokenizer) -> tuple[dict[str, Any], list[str]]:
-        """What the model's template knows besides, and the names of what it cannot use."""
+        """The chat template's extra variables, and the names of those that it does not use."""
         effort = _EFFORTS.get(self.reasoning_effort, self.reasoning_effort)
         settings: dict[str, Any] = {"enable_thinking": effort != NO_THOUGHTS} if effort else {}
         given = self.chat_template_kwargs
@@ -251,15 +251,15 @@ class ChatAsked(Asked):
 
     @property
     def offered(self) -> list[dict[str, Any]]:
-        """The tools that the model may use. Raises UsageError if it must use another."""
+        """The tools to offer. Raises UsageError if `tool_choice` requires a missing one."""
         if self.tool_choice == "none":
             return []
         offered: list[dict[str, Any]] = [
             {"type": "function", "function": tool.function.for_template()} for tool in self.tools
         ]
-        if isinstance(self.tool_choice, _Chosen):
+        if isinstance(self.tool_choice, _NamedChoice):
             name = self.tool_choice.function.name
-            offered = [it for it in offered if it["function"]["name"] == name]
+            offered = [tool for tool in offered if tool["function"]["name"] == name]
             if not offered:
                 raise UsageError(f"tool_choice: {name} is not one of the tools")
         elif self.tool_choice == "required" and not offered:
@@ -272,17 +272,19 @@ class ChatAsked(Asked):
         strict = any(tool.function.strict for tool in self.tools)
         return strict and self.tool_choice == "auto" and not self.form()
 
-    def form_with(self, written: CallFormat) -> str:
-        """The form of an answer that may also call tools, which the model writes like this."""
+    def form_with(self, call_format: CallFormat) -> str:
+        """The reply's grammar, including tool calls in the model's format."""
         must = self.tool_choice not in ("auto", "none")
         offered, form = self.offered, self.form()
         if offered and (must or self.schema_asked or self.constrains_only_calls):
             from p2pnet.features.language.text.tool_call_grammars import (
-                form_of_answers,  # slow to load, as `forms`
+                form_of_answers,  # slow to load
             )
 
-            many = self.parallel_tool_calls and not isinstance(self.tool_choice, _Chosen)
-            form = form_of_answers(offered, written, schema=self.schema_asked, must=must, many=many)
+            many = self.parallel_tool_calls and not isinstance(self.tool_choice, _NamedChoice)
+            form = form_of_answers(
+                offered, call_format, schema=self.schema_asked, must=must, many=many
+            )
         if form and self.continue_final_message:
             raise UsageError(
                 "an assistant's last message cannot be continued under a schema, or with tools "
@@ -291,7 +293,7 @@ class ChatAsked(Asked):
         return form
 
     def reader(self) -> ReplyReader | None:
-        """Finds the reasoning and the calls in an answer; None if neither is asked for."""
+        """The parser for reasoning and tool calls; None if neither is requested."""
         functions = (tool["function"] for tool in self.offered)
         offered = {function["name"]: function.get("parameters", {}) for function in functions}
         most = CALLS_MAX if self.parallel_tool_calls else 1
@@ -302,9 +304,9 @@ class ChatAsked(Asked):
 
     @property
     def chances(self) -> int | None:
-        """How many likeliest tokens to name at each place; None: say nothing."""
+        """The number of top logprobs per token; None: no logprobs."""
         if self.top_logprobs and not self.logprobs:
-            raise UsageError("top_logprobs is for answers with logprobs: true")
+            raise UsageError("top_logprobs requires logprobs: true")
         return self.top_logprobs if self.logprobs else None
 
 
@@ -322,16 +324,18 @@ class TextAsked(Asked):
 
     @property
     def chances(self) -> int | None:
-        """See `ChatAsked`."""
+        """The number of top logprobs per token; None: no logprobs."""
         return self.logprobs
 
     def texts(self, tokenizer: Tokenizer, limit: int) -> list[list[int]]:
-        """The tokens of each text that is to go on. Raises UsageError for none, or too many."""
+        """The tokens of each prompt. Raises UsageError if one is empty or too long."""
         given: Any = self.prompt
         if isinstance(given, str) or (given and isinstance(given[0], int)):
             given = [given]
         if not given or [] in given:
-            raise UsageError("prompt must have a text, or several, and none without tokens")
+            raise UsageError(
+                "prompt must be one or more texts or token lists, and no list may be empty"
+            )
         return [
             tokenizer.encode(text, limit) if isinstance(text, str) else within(text, limit)
             for text in given

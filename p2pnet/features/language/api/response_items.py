@@ -20,7 +20,7 @@ _CUSTOM_PARAMETERS = {
 _CALLS = ("function_call", "custom_tool_call")
 _OUTPUTS = ("function_call_output", "custom_tool_call_output")
 _TOOL_LISTS = ("additional_tools", "tool_search_output")
-_BUILT_IN = ("_call", "_call_output", "_list_tools")  # how the types of other tools' items end
+_BUILT_IN = ("_call", "_call_output", "_list_tools")  # suffixes of built-in tools' item types
 _TEXTS = ("input_text", "output_text", "text")
 
 
@@ -38,11 +38,11 @@ class Tool(Given):
 
     @property
     def function_name(self) -> str:
-        """What the model calls it."""
+        """The name that the model sees, including the namespace."""
         return _qualified(self.namespace, self.name)
 
     def function(self) -> dict[str, Any]:
-        """As /v1/chat/completions has it."""
+        """The tool in the format of /v1/chat/completions."""
         description, parameters = self.description, self.parameters
         if self.type == "custom":
             parameters = _CUSTOM_PARAMETERS
@@ -80,7 +80,7 @@ class Item(Given):
 
     @property
     def added_tools(self) -> list[dict[str, Any]]:
-        """Those that the model may use from here on."""
+        """The tools that this item makes available."""
         return self.tools if self.type in _TOOL_LISTS else []
 
 
@@ -89,7 +89,7 @@ class _Output(Given):
 
 
 def flattened(tools: Sequence[Tool], namespace: str = "") -> Iterator[Tool]:
-    """The tools, with those in a namespace in its place."""
+    """The tools, with each namespace replaced by its tools."""
     for tool in tools:
         if tool.type == "namespace":
             yield from flattened(tool.tools, tool.name)
@@ -118,7 +118,7 @@ def messages_of(items: Sequence[Item], unused: list[str]) -> list[dict[str, Any]
         elif item.type.endswith(_BUILT_IN):
             unused.append(f"earlier {item.type}")
         elif item.type not in _TOOL_LISTS:
-            raise UsageError(f"input: an item of the type {item.type} is not done here")
+            raise UsageError(f"input: an item of the type {item.type} is not supported")
         if reasoning and messages and messages[-1]["role"] == "assistant":
             messages[-1]["reasoning_content"] = reasoning
         reasoning = ""

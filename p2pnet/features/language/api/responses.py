@@ -1,6 +1,6 @@
-"""The protocol of OpenAI's /v1/responses: requests in, answers out. No I/O.
+"""Requests and responses of OpenAI's /v1/responses. Sans-I/O.
 
-Nothing is stored: programs send the whole conversation each time.
+Nothing is stored: clients send the whole conversation each time.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ from p2pnet.features.language.api.sse import Event
 from p2pnet.features.language.generation.generator import LENGTH
 from p2pnet.features.language.text.tool_calls import CallPart
 
-_OFFERED = ("function", "custom")  # the types of tools that a model can be given
-_REASONING, _LOGPROBS = "reasoning.encrypted_content", "message.output_text.logprobs"  # to include
+_OFFERED = ("function", "custom")  # the tool types that a model can use
+# for `include`
+_REASONING, _LOGPROBS = "reasoning.encrypted_content", "message.output_text.logprobs"
 
 
 class _Reasoning(Given):
@@ -52,7 +53,7 @@ class _Text(Given):
 
     @property
     def response_format(self) -> dict[str, Any]:
-        """The same as /v1/chat/completions has it."""
+        """The format as /v1/chat/completions' `response_format`."""
         kind = self.format.get("type")
         return {"type": kind, "json_schema": self.format} if kind == "json_schema" else self.format
 
@@ -99,19 +100,19 @@ class ResponseAsked(Given):
 
     @cached_property
     def all_tools(self) -> list[Tool]:
-        """Those of the request and of its input, without namespaces around them."""
+        """The tools of the request and of its input items, with namespaces flattened."""
         given = [*self.tools, *(tool for item in self.input for tool in item.added_tools)]
         return list(flattened([Tool.model_validate(tool) for tool in given]))
 
     @cached_property
     def functions(self) -> dict[str, Tool]:
-        """The tools that are offered, by the names that the model has for them."""
+        """The tools to offer, by the name that the model sees."""
         return {tool.function_name: tool for tool in self.all_tools if tool.type in _OFFERED}
 
     def chat(self) -> ChatAsked:
-        """The same request in the words of /v1/chat/completions."""
+        """Translates the request to /v1/chat/completions."""
         if _LOGPROBS in self.include:
-            raise UsageError(f"include: {_LOGPROBS} is not done here: use /v1/chat/completions")
+            raise UsageError(f"include: {_LOGPROBS} is not supported: use /v1/chat/completions")
         unused = [
             *self.unused,
             *self.reasoning.unused_in("reasoning"),
@@ -145,7 +146,7 @@ class ResponseAsked(Given):
         return chat
 
     def _choice(self) -> tuple[list[Tool], Any]:
-        """The tools to offer and `tool_choice`. Raises UsageError if another one must be used."""
+        """The tools to offer, and `tool_choice`. Raises UsageError if it needs a missing tool."""
         choice, wanted = self.tool_choice, self.all_tools
         if isinstance(choice, str):
             tools = list(self.functions.values())
@@ -168,7 +169,7 @@ class ResponseAsked(Given):
 
 
 class Response(Protocol):
-    """An answer to such a request."""
+    """Encodes the response to a /v1/responses request."""
 
     def __init__(self, asked: ResponseAsked) -> None:
         super().__init__()
@@ -177,7 +178,6 @@ class Response(Protocol):
         self._events = 0
 
     def whole(self) -> dict[str, Any]:
-        """See `Protocol`."""
         asked, ending = self._asked, self.ending
         cut = ending is not None and ending.end == LENGTH
         found: dict[str, Any] = {
@@ -189,7 +189,7 @@ class Response(Protocol):
             "error": None,
             "model": asked.model,
             "instructions": asked.instructions or None,
-            "output": [self._item(it) for it in self.blocks],
+            "output": [self._item(block) for block in self.blocks],
             "text": {"format": asked.text.format},
             "tools": asked.tools,
             "tool_choice": asked.tool_choice,
@@ -212,12 +212,10 @@ class Response(Protocol):
         return found
 
     def begun(self, read: int) -> Iterator[Event]:
-        """See `Protocol`."""
         yield self._event("response.created", response=self.whole())
         yield self._event("response.in_progress", response=self.whole())
 
     def opened(self, block: Block) -> Iterator[Event]:
-        """See `Protocol`."""
         item = self._item(block) | {"status": "in_progress"}
         if not block.call:
             item["content"] = []
@@ -226,7 +224,7 @@ class Response(Protocol):
             yield self._of_text("response.content_part.added", block, part=_part(block))
 
     def extended(self, block: Block, text: str) -> Iterator[Event]:
-        """See `Protocol`. A custom tool's input is known only when its arguments are complete."""
+        """A custom tool's input is not streamed, as it is known only when it is complete."""
         if block.reasons:
             yield self._of_text("response.reasoning_text.delta", block, delta=text)
         elif not block.call:
@@ -235,7 +233,6 @@ class Response(Protocol):
             yield self._of_call("response.function_call_arguments.delta", block, delta=text)
 
     def closed(self, block: Block) -> Iterator[Event]:
-        """See `Protocol`."""
         item, text = self._item(block), block.text
         if item["type"] == "custom_tool_call":
             yield self._of_call("response.custom_tool_call_input.delta", block, delta=item["input"])
@@ -252,12 +249,11 @@ class Response(Protocol):
         yield self._event("response.output_item.done", output_index=block.index, item=item)
 
     def ended(self) -> Iterator[Event]:
-        """See `Protocol`."""
         whole = self.whole()
         yield self._event(f"response.{whole['status']}", response=whole)
 
     def failed(self, failure: Failure) -> Iterator[Event]:
-        """See `Protocol`. Some clients heed only the first event, and others only the second."""
+        """Two events, as some clients handle only the first and others only the second."""
         error = failure.for_openai()["error"]
         fields = {name: error[name] for name in ("message", "code", "param")}
         yield self._event("error", **fields, error=error)
@@ -266,11 +262,11 @@ class Response(Protocol):
         yield self._event("response.failed", response=self.whole() | end)
 
     def keep_alive(self) -> Event | None:
-        """See `Protocol`. Codex times out during a long prefill unless it gets real events."""
+        """Codex times out during a long prefill unless it gets real events."""
         return None if self.blocks else self._event("response.in_progress", response=self.whole())
 
     def _tool(self, call: CallPart) -> Tool:
-        """The tool that is called; a model can make one up."""
+        """The called tool; a model may invent one."""
         return self._asked.functions.get(call.name) or Tool(type="function", name=call.name)
 
     def _item(self, block: Block) -> dict[str, Any]:

@@ -28,11 +28,11 @@ async def stream(
     failed: Callable[[Failure], Iterable[Event]],
     keep_alive: Callable[[], Event | None] = lambda: None,
 ) -> web.StreamResponse:
-    """Sends the headers at once, and then the events; call it once the request has been checked.
+    """Sends the headers at once, then the events. Call it after the request is validated.
 
     Args:
-        failed: the last events after an error.
-        keep_alive: what to send while there is no event; None: a comment.
+        failed: returns the last events after an error.
+        keep_alive: returns the event to send while idle; None: an SSE comment.
     """
     response, loop = web.StreamResponse(headers=_HEADERS), asyncio.get_running_loop()
     due = loop.time() + KEEP_ALIVE_S
@@ -42,7 +42,7 @@ async def stream(
         due = loop.time() + KEEP_ALIVE_S
         await response.write(_encoded(event))
 
-    async def break_silences() -> None:
+    async def send_keep_alives() -> None:
         with suppress(ConnectionError):
             while True:
                 await asyncio.sleep(due - loop.time())
@@ -50,7 +50,7 @@ async def stream(
                     await send(keep_alive())
 
     await response.prepare(request)
-    keeping_alive = asyncio.create_task(break_silences())
+    keeping_alive = asyncio.create_task(send_keep_alives())
     try:
         async with aclosing(events):
             async for event in events:
@@ -66,7 +66,7 @@ async def stream(
 
 
 def _encoded(event: Event | str | None) -> bytes:
-    """An event with a type has it as its name, too."""
+    """Encodes an event; its `type`, if any, is also its SSE event name."""
     if event is None:
         return b": keep-alive\n\n"
     if isinstance(event, str):
