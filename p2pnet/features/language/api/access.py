@@ -88,7 +88,7 @@ def _origin(given: str, token: str) -> str:
             )
     elif not _ORIGIN.fullmatch(origin):
         raise UsageError(
-            f"--allow-origin {given!r} is not an origin: give scheme and host without a path, as in "
-            "https://chat.example or http://localhost:3000"
+            f"--allow-origin {given!r} is not an origin: give scheme and host without a path, "
+            "as in https://chat.example or http://localhost:3000"
         )
     return _DEFAULT_PORT.sub(r"\1\2", origin)
