@@ -1,11 +1,11 @@
-"""Weights in fewer bits, for networks that are not trained. Pure; with numpy.
+"""The stored formats of quantized weights, for frozen VNodes. Sans-I/O.
 
-A state of such a network can have a matrix NAME in one of these forms, instead of `param.NAME`:
+Instead of `param.NAME`, a state may have a matrix NAME in one of these formats:
 
     param.NAME:bfloat16   uint16 [rows, columns]       the upper half of a float32
-    param.NAME:int8       int8 [rows, columns]         times :scales, float32 [rows]
-    param.NAME:int4       uint8 [rows, columns / 2]    two neighbours, the first in the lower half;
-                          times and plus :scales, float16 [rows, columns / 32, 2]
+    param.NAME:int8       int8 [rows, columns]         with :scales, float32 [rows]
+    param.NAME:int4       uint8 [rows, columns / 2]    two values per byte, low nibble first; with
+                          :scales, float16 [rows, columns / 32, 2], a scale and offset per group
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ Array = np.ndarray[Any, np.dtype[Any]]
 BFLOAT16, INT8, INT4 = KINDS = ("bfloat16", "int8", "int4")
 SCALES = "scales"
 GROUP = 32  # columns with the same scale
-ROWS = 16  # of which a matrix in int4 has a multiple
+ROWS = 16  # an int4 matrix has a multiple of this many rows
 
 
 def quantize(array: Array, kind: str) -> dict[str, Array]:
-    """A float32 matrix in fewer bits, by the suffixes of its tensors."""
+    """Quantizes a float32 matrix; returns its tensors by suffix."""
     if kind == BFLOAT16:
         bits = np.ascontiguousarray(array, np.float32).view(np.uint32)
-        rounded = bits + (0x7FFF + ((bits >> 16) & 1))  # to the nearest, ties to even
+        rounded = bits + (0x7FFF + ((bits >> 16) & 1))  # round to nearest, ties to even
         return {BFLOAT16: (rounded >> 16).astype(np.uint16)}
     if kind == INT8:
         scales = np.abs(array).max(axis=1).astype(np.float32) / 127 + np.float32(1e-30)
@@ -43,23 +43,23 @@ def quantize(array: Array, kind: str) -> dict[str, Array]:
 
 
 def joined(values: Array) -> Array:
-    """Values of 0 to 15, two in a byte."""
+    """Packs values of 0 to 15, two per byte."""
     found: Array = values[:, ::2] | (values[:, 1::2] << 4)
     return found
 
 
 def split(pairs: Array) -> Array:
-    """The reverse of `joined`."""
+    """Unpacks two values from each byte."""
     return np.stack([pairs & 15, pairs >> 4], axis=2).reshape(len(pairs), -1)
 
 
 def can_quantize(shape: tuple[int, ...], kind: str) -> bool:
-    """Whether a matrix of that shape can have that form."""
+    """Whether a matrix of this shape can be stored in this format."""
     return len(shape) == 2 and (kind != INT4 or not (shape[0] % ROWS or shape[1] % GROUP))
 
 
 def unpack(parts: Mapping[str, Array]) -> Array:
-    """The float32 matrix that `quantize` was given, nearly."""
+    """Dequantizes a matrix to float32."""
     if BFLOAT16 in parts:
         return (parts[BFLOAT16].astype(np.uint32) << 16).view(np.float32)
     scales = parts[SCALES].astype(np.float32)
@@ -74,10 +74,10 @@ def unpack(parts: Mapping[str, Array]) -> Array:
 def quantized_parts(
     name: str, tensors: Mapping[str, Array], shape: tuple[int, ...]
 ) -> dict[str, Array]:
-    """The packed form of a parameter in a state; empty if it is not packed.
+    """A quantized parameter's tensors in a state, by suffix; empty if it is not quantized.
 
     Raises:
-        MalformedError: its tensors do not fit its shape, or each other.
+        MalformedError: the tensors do not match the shape, or each other.
     """
     parts = {
         suffix: tensors[f"{name}:{suffix}"]
@@ -98,12 +98,12 @@ def quantized_parts(
     }.get(kind)
     found = {suffix: (array.dtype.name, array.shape) for suffix, array in parts.items()}
     if found != wanted or not can_quantize(shape, kind):
-        raise MalformedError(f"a state's {name} is packed in an unknown way: {found}")
+        raise MalformedError(f"a state's {name} is quantized in an unknown format: {found}")
     return parts
 
 
 def plain(tensors: Mapping[str, Array]) -> dict[str, Array]:
-    """A state's tensors, with packed matrices as float32."""
+    """A state's tensors, with quantized matrices dequantized to float32."""
     found: dict[str, Array] = {}
     for name, array in tensors.items():
         stem, _, suffix = name.partition(":")

@@ -48,7 +48,7 @@ def test_what_does_not_fit_is_named() -> None:
     assert quantized_parts("w", state, (64, 96)).keys() == {"int4", "scales"}
     assert quantized_parts("other", state, (64, 96)) == {}
     for wrong in ({"w:int4": state["w:int4"]}, state | {"w:scales": state["w:scales"][:1]}):
-        with pytest.raises(MalformedError, match="w is packed in an unknown way"):
+        with pytest.raises(MalformedError, match="w is quantized in an unknown format"):
             quantized_parts("w", wrong, (64, 96))
     with pytest.raises(MalformedError, match="unknown way"):
         quantized_parts("w", state, (96, 64))

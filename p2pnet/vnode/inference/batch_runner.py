@@ -1,8 +1,8 @@
 """Runs a batch of inference requests, in the compute thread.
 
-Requests are concatenated along dimension 0, the samples, and the outputs are split again. That can
-change the last bits (a matrix product of another height may add in another order), so it is done
-only for inference, never for training.
+Requests are concatenated along dimension 0 and the outputs are split again. That can change the
+last bits (a matrix product with more rows may sum in another order), so it is done only for
+inference, never for training.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from p2pnet.vnode.inference.batching import BatchItem
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Why a request failed; `bad_input`: a retry would fail too."""
+    """Why a request failed. With `bad_input`, a retry would fail too."""
 
     reason: str
     bad_input: bool = False

@@ -1,13 +1,12 @@
-"""Batches inference requests, and keeps session caches. No I/O.
+"""Continuous batching of inference requests (Yu et al., "Orca", OSDI 2022). Sans-I/O.
 
-A request waits for all inputs of a stage, then for the compute thread. When that is free, the
-request that has been complete longest runs, together with others for the same stage, up to the
-largest batch. No other request is delayed for the sake of batching: batches form only while
-the compute thread is busy (as Orca schedules a language model's iterations: Yu et al., OSDI 2022).
-A part of a session uses its session's own cache. It runs alone, unless the caller allows that it
-is computed together with parts of the same length. These come again and again: each text's next
-token follows soon after the last. So who is there first waits for the others, as long as one comes
-soon after another.
+A request waits for all inputs of its stage, then for the compute thread. When that is free, the
+request that has been ready longest runs, batched with others for the same stage up to the maximum
+batch size. Ordinary requests are never delayed: batches form only while the thread is busy.
+
+A session's chunk runs alone, unless the caller allows batching it with chunks of the same length.
+Decode steps recur at short intervals, so such a chunk waits briefly for the other sessions of the
+previous batch, for as long as they keep arriving.
 """
 
 from __future__ import annotations
@@ -17,24 +16,24 @@ from dataclasses import dataclass, field
 
 from p2pnet.base.core import Tick
 
-REQUESTS_MAX = 1024  # waiting
-INPUT_BYTES_MAX = 256 << 20  # of the waiting requests
-BATCH_WAIT_S = 0.1  # the longest wait for another's next token
+REQUESTS_MAX = 1024  # waiting requests
+INPUT_BYTES_MAX = 256 << 20  # total input size of the waiting requests
+BATCH_WAIT_S = 0.1  # the longest wait for another session's next token
 WAIT_MAX_S = 60.0  # for the inputs, and for the compute thread
 
 
 @dataclass(frozen=True, slots=True)
 class InputArrived:
-    """An input of a stage for one request.
+    """One input of a stage has arrived for a request.
 
     Args:
         stage: the stage to run; `place` is the index of this input among its `places`.
-        where: opaque; returned with the effects.
+        where: opaque context, returned with the effects.
         tensor: opaque.
-        together_max: the largest batch, in samples.
+        together_max: the maximum batch size, in samples.
         session: the session's id, or empty.
-        shared: the length of the session's part, if it may run with others of that length.
-        crew: whose stage it is, see `VNodesDropped`.
+        shared: the chunk's length, if it may be batched with others of that length; else 0.
+        crew: identifies the stage's VNodes for `VNodesDropped`.
     """
 
     stage: Hashable
@@ -53,7 +52,7 @@ class InputArrived:
 
 @dataclass(frozen=True, slots=True)
 class VNodesDropped:
-    """The VNodes of a crew are gone: further inputs for them arrive elsewhere."""
+    """Some VNodes have left this host, so further inputs for them arrive elsewhere."""
 
     crew: Hashable
 
@@ -70,7 +69,7 @@ Event = InputArrived | VNodesDropped | BatchDone | Tick
 
 @dataclass(frozen=True, slots=True)
 class BatchItem:
-    """One request in a batch; `tensors` are ordered by place."""
+    """One request in a batch; `tensors` are in the order of the stage's inputs."""
 
     request: bytes
     samples: int
@@ -81,7 +80,7 @@ class BatchItem:
 
 @dataclass(frozen=True, slots=True)
 class RunBatch:
-    """Run a stage on all parts as one batch, then send `BatchDone`."""
+    """Run a stage on these requests as one batch, then send `BatchDone`."""
 
     stage: Hashable
     parts: tuple[BatchItem, ...]
@@ -101,7 +100,7 @@ Effect = RunBatch | Reject
 
 @dataclass(slots=True)
 class _Waiting:
-    first: InputArrived  # all inputs say the same of their request
+    first: InputArrived  # all inputs of a request have the same metadata
     since: float
     tensors: dict[int, object] = field(default_factory=dict)
     size_bytes: int = 0
@@ -113,7 +112,7 @@ class _Waiting:
 
 @dataclass(slots=True)
 class _Expected:
-    """Parts that probably come again soon: how many, how long each is waited for, until when."""
+    """Decode steps expected soon: their number, the wait for each, and the current deadline."""
 
     count: int
     patience_s: float
@@ -121,14 +120,14 @@ class _Expected:
 
 
 class BatchScheduler:
-    """The waiting inference requests of one host."""
+    """Schedules the inference requests of one host."""
 
     def __init__(self) -> None:
-        self._waiting: dict[tuple[Hashable, bytes], _Waiting] = {}  # the oldest first
-        self._complete: dict[tuple[Hashable, bytes], None] = {}  # ... complete longest first
+        self._waiting: dict[tuple[Hashable, bytes], _Waiting] = {}  # oldest first
+        self._complete: dict[tuple[Hashable, bytes], None] = {}  # in the order they became ready
         self._size_bytes = 0
         self._busy = False
-        self._running: tuple[Hashable, int, float] = (None, 0, 0.0)  # stage, shared parts, since
+        self._running: tuple[Hashable, int, float] = (None, 0, 0.0)  # stage, batched chunks, start
         self._expected: dict[Hashable, _Expected] = {}  # by stage
 
     def handle(self, event: Event, now: float) -> Sequence[Effect]:
@@ -138,9 +137,11 @@ class BatchScheduler:
             case InputArrived():
                 effects += self._arrived(event, now)
             case VNodesDropped(crew):
-                cut = [key for key, it in self._waiting.items() if it.first.crew == crew]
+                affected = [
+                    key for key, waiting in self._waiting.items() if waiting.first.crew == crew
+                ]
                 why = "its VNode has moved: ask again"
-                effects += [self._give_up(key, why) for key in cut if key not in self._complete]
+                effects += [self._reject(key, why) for key in affected if key not in self._complete]
             case BatchDone(times):
                 self._busy = False
                 self._expect_again(now, times)
@@ -152,15 +153,15 @@ class BatchScheduler:
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a request waits for the compute thread; that thread may ask."""
+        """Whether a request waits for the compute thread. May be read from that thread."""
         return bool(self._complete)
 
     def deadline(self) -> float | None:
-        """When the oldest request times out."""
+        """When the oldest request times out, or the wait for a batch ends."""
         oldest = next(iter(self._waiting.values()), None)
         if oldest is None:
             return None
-        held = [] if self._busy else [it.until for it in self._expected.values()]
+        held = [] if self._busy else [expected.until for expected in self._expected.values()]
         return min([oldest.since + WAIT_MAX_S, *held])
 
     def check(self) -> None:
@@ -185,17 +186,17 @@ class BatchScheduler:
             self._complete[key] = None
             if event.shared and (others := self._expected.get(event.stage)):
                 others.until = now + others.patience_s
-        return self._give_way()
+        return self._shed_load()
 
-    def _give_way(self) -> list[Effect]:
-        """Drops the oldest requests over the limits, incomplete ones first."""
+    def _shed_load(self) -> list[Effect]:
+        """Rejects the oldest requests that exceed the limits, incomplete ones first."""
         effects: list[Effect] = []
         while len(self._waiting) > REQUESTS_MAX or (
             self._size_bytes > INPUT_BYTES_MAX and len(self._waiting) > 1
         ):
             keys = (key for key in self._waiting if key not in self._complete)
             effects.append(
-                self._give_up(
+                self._reject(
                     next(keys, next(iter(self._waiting))),
                     "too many requests are waiting on this host",
                 )
@@ -204,13 +205,13 @@ class BatchScheduler:
 
     def _expired(self, now: float) -> list[Effect]:
         late = [key for key, one in self._waiting.items() if one.since + WAIT_MAX_S <= now]
-        return [self._give_up(key, f"it timed out after {WAIT_MAX_S:g} s") for key in late]
+        return [self._reject(key, f"it timed out after {WAIT_MAX_S:g} s") for key in late]
 
-    def _give_up(self, key: tuple[Hashable, bytes], reason: str) -> Reject:
+    def _reject(self, key: tuple[Hashable, bytes], reason: str) -> Reject:
         return Reject(key[1], self._remove(key).first.where, reason)
 
     def _first(self, now: float) -> tuple[Hashable, bytes] | None:
-        """The request that has been complete longest, and does not wait for others."""
+        """The request that has been ready longest and is not waiting for a fuller batch."""
         late = [stage for stage, others in self._expected.items() if others.until <= now]
         for stage in late:
             del self._expected[stage]
@@ -229,12 +230,12 @@ class BatchScheduler:
         )
 
     def _expect_again(self, now: float, times: int) -> None:
-        """Expects the next tokens of those that were just computed, beside those that wait."""
+        """Expects the next decode steps of the finished batch, in addition to those waiting."""
         stage, shared, since = self._running
         waiting = self._shared(stage)
         if shared and shared + waiting > 1:
             patience_s = min(BATCH_WAIT_S, (now - since) / times / 2)
-            # While nobody waits, it costs nothing to expect them for longer.
+            # While nothing is waiting, a longer deadline delays nothing.
             until = now + (patience_s if waiting else BATCH_WAIT_S)
             self._expected[stage] = _Expected(shared + waiting, patience_s, until)
 
@@ -254,9 +255,9 @@ class BatchScheduler:
                     chosen.append(key)
                     samples += waiting.samples
         self._running = first[0], len(chosen) if oldest.shared else 0, now
-        return RunBatch(first[0], tuple(self._part(key) for key in chosen))
+        return RunBatch(first[0], tuple(self._pop_item(key) for key in chosen))
 
-    def _part(self, key: tuple[Hashable, bytes]) -> BatchItem:
+    def _pop_item(self, key: tuple[Hashable, bytes]) -> BatchItem:
         waiting = self._remove(key)
         first = waiting.first
         tensors = tuple(waiting.tensors[place] for place in range(first.places))

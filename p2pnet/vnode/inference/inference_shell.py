@@ -1,8 +1,8 @@
 """Inference on a host: runs batched forward passes and keeps outputs for callers.
 
 `BatchScheduler` (`batching.py`) decides what runs when. This module runs it and sends the outputs
-to the next hosts. The network's output waits for its caller. If a pass fails, the host of the
-output is told why, and tells the caller.
+to the next hosts. The network's output is kept until its caller collects it. A failure is sent to
+the output's host, which reports it to the caller.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-LOADING_MAX = 16  # runs that wait for VNodes to be loaded
-ASKING_MAX = 16  # runs that wait for another system, while others compute here
-GENERATION_S = 1.0  # after which tokens that this host has chosen are sent at the latest
-REPLY_S = 0.5  # kept of a caller's timeout, to tell it that the output is late
+LOADING_MAX = 16  # batches that wait for VNodes to load
+ASKING_MAX = 16  # batches that wait for a remote expert without blocking others
+GENERATION_S = 1.0  # the longest that this host generates before it replies
+REPLY_S = 0.5  # reserved from a caller's timeout, to report that the output is late
 
 Deliver = Callable[[vnode_pb2.ForwardRequest, Buffer | None], Awaitable[common_pb2.Refusal | None]]
 
@@ -73,18 +73,18 @@ class _Pass:
     net: HostedNetwork
     crew: LoadedVNodes
     stage: Stage
-    asked: vnode_pb2.ForwardRequest  # what is asked of all stages: see `_ONE_HOP`
-    tokens: int  # in this part of a session; 0: no session
+    asked: vnode_pb2.ForwardRequest  # the fields common to all stages: see `_ONE_HOP`
+    tokens: int  # in this chunk of a session; 0: no session
     choice: TopLogits
     answer: HostGeneration | None
 
 
-# What a request says to one stage alone.
+# The request fields that apply to a single hop.
 _ONE_HOP = ("epoch", "vnode", "source", "slot", "also", "tensor", "collect", "forwarded", "writing")
 
 
 class Inference:
-    """The inference requests on this host. Lives on the gRPC thread.
+    """The inference requests on this host. Runs on the gRPC thread.
 
     Args:
         me: this host's peer id.
@@ -110,7 +110,7 @@ class Inference:
         self._outputs = Outputs()
         self._loading = 0
         self._asking = 0
-        self._standing_in: dict[tuple[str, int, int, int], tuple[Stage, ...]] = {}
+        self._replica_stages: dict[tuple[str, int, int, int], tuple[Stage, ...]] = {}
         self._tasks = TaskSet("forward passes")
 
     async def close(self) -> None:
@@ -127,24 +127,24 @@ class Inference:
         payload: Buffer | None,
         timeout_s: float,
     ) -> tuple[vnode_pb2.HopReply, Buffer | None]:
-        """Takes one input of a request; replies with the output if that is asked for.
+        """Takes one input of a request; replies with the output if `collect` is set.
 
         Raises:
             MalformedError: invalid tensor.
         """
-        if no := self.take(net, crew, request, payload):
-            return answer(no), None
+        if failure := self.take(net, crew, request, payload):
+            return answer(failure), None
         if request.collect and computes_output(net.graph, crew.inference_stages):
             return await self.collect(net, request.request_id, timeout_s)
         return answer(), None
 
     def dropped(self, net: HostedNetwork) -> None:
-        """Fails requests of which only some inputs had reached VNodes that are gone."""
+        """Drops the sessions and incomplete requests of VNodes that have left this host."""
         self._sessions.drop_all_of((net.network_id, net.term))
         self._driver.feed(VNodesDropped((net.network_id, net.term)))
 
     def output_moved(self, network_id: str) -> None:
-        """Fails the calls that wait here for a network's outputs: its last VNode has moved."""
+        """Fails the calls that wait here for a network's outputs, as its last VNode has moved."""
         self._outputs.fail_all(
             lambda key: isinstance(key, tuple) and key[0] == network_id,
             ResourceError("the VNode of the output has moved: ask again"),
@@ -158,12 +158,12 @@ class Inference:
             patience_s = max(0.0, timeout_s - REPLY_S)
             output = await self._outputs.wait((net.network_id, request_id), patience_s)
         except MalformedError as error:
-            no = refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
-            return vnode_pb2.HopReply(refusal=no), None
+            failure = refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
+            return vnode_pb2.HopReply(refusal=failure), None
         except (TimeoutError, ResourceError) as error:
             detail = str(error) or "the output was not ready in time"
-            no = refusal(common_pb2.REFUSAL_CODE_FAILED, detail)
-            return vnode_pb2.HopReply(refusal=no), None
+            failure = refusal(common_pb2.REFUSAL_CODE_FAILED, detail)
+            return vnode_pb2.HopReply(refusal=failure), None
         codec = tensors.AUTO if net.graph.context else tensors.RAW
         head, payload = tensors.encode(output, codec)
         return vnode_pb2.HopReply(tensor=head), payload
@@ -175,7 +175,7 @@ class Inference:
         request: vnode_pb2.ForwardRequest,
         payload: Buffer | None,
     ) -> common_pb2.Refusal | None:
-        """Takes one input of a request, or the news that it failed; returns a refusal or None.
+        """Takes one input of a request, or a failure notice; returns a refusal or None.
 
         Raises:
             MalformedError: invalid tensor.
@@ -198,11 +198,11 @@ class Inference:
         alone = len(tensor) > 1 or not request.together or request.hidden
         whole = len(tensor) == 1 and is_whole_network(net.graph, head.places[0][0])
         generates = whole and request.HasField("writing")
-        written = None
+        generated = None
         try:
             if request.session or generates:
                 decoder = crew.decoder  # refuses the session if the feature is missing
-                written = decoder.parse_generation(request, head.tokens) if generates else None
+                generated = decoder.parse_generation(request, head.tokens) if generates else None
         except UsageError as error:
             return refusal(common_pb2.REFUSAL_CODE_BAD_REQUEST, str(error))
         for stage, place in head.places:
@@ -215,7 +215,7 @@ class Inference:
                     samples=len(tensor),
                     size_bytes=tensor.nbytes,
                     tensor=tensor,
-                    where=_Pass(net, crew, stage, asked, head.tokens, choice, written),
+                    where=_Pass(net, crew, stage, asked, head.tokens, choice, generated),
                     together_max=SESSIONS_MAX if request.session else net.graph.batch_max,
                     session=request.session,
                     shared=0 if alone or head.tokens > 1 else head.tokens,
@@ -225,15 +225,15 @@ class Inference:
         return None
 
     def _stages(self, net: HostedNetwork, crew: LoadedVNodes, replica: int) -> Sequence[Stage]:
-        """The stages here, of VNodes whose copy number `replica` this is."""
+        """The stages of the VNodes for which this host is replica number `replica`."""
         if not net.assignment.copied:
             return crew.inference_stages
         key = (net.network_id, net.term, net.assignment.number, replica)
-        if key not in self._standing_in:
+        if key not in self._replica_stages:
             here = [v for v in crew.vnodes if net.assignment.copy(v, replica) == self._me]
             found = inference_stages_of(net.graph, here)
-            keep_latest(self._standing_in, key, found, NETWORKS_MAX)
-        return self._standing_in[key]
+            keep_latest(self._replica_stages, key, found, NETWORKS_MAX)
+        return self._replica_stages[key]
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
@@ -257,8 +257,8 @@ class Inference:
             logger.exception("%s of network %s failed", first.stage.nodes[0], first.net.graph.name)
             results = [Failure(f"{first.stage.nodes[0]}: {error}")] * len(run.parts)
         finally:
-            written = len(first.answer.tokens) if first.answer else 0
-            self._driver.feed(BatchDone(max(1, written)))
+            generated = len(first.answer.tokens) if first.answer else 0
+            self._driver.feed(BatchDone(max(1, generated)))
         for part, result in zip(run.parts, results, strict=True):
             if (place := _place(_pass_of(part))) is not None:
                 problem = result.reason if isinstance(result, Failure) else ""
@@ -268,10 +268,10 @@ class Inference:
             if isinstance(result, Failure):
                 self._fail(_pass_of(part), result)
             else:
-                self._pass_on(_pass_of(part), result)
+                self._send_outputs(_pass_of(part), result)
 
     async def _load(self, crew: LoadedVNodes) -> None:
-        """Loads VNodes while others compute: fetching a state may take long."""
+        """Loads VNodes without blocking other batches, as fetching a state may take long."""
         if self._loading >= LOADING_MAX:
             raise ResourceError(
                 "too many requests wait for VNodes that this host is loading: try again later"
@@ -299,11 +299,11 @@ class Inference:
     async def _continue(
         self, run: RunBatch, hosted: StageRunner, nodes: Sequence[str]
     ) -> list[Result]:
-        """Computes the next parts of sessions, each with its cache."""
+        """Computes the next chunks of sessions, each with its KV cache."""
         results: dict[bytes, Result] = {}
-        taken: list[SessionChunk] = []
-        # Caches are together in the same order each time.
-        for part in sorted(run.parts, key=lambda it: it.session):
+        chunks: list[SessionChunk] = []
+        # A stable order lets the caches stay stacked between decode steps.
+        for part in sorted(run.parts, key=lambda item: item.session):
             here = _pass_of(part)
             position = here.asked.position
             session = self._sessions.take((run.stage, part.session), position, loop_time())
@@ -312,10 +312,10 @@ class Inference:
             else:
                 session.id, session.owner = part.session, (here.net.network_id, here.net.term)
                 session.reserved_bytes = here.crew.session_bytes
-                taken.append(SessionChunk(part, session, position, here.choice, here.answer))
+                chunks.append(SessionChunk(part, session, position, here.choice, here.answer))
         first = _pass_of(run.parts[0])
-        if taken:
-            last = all(_pass_of(it.item).asked.last for it in taken)
+        if chunks:
+            last = all(_pass_of(chunk.item).asked.last for chunk in chunks)
             now = asyncio.get_running_loop().time  # the compute thread has no loop
             until = now() + GENERATION_S
 
@@ -326,13 +326,13 @@ class Inference:
             hidden = first.asked.hidden
             with first.crew.capturing():
                 found = await self._compute.run(
-                    hosted.decoder.do_continue, first.stage, nodes, taken, last, hidden, has_time
+                    hosted.decoder.do_continue, first.stage, nodes, chunks, last, hidden, has_time
                 )
-            for turn, result in zip(taken, found, strict=True):
-                results[turn.item.request] = result
-                written = turn.generation.tokens[:-1] if turn.generation else ()
-                turn.session.tokens = turn.position + _pass_of(turn.item).tokens + len(written)
-                self._sessions.put((run.stage, turn.item.session), turn.session, loop_time())
+            for chunk, result in zip(chunks, found, strict=True):
+                results[chunk.item.request] = result
+                generated = chunk.generation.tokens[:-1] if chunk.generation else ()
+                chunk.session.tokens = chunk.position + _pass_of(chunk.item).tokens + len(generated)
+                self._sessions.put((run.stage, chunk.item.session), chunk.session, loop_time())
             self._sessions_alarm.by(self._expire_sessions())
         return [results[part.request] for part in run.parts]
 
@@ -342,7 +342,7 @@ class Inference:
         return math.inf if deadline is None else deadline
 
     async def _ask(self, run: RunBatch, first: _Pass) -> list[Result]:
-        """Asks another system while others compute; beyond ASKING_MAX, later runs wait."""
+        """Calls a remote expert; the first ASKING_MAX such calls do not block other batches."""
         if self._asking < ASKING_MAX:
             self._driver.feed(BatchDone())
         self._asking += 1
@@ -351,9 +351,9 @@ class Inference:
         finally:
             self._asking -= 1
 
-    # Passing on
+    # Forwarding
 
-    def _pass_on(self, done: _Pass, outputs: Mapping[str, Array]) -> None:
+    def _send_outputs(self, done: _Pass, outputs: Mapping[str, Array]) -> None:
         net, replica = done.net, done.asked.replica
         if net.graph.output in done.stage.nodes:
             key = (net.network_id, done.asked.request_id)
@@ -375,16 +375,16 @@ class Inference:
         for hop in hops.values():
             self._tasks.spawn(self._hop(done, hop, outputs[hop.source]))
 
-    def _fail(self, done: _Pass, no: Failure) -> None:
-        """Tells the host of the output, and so the caller, that a request failed."""
+    def _fail(self, done: _Pass, failure: Failure) -> None:
+        """Reports a failure to the output's host, and through it to the caller."""
         graph = done.net.graph
         hop = vnode_pb2.ForwardRequest(
             network_id=done.net.network_id,
             epoch=done.net.term,
             request_id=done.asked.request_id,
             vnode=graph.output,
-            failed=clip(no.reason),
-            bad_input=no.bad_input,
+            failed=clip(failure.reason),
+            bad_input=failure.bad_input,
             replica=done.asked.replica,
         )
         self._tasks.spawn(self._hop(done, hop, None))
@@ -411,7 +411,7 @@ class Inference:
 
 
 def _place(done: _Pass) -> SpanContext | None:
-    """Where in its answer's trace a stage is computed; None: it is not traced."""
+    """A stage's position in its request's trace; None if the request is not traced."""
     if Tracing.spans is None:
         return None
     answer = Tracing.spans.answer(done.net.network_id, done.asked.request_id)

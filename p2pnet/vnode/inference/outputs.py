@@ -17,12 +17,12 @@ KEPT_S = 60.0  # for the caller to collect an output
 @dataclass(slots=True)
 class _Output:
     future: asyncio.Future[Array]
-    timer: asyncio.TimerHandle  # drops it if nobody collects it
+    timer: asyncio.TimerHandle  # drops an uncollected output
     size_bytes: int = 0
 
 
 class Outputs:
-    """The outputs on this host, oldest first; each is returned once. Lives on the gRPC thread."""
+    """The outputs on this host, oldest first; each is returned once. Runs on the gRPC thread."""
 
     def __init__(self) -> None:
         self._outputs: dict[Hashable, _Output] = {}
@@ -59,7 +59,7 @@ class Outputs:
         _fail(self._of(key).future, error)
 
     def fail_all(self, keys: Callable[[Hashable], bool], error: P2PNetError) -> None:
-        """Fails those requests that have no result yet."""
+        """Fails the matching requests that have no result yet."""
         for key, entry in self._outputs.items():
             if keys(key):
                 _fail(entry.future, error)
@@ -88,4 +88,4 @@ class Outputs:
 def _fail(future: asyncio.Future[Array], error: P2PNetError) -> None:
     if not future.done():
         future.set_exception(error)
-        future.exception()  # marks it as retrieved: nobody may ask for it
+        future.exception()  # marks it as retrieved, as it may never be awaited

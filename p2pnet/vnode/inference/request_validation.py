@@ -1,4 +1,4 @@
-"""Checks an inference request before its tensor is decoded, and finds its stages. No I/O."""
+"""Validates an inference request before its tensor is decoded, and finds its stages. Sans-I/O."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ BAD_REQUEST = common_pb2.REFUSAL_CODE_BAD_REQUEST
 
 @dataclass(frozen=True, slots=True)
 class ValidRequest:
-    """Which inputs of which stages a request is for, and what is known of its tensor."""
+    """The stage inputs that a request feeds, and limits for its tensor."""
 
     places: tuple[tuple[Stage, int], ...]
-    tokens: int  # of a part of a session; 0: no session
+    tokens: int  # in a session's chunk; 0: no session
     bytes_max: int  # of its tensor
 
 
@@ -61,7 +61,7 @@ def computes_output(graph: CompiledGraph, stages: Sequence[Stage]) -> bool:
 
 
 def is_whole_network(graph: CompiledGraph, stage: Stage) -> bool:
-    """Whether a stage makes the network's output of its inputs, and needs no other for that."""
+    """Whether a stage computes the network's output from its inputs without other stages."""
     alone = all(edge.source in graph.inputs for edge in stage.inputs) and not stage.outputs
     return alone and graph.output in stage.nodes
 

@@ -34,7 +34,7 @@ DECODERS = Slot[Callable[["InferenceRunner"], Decoder]]("decoder")
 
 
 class InferenceRunner:
-    """Some VNodes of a network, of which `StageRunner` makes the components.
+    """Runs inference on some VNodes of a network. The subclass `StageRunner` loads them.
 
     Attributes:
         kernels: whether components that are created from now on may use compiled CPU kernels.
@@ -107,7 +107,7 @@ class InferenceRunner:
         return finite_outputs(values, nodes, outputs)
 
     def _last_uses(self, nodes: tuple[str, ...], outputs: tuple[str, ...]) -> _Sources:
-        """By node, the values that nobody needs after it: a large model has many."""
+        """For each node, the values that can be freed after it; a large model has many."""
         if (nodes, outputs) not in self._done:
             last = {source: node for node in nodes for source in self._op_of[node].sources}
             found: dict[str, list[str]] = {}
@@ -118,7 +118,7 @@ class InferenceRunner:
         return self._done[nodes, outputs]
 
     def do_part(self, part: GraphPart, inputs: Sequence[Array]) -> list[Array]:
-        """Runs a part for inference; raises the same errors as `do_infer`."""
+        """Runs a subgraph for inference; raises the same errors as `do_infer`."""
         given = dict(zip(part.inputs, inputs, strict=True))
         outside = {
             (node, slot): given[ref]
@@ -131,9 +131,9 @@ class InferenceRunner:
     def do_part_backward(
         self, part: GraphPart, inputs: Sequence[Array], gradients: Sequence[Array]
     ) -> list[Array]:
-        """Computes the gradients of a part's float inputs from those of its outputs.
+        """Computes the gradients of a subgraph's float inputs from those of its outputs.
 
-        It repeats the forward pass of `do_part`, and changes no weights.
+        It recomputes the forward pass of `do_part`, and changes no weights.
 
         Raises:
             MalformedError: unsupported inputs, or a result with NaN or infinity.
@@ -182,7 +182,7 @@ def array_as_received(op: Operation, array: Array) -> Array:
 
 
 def as_received(tensor: Tensor, codec: str, node: str, step: int = 0) -> Tensor:
-    """A tensor as its receiver has it after a lossy codec, also if that is on this host.
+    """Round-trips a tensor through a lossy codec, so that local and remote receivers agree.
 
     Raises:
         MalformedError: it has a value that the codec cannot represent.
@@ -202,5 +202,5 @@ def finite(tensor: Tensor) -> bool:
 
     if not tensor.is_floating_point():
         return True
-    # The sum takes a fraction of the time of checking each value, which follows only if needed.
+    # Summing is much faster than testing each value, which is needed only if the sum overflows.
     return bool(torch.isfinite(tensor.sum())) or bool(torch.isfinite(tensor).all())

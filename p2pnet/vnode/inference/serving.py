@@ -1,9 +1,9 @@
-"""Answers inference with whole networks, as of their last commits (DESIGN D13).
+"""Serves whole networks for inference, from their latest commits (architecture.md, D13).
 
-Callers ask for a network again and again, and each time for a while. This host reads the
-network's log itself, so callers decide which networks it serves, but not with which weights. The
-last commit answers until the next one is loaded beside it. Only memory that VNodes and rounds
-leave is used: if they need it, the network goes.
+Callers hold leases, which they renew. This host reads the network's log itself, so callers choose
+which networks it serves but not the weights. A commit is served until the next one is loaded beside
+it. Serving uses only memory that hosted VNodes and rounds leave free, and is evicted if they need
+it.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SERVED_MAX = 16  # networks
-CALLERS_MAX = 16  # of one network
+CALLERS_MAX = 16  # per network
 LEASE_S_MAX = 60
-WAITS_S = 3.0  # for a commit to be loaded; after that it goes on while the caller asks again
+WAITS_S = 3.0  # for a commit to load; loading then continues while the caller polls
 
 
 class Leases:
-    """Who wants which networks served, and until when. Pure."""
+    """The callers' leases on served networks. Sans-I/O."""
 
     def __init__(self) -> None:
         self._until: dict[str, dict[str, float]] = {}  # by network id and caller
 
     def renew(self, network_id: str, caller: str, until: float) -> bool:
-        """Notes a caller's wish; returns False if there are too many networks, or callers."""
+        """Grants or extends a lease; returns False if there are too many networks or callers."""
         if network_id not in self._until and len(self._until) >= SERVED_MAX:
             return False
         callers = self._until.setdefault(network_id, {})
@@ -58,15 +58,15 @@ class Leases:
         return True
 
     def end(self, network_id: str, caller: str) -> None:
-        """A caller no longer wants the network."""
+        """Ends a caller's lease."""
         self._until.get(network_id, {}).pop(caller, None)
 
     def forget(self, network_id: str) -> None:
-        """The network is no longer served, whoever wants it."""
+        """Ends all leases on a network."""
         self._until.pop(network_id, None)
 
     def expire(self, now: float) -> list[str]:
-        """Removes and returns the networks that nobody wants any more."""
+        """Removes and returns the networks whose leases have all ended."""
         for callers in self._until.values():
             for caller in [name for name, until in callers.items() if until <= now]:
                 del callers[caller]
@@ -85,20 +85,20 @@ class Leases:
 class _Served:
     log: Log
     update: asyncio.Task[None] | None = None
-    running: LoadedVNodes | None = None  # what answers; None: nothing yet
-    commit: tuple[int, int] = (0, 0)  # its epoch and step
+    running: LoadedVNodes | None = None  # None until a commit is loaded
+    commit: tuple[int, int] = (0, 0)  # its term and step
     problem: RefusedError | None = None  # why it cannot be served
 
 
 class Serving:
-    """The networks that this host serves. Lives on the gRPC thread.
+    """The networks that this host serves. Runs on the gRPC thread.
 
     Args:
-        load: makes a network that only answers inference, from the states that are fetched.
-        dropped: is told of a network that has answered, and is no longer served.
+        load: creates a network's VNodes for inference, given a function that fetches states.
+        dropped: called when a loaded network is no longer served.
 
     Attributes:
-        networks: the ids of those that answer. Other threads read it, so it is replaced, never
+        networks: the ids of the loaded networks. Other threads read it, so it is replaced, never
             modified.
     """
 
@@ -130,7 +130,7 @@ class Serving:
         await self._tasks.close()
 
     async def serve(self, request: pnode_pb2.ServeRequest, caller: str) -> pnode_pb2.ServeReply:
-        """Serves a network for a while, with its last commit; says whether it answers yet.
+        """Renews a lease on a network's latest commit; replies whether it is loaded yet.
 
         Raises:
             MalformedError, ForgedError: the manifest is invalid.
@@ -145,7 +145,7 @@ class Serving:
         until = loop_time() + min(request.lease_s, LEASE_S_MAX)
         if not self._leases.renew(network_id, caller, until):
             self._logs.evict(self._served.__contains__)
-            raise RefusedError("this peer serves as many networks and callers as it may", code=BUSY)
+            raise RefusedError("this peer serves its maximum of networks or callers", code=BUSY)
         served = self._served.setdefault(network_id, _Served(log))
         served.log = log
         self._alarm.by(until)
@@ -157,7 +157,7 @@ class Serving:
         return pnode_pb2.ServeReply(ready=served.running is not None, step=served.commit[1])
 
     def find(self, network_id: str, node: str) -> LoadedVNodes:
-        """The network, for an inference request to that node; raises RefusedError."""
+        """The loaded VNodes for an inference request to this node; raises RefusedError."""
         served = self._served.get(network_id)
         if served is not None and served.running is not None:
             try:
@@ -173,11 +173,11 @@ class Serving:
         return None if served is None or served.running is None else served.running.net
 
     def present(self) -> list[HostedNetwork]:
-        """The networks that answer, as of their `base_step`."""
+        """The loaded networks, each at its `base_step`."""
         return [served.running.net for served in self._served.values() if served.running]
 
     def end_all(self, reason: str) -> None:
-        """Serves nothing any more, until it is asked to again."""
+        """Stops serving all networks, until callers request them again."""
         for network_id in list(self._served):
             self._end(network_id, reason)
 
@@ -198,7 +198,7 @@ class Serving:
         if served.running is not None:
             served.running.release()
             self._dropped(served.running.net)
-            self._note()
+            self._publish()
             self._swarm.emit(
                 "serving_over",
                 network=served.running.net.graph.name,
@@ -206,23 +206,27 @@ class Serving:
                 reason=reason,
             )
 
-    def _note(self) -> None:
-        computes_output = (it for it, served in self._served.items() if served.running is not None)
-        self.networks = tuple(sorted(computes_output))
+    def _publish(self) -> None:
+        loaded = (
+            network_id for network_id, served in self._served.items() if served.running is not None
+        )
+        self.networks = tuple(sorted(loaded))
 
-    # The last commit
+    # Loading the latest commit
 
     async def _update(self, network_id: str, served: _Served) -> None:
-        """Loads the last commit, unless it answers already."""
+        """Loads the latest commit, unless it is already served."""
         try:
             await self._load_last(network_id, served)
         except P2PNetError as error:
             served.problem = refused(error)
             if served.running is not None and served.problem.code != CLOSED:
-                logger.info("network %s is served as before: %s", network_id, error)
+                logger.info(
+                    "network %s is still served from its previous commit: %s", network_id, error
+                )
                 served.problem = None
                 return
-            served.update = None  # it is this task
+            served.update = None  # so that `_end` does not cancel this task
             self._end(network_id, clip(str(error)))
 
     async def _load_last(self, network_id: str, served: _Served) -> None:
@@ -237,14 +241,14 @@ class Serving:
             return
         states = dict(history.states)
         offer = validate_history(history, self._limits, wall_ms())
-        commits = 1 + offer.graph.trainable  # one more, while it takes over from the other
+        commits = 1 + offer.graph.trainable  # two commits are in memory during a switch
         evict = partial(self._end, network_id, "VNodes need its memory")
         reserve_or_refuse(self._memory, Use.SERVED, network_id, commits * offer.size_bytes, evict)
         me = dict.fromkeys(offer.graph.vnodes(), (self._limits.me,))
         net = replace(offer, term=SERVED_TERM, copies=me).network(newest[1])
         net.access_changed(history.access)
         served.running, served.commit = await self._loaded(net, states), newest
-        self._note()
+        self._publish()
         self._swarm.emit(
             "serving", network=net.graph.name, network_id=network_id, step=net.base_step
         )
@@ -266,5 +270,5 @@ class Serving:
             crew = self._load(net, fetch)
             await crew.ready()
             return crew
-        finally:  # this host is not one of those that keep the commit
+        finally:  # this host does not store the commit
             await self._blobs.release(fetched, net.network_id)

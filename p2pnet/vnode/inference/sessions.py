@@ -19,19 +19,19 @@ SESSIONS_MAX = 64
 NETWORKS_MAX = 64
 SESSION_BYTES_MAX = 256 << 20  # of free memory, beyond what networks have reserved for caches
 IDLE_S = 120.0
-EVICTED = "the session was evicted"  # clients know the failure by these words
+EVICTED = "the session was evicted"  # clients match this text
 
 
 @dataclass(slots=True)
 class Session:
     """One sequence in one stage. `caches` is opaque here; only the compute thread uses it.
 
-    Its next part begins at `earliest` or later, and at `tokens` at most.
+    Its next chunk must start between `earliest` and `tokens`.
 
     Attributes:
         id: the same in all stages.
-        owner: the VNodes that it runs on, a network in one epoch.
-        reserved_bytes: what the owner's reservation includes for all of its sessions.
+        owner: identifies the VNodes that it runs on: a network and a term.
+        reserved_bytes: the part of the owner's reservation that is for all its sessions.
     """
 
     caches: Mapping[str, Any] | None = None
@@ -47,8 +47,8 @@ class Session:
 class Sessions:
     """The sessions of one host, least recently used first.
 
-    A network's own reservation covers one sequence of the greatest length, so its latest session
-    is never evicted for memory. Further ones share that reservation, and use free memory.
+    A network's own reservation covers one sequence of maximum length, so its latest session is
+    never evicted for memory. Further sessions share that reservation and use free memory.
     """
 
     def __init__(self, memory: Reservations) -> None:
@@ -56,10 +56,10 @@ class Sessions:
         self._sessions: dict[Hashable, Session] = {}
 
     def take(self, key: Hashable, position: int, now: float) -> Session | None:
-        """Removes and returns the session for a part at `position`; None: it must start again.
+        """Removes and returns the session for a chunk at `position`; None if it must restart.
 
-        It is put back after the part is computed. So a part that fails, or that arrives while
-        another is computed, ends the session.
+        It is put back after the chunk is computed. So a chunk that fails, or that arrives while
+        another is being computed, ends the session.
         """
         self.expire(now)
         session = self._sessions.pop(key, None)

@@ -8,17 +8,17 @@ import numpy as np
 
 from p2pnet.hops.tensors import Array
 
-MASKED_LOGIT = -1e9  # instead of values that were not wanted
+MASKED_LOGIT = -1e9  # replaces the values that were not requested
 
 
 @dataclass(frozen=True, slots=True)
 class TopLogits:
-    """Which of the output's values are wanted; the others need no room on the wire.
+    """Which logits a caller needs. The others are masked, and compress to almost nothing.
 
     Attributes:
-        best: so many of the largest ones; 0: all.
-        likeliest: the same, but of the logarithms of probabilities, for softmax of the values.
-        next: of these also that of the token that follows each one of the part.
+        best: the top k logits; 0: all.
+        likeliest: the top k, as logprobs.
+        next: for each position, one more token to include: the text's actual next token.
     """
 
     best: int = 0
@@ -26,7 +26,7 @@ class TopLogits:
     next: tuple[int, ...] = ()
 
     def of(self, values: Array) -> Array:
-        """These, for an output [samples, tokens, values] or [samples, values]."""
+        """Masks an output of shape [samples, tokens, values] or [samples, values]."""
         if self.likeliest:
             values = log_softmax(values)
         count = self.likeliest or self.best
@@ -49,10 +49,10 @@ ALL_LOGITS = TopLogits()
 
 
 def top_k_indices(values: Array, count: int) -> Array:
-    """The places of so many largest values, in no order.
+    """The indices of the `count` largest values, unordered.
 
-    To look at all of a vocabulary takes several times as long as at those above a bound: that so
-    many groups of values reach.
+    A lower bound from the maxima of groups first excludes most values. That is several times faster
+    than partitioning the whole vocabulary.
     """
     if count == 1:
         return np.array([values.argmax()])
@@ -64,7 +64,7 @@ def top_k_indices(values: Array, count: int) -> Array:
 
 
 def log_softmax(values: Array) -> Array:
-    """The logarithms of softmax of the last dimension; unchanged, if they are chosen from these."""
+    """Log-softmax over the last dimension. Rows with masked values are logprobs already."""
     top = values.max(-1, keepdims=True)
     total = np.exp(values - top).sum(-1, keepdims=True, dtype=np.float64)
     chosen = (values <= MASKED_LOGIT).any(-1, keepdims=True)

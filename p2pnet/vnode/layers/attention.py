@@ -1,4 +1,4 @@
-"""Components that look at other tokens of their sequence; in a session, through its caches."""
+"""Attention layers and position embeddings."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ class MultiheadAttention(nn.MultiheadAttention):
             mask = x.new_ones(x.shape[1], x.shape[1], dtype=torch.bool).triu(1)
         output, _ = F.multi_head_attention_forward(
             tokens_first, tokens_first, tokens_first, self.embed_dim, self.num_heads,
-            _sum(self.in_proj_weight, into), self.in_proj_bias, None, None, False, self.dropout,
-            _sum(self.out_proj.weight, out), self.out_proj.bias, training=self.training,
+            _merged(self.in_proj_weight, into), self.in_proj_bias, None, None, False, self.dropout,
+            _merged(self.out_proj.weight, out), self.out_proj.bias, training=self.training,
             key_padding_mask=padding, need_weights=self.need_weights, attn_mask=mask,
             is_causal=is_causal,
         )  # fmt: skip
@@ -72,14 +72,14 @@ class MaskedAttention(MultiheadAttention):
         return self._attend(x, padding=mask == 0)
 
 
-def _sum(weight: Tensor, pair: Pair | None) -> Tensor:
+def _merged(weight: Tensor, pair: Pair | None) -> Tensor:
     return weight if pair is None else weight + pair[1] @ pair[0]
 
 
 class ScaledDotProductAttention(nn.Module):
-    """Attention of a query to keys and values, [samples, ..., tokens, values].
+    """Scaled dot-product attention on tensors of shape [samples, ..., tokens, values].
 
-    A `mask` is 1 where a token is seen, or is added to the products; `scale` 0 is torch's own.
+    A `mask` is boolean (1: attend) or additive. A `scale` of 0 means torch's default.
     """
 
     def __init__(self, causal: bool, dropout: float, scale: float, mask: str) -> None:
@@ -107,10 +107,10 @@ def grouped_attention(
     scale: float = 0.0,
     dropout: float = 0.0,
 ) -> Tensor:
-    """torch's product; several query heads may share a key. `scale` 0 is torch's own."""
+    """torch's SDPA with grouped-query attention (GQA). A `scale` of 0 means torch's default."""
     grouped = query.ndim > 3 and query.shape[-3] != key.shape[-3]
     if grouped and not query.is_cpu:
-        # In float32, CUDA has `enable_gqa` only in the kernel that keeps all scores in memory.
+        # In float32, CUDA supports `enable_gqa` only in the kernel that materializes all scores.
         heads, grouped = query.shape[-3], False
         key, value = (
             tensor.repeat_interleave(heads // tensor.shape[-3], dim=-3) for tensor in (key, value)

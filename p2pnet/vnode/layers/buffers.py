@@ -1,6 +1,6 @@
-"""A module's buffers: a batch normalisation's running statistics.
+"""A module's buffers: the running statistics of batch normalization.
 
-A forward pass changes them in torch at once; here, like gradients, they are held until `apply`.
+torch updates them during the forward pass. Here, like gradients, updates are held until `apply`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from torch import Tensor, nn
 
 
 class Buffers:
-    """The buffers of a module, none for most. `spread`: see `Component`.
+    """A module's buffers, if it has any. For `spread`, see `Component`.
 
     Attributes:
-        own: the state's, by torch's names.
-        held: as changed by forward passes since the last step.
+        own: the committed values, by torch's names.
+        held: the values as updated by forward passes since the last step.
     """
 
     def __init__(self, module: nn.Module, spread: int = 0) -> None:
@@ -28,7 +28,7 @@ class Buffers:
         self.spread = spread if self.own else 0
 
     def replace(self, tensors: Mapping[str, Tensor]) -> None:
-        """Changes the state's."""
+        """Overwrites the committed values."""
         for name, tensor in tensors.items():
             self.own[name].copy_(tensor)
 
@@ -38,7 +38,7 @@ class Buffers:
 
     @contextmanager
     def holding(self) -> Iterator[None]:
-        """Lets a forward pass change held copies of the buffers, not the state's own."""
+        """Makes a forward pass update held copies of the buffers, not the committed ones."""
         own = self.own
         if not own:
             yield
@@ -54,7 +54,7 @@ class Buffers:
 
     @contextmanager
     def measuring(self, micro_batch: int, found: list[Tensor]) -> Iterator[None]:
-        """Lets a forward pass measure its statistics, and leaves the running ones alone."""
+        """Appends a forward pass's batch statistics to `found`, without updating the buffers."""
         own, module = self.own, self._module
         momentum = module.momentum
         fresh = {name: torch.zeros_like(tensor) for name, tensor in own.items()}
@@ -72,7 +72,7 @@ class Buffers:
 
     @torch.no_grad()
     def track(self, statistics: Tensor) -> None:
-        """Updates the running statistics like torch, which rounds both in different places."""
+        """Updates the running statistics, rounding the mean and the variance as torch does."""
         share = float(self._module.momentum)
         running_mean, running_var = self.own["running_mean"], self.own["running_var"]
         for mean, variance in statistics.to(running_mean.device):

@@ -45,7 +45,8 @@ def init_seed(seed: int, vnode: str) -> int:
 def draw_seed(seed: int, node: str, step: int, micro_batch: int) -> int:
     """The seed for torch's generator before a forward pass that uses random numbers (Dropout).
 
-    Computed like `init_seed`, from all four arguments with zero bytes between (DESIGN D11).
+    Computed like `init_seed`, from all four arguments separated by zero bytes (architecture.md,
+    D11).
     """
     digest = hashlib.sha256(f"{seed}\0{node}\0{step}\0{micro_batch}".encode()).digest()
     return int.from_bytes(digest[:8], "big")
@@ -92,8 +93,8 @@ class InferenceComponent:
         self.kernels = kernels and self.device.type == "cpu"
         create = module_factory(type)
         with torch.random.fork_rng(devices=[]), self._memory():
-            # Of the CPU alone, where parameters are drawn: torch.manual_seed takes 2 ms, as it
-            # notes for each kind of device where it was called.
+            # Seed only the CPU, where parameters are initialized: torch.manual_seed takes 2 ms, as
+            # it records a stack trace for each device type.
             if seed is not None:
                 torch.default_generator.manual_seed(init_seed(seed, vnode))
             with unfilled() if seed is None else nullcontext():
@@ -126,24 +127,24 @@ class InferenceComponent:
             with torch.no_grad():
                 return self.infer(inputs, entry=entry, forward=forward, position=position)
         self.validator.check(inputs, entry=entry, before=position)
-        here = inputs if self.device == CPU else [it.to(self.device) for it in inputs]
-        # As this runs for each token, context managers would take a good part of the time.
+        on_device = inputs if self.device == CPU else [tensor.to(self.device) for tensor in inputs]
+        # This runs for every token, where context managers would add noticeable overhead.
         try:
             if self._has_modes:
                 with self._evaluating():
-                    return contiguous_on_cpu(self._compute(here, entry, forward))
-            return contiguous_on_cpu(self._compute(here, entry, forward))
+                    return contiguous_on_cpu(self._compute(on_device, entry, forward))
+            return contiguous_on_cpu(self._compute(on_device, entry, forward))
         except _TORCH_ERRORS as error:
-            raise self._explained(error, inputs) from error
+            raise self._translate(error, inputs) from error
 
     def infer_arrays(self, entry: int, *inputs: Array) -> Array:
         """`infer` on numpy arrays."""
         return to_array(self.infer([*map(to_tensor, inputs)], entry=entry))
 
     def flow(self, inputs: Sequence[Tensor], *, entry: int = 0) -> Tensor:
-        """The output in torch's eval mode, as part of the caller's autograd graph.
+        """Computes the output in eval mode, within the caller's autograd graph.
 
-        Raises the same errors as `forward`.
+        Raises the same errors as `infer`.
         """
         self.validator.check(inputs, entry=entry)
         with torch.enable_grad(), self.translating_errors(inputs), self._evaluating():
@@ -187,7 +188,7 @@ class InferenceComponent:
         try:
             yield
         except _TORCH_ERRORS as error:
-            raise self._explained(error, inputs) from error
+            raise self._translate(error, inputs) from error
 
     @contextmanager
     def _memory(self) -> Iterator[None]:
@@ -196,10 +197,10 @@ class InferenceComponent:
         except (RuntimeError, MemoryError) as error:
             if not _no_memory(error) and _NOT_DETERMINISTIC not in str(error):
                 raise
-            raise self._explained(error, ()) from None
+            raise self._translate(error, ()) from None
 
-    def _explained(self, error: Exception, inputs: Sequence[Tensor]) -> P2PNetError:
-        """What an error of torch means."""
+    def _translate(self, error: Exception, inputs: Sequence[Tensor]) -> P2PNetError:
+        """Translates a torch error."""
         if _no_memory(error):
             return ResourceError(
                 f"there is not enough memory for {self.vnode}: use smaller batches"
@@ -214,7 +215,7 @@ class InferenceComponent:
 
 
 def contiguous_on_cpu(tensor: Tensor) -> Tensor:
-    """The tensor as a receiver has it: row-major, since results may depend on the layout."""
+    """The tensor as after a hop: row-major, since results may depend on the memory layout."""
     return tensor.contiguous() if tensor.is_cpu else tensor.to(CPU).contiguous()
 
 

@@ -1,4 +1,4 @@
-"""Weights that are never trained: a module gets them as they are stored, often packed."""
+"""Loads frozen weights, which may be quantized, without first initializing the module."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from p2pnet.vnode.state import BUFFER, PARAM, Expected, check_state
 
 
 class _Unfilled(TorchFunctionMode):
-    """Skips the initial values of modules: on "meta", torch takes seconds to prepare for them."""
+    """Skips weight initialization, which takes torch seconds to set up on the meta device."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
@@ -30,7 +30,7 @@ class _Unfilled(TorchFunctionMode):
 
 @contextmanager
 def unfilled() -> Iterator[None]:
-    """Modules made within have no memory for their parameters yet."""
+    """Creates modules on the meta device, without memory for their parameters."""
     with torch.device("meta"), _Unfilled():
         yield
 
@@ -51,20 +51,20 @@ def load_frozen(
     Raises:
         MalformedError: a wrong name, shape or dtype; nothing has changed.
     """
-    packed = {
+    quantized = {
         name: parts
         for name, form in expected.items()
         if (parts := quantized_parts(name, tensors, form.shape))
     }
-    taken = {f"{name}:{suffix}" for name, parts in packed.items() for suffix in parts}
-    whole = {name: array for name, array in tensors.items() if name not in taken}
-    check_state(whole, {name: it for name, it in expected.items() if name not in packed})
-    if packed:
-        module = LAYER_TYPES["language"].load_quantized(module, packed, whole, device, kernels)
-    for name, array in whole.items():
+    taken = {f"{name}:{suffix}" for name, parts in quantized.items() for suffix in parts}
+    rest = {name: array for name, array in tensors.items() if name not in taken}
+    check_state(rest, {name: form for name, form in expected.items() if name not in quantized})
+    if quantized:
+        module = LAYER_TYPES["language"].load_quantized(module, quantized, rest, device, kernels)
+    for name, array in rest.items():
         path, _, last = name.removeprefix(PARAM).removeprefix(BUFFER).rpartition(".")
-        here = torch.from_numpy(np.array(array)).to(device)
+        tensor = torch.from_numpy(np.array(array)).to(device)
         if name.startswith(PARAM):
-            here = nn.Parameter(here, requires_grad=False)
-        setattr(module.get_submodule(path), last, here)
+            tensor = nn.Parameter(tensor, requires_grad=False)
+        setattr(module.get_submodule(path), last, tensor)
     return module

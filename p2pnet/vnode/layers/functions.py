@@ -1,4 +1,4 @@
-"""The functions of `graph.catalogue.functions` in torch, and what else a forward works with."""
+"""torch modules for `graph.catalogue.functions`, and for constants and bare parameters."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _expand(x: Tensor, dim: int, length: float) -> Tensor:
     return x.expand(shape)
 
 
-# By the names in `FUNCTIONS`: inputs, then `dim` if it takes one, then `values`.
+# By their names in `FUNCTIONS`. The arguments are the inputs, then `dim` if any, then `values`.
 _CALLS: dict[str, Callable[..., Tensor]] = {
     name: getattr(torch, name)
     for name in (
@@ -33,7 +33,7 @@ _CALLS: dict[str, Callable[..., Tensor]] = {
         "sum", "amax", "amin", "logsumexp", "cumsum", "clamp_min", "clamp_max",
     )
 } | {
-    "float": lambda x: x,  # as are all inputs
+    "float": lambda x: x,  # all inputs are converted already
     "add_number": lambda x, number: x + number,
     "subtract_from": lambda x, number: number - x,
     "divide_by": lambda x, number: x / number,
@@ -53,7 +53,7 @@ _CALLS: dict[str, Callable[..., Tensor]] = {
 
 
 class Function(nn.Module):
-    """Any of the functions, by name."""
+    """Applies one of the catalogue's functions."""
 
     def __init__(self, function: str, values: Sequence[float], dim: int) -> None:
         super().__init__()
@@ -77,7 +77,7 @@ class Compare(nn.Module):
 
 
 class Parameter(nn.Module):
-    """A weight that a forward uses itself, the same for each sample."""
+    """A bare parameter, such as a class token, broadcast over the samples."""
 
     def __init__(self, shape: Sequence[int], std: float, kept_as: str) -> None:
         super().__init__()
@@ -89,7 +89,7 @@ class Parameter(nn.Module):
 
 
 class Weighted(Parameter):
-    """Its input with such a weight, in one of the ways in `USES`."""
+    """Combines its input with a bare parameter, by one of the functions in `USES`."""
 
     def __init__(self, function: str, shape: Sequence[int], std: float, kept_as: str) -> None:
         super().__init__(shape, std, kept_as)
@@ -101,7 +101,7 @@ class Weighted(Parameter):
 
 
 class Constant(nn.Module):
-    """The same numbers for each sample."""
+    """A constant tensor, broadcast over the samples."""
 
     def __init__(self, shape: Sequence[int], data: str) -> None:
         super().__init__()
@@ -113,7 +113,7 @@ class Constant(nn.Module):
 
 
 class Lookup(nn.Embedding):
-    """An Embedding whose places the network has computed itself."""
+    """An Embedding whose indices the network computes, so they may be floats."""
 
     def __init__(self, num_embeddings: int, embedding_dim: int, padding_idx: int) -> None:
         super().__init__(num_embeddings, embedding_dim, padding_idx if padding_idx >= 0 else None)
@@ -123,7 +123,7 @@ class Lookup(nn.Embedding):
 
 
 class StochasticDepth(nn.Module):
-    """Leaves out whole samples at random, and scales the others (Huang et al., ECCV 2016)."""
+    """Drops whole samples at random, and rescales the others (Huang et al., ECCV 2016)."""
 
     def __init__(self, p: float) -> None:
         super().__init__()

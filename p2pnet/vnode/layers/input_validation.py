@@ -18,14 +18,14 @@ from p2pnet.graph.catalogue.losses_and_optimizers import IGNORED
 from p2pnet.graph.catalogue.shapes import ShapeError, Shapes, as_int
 from p2pnet.vnode.state import Expected
 
-# Types whose inputs also have to have the right values.
+# Types whose input values must also be in range.
 _OF_CLASSES = ("CrossEntropyLoss", "NLLLoss")
 _OF_TOKENS = ("Embedding", "Lookup", "TokenEmbedding")
 _RANGED = (*_OF_TOKENS, "PositionalEmbedding", *_OF_CLASSES, LOCAL_HEAD)
 
 
 class InputValidator:
-    """Checks the inputs of one component; errors name `vnode`."""
+    """Validates the inputs of one component; errors name `vnode`."""
 
     def __init__(self, vnode: str, type: str, config: Config) -> None:
         self.vnode = vnode
@@ -34,15 +34,15 @@ class InputValidator:
         self._kind = None if type in LOSSES else find_component(vnode, type)
         self._selects = config.get("function") == "index_select"
         self._ranged = type in _RANGED or self._selects
-        self._fit: object = None  # the last inputs that did, by their forms
+        self._valid: object = None  # the shapes and dtypes of the last valid inputs
 
     def check(self, inputs: Sequence[Tensor], *, entry: int = 0, before: int = 0) -> None:
         """Raises MalformedError for inputs that the component, or its tied entry, does not support.
 
         `before` is the number of earlier tokens in the sequence.
         """
-        forms = (entry, [(tensor.shape, tensor.dtype) for tensor in inputs])
-        if forms == self._fit:
+        signature = (entry, [(tensor.shape, tensor.dtype) for tensor in inputs])
+        if signature == self._valid:
             return
         first = inputs[0]
         alike = all(tensor.ndim and len(tensor) == len(first) for tensor in inputs)
@@ -74,7 +74,7 @@ class InputValidator:
                     f"{self.vnode} supports {places} tokens, but the sequence now has {tokens}"
                 )
         if not self._ranged:
-            self._fit = forms
+            self._valid = signature
 
     def check_learnable(self, inputs: Sequence[Tensor]) -> None:
         """Raises MalformedError for valid inputs that cannot be trained with."""
@@ -92,7 +92,7 @@ class InputValidator:
         return MalformedError(f"{self.vnode} ({self.type}) cannot take {given}")
 
     def _dtypes(self, shapes: Shapes, entry: int) -> list[torch.dtype]:
-        """The dtypes for inputs of these shapes; none if either will do.
+        """The required dtypes for inputs of these shapes; empty if float32 and int64 both work.
 
         Raises ShapeError for unsupported shapes.
         """

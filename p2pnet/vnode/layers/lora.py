@@ -1,9 +1,9 @@
-"""Low-rank changes of linear layers (Hu et al., "LoRA: Low-Rank Adaptation", ICLR 2022).
+"""LoRA for linear layers (Hu et al., "LoRA: Low-Rank Adaptation", ICLR 2022).
 
-The weights W of a layer stay as they are, and two small matrices learn what to add: W + B A. They
-are an `Adapter`, a VNode of its own, whose output are these matrices themselves, once a sample. The
-adapted component, which lives on the same host, takes them as a second input. So only the matrices
-are trained and stored, and the component needs no copy of its weights.
+A layer's weight W stays frozen, and two small matrices learn an update: W + B A. They form an
+`Adapter`, a separate VNode whose output is the matrices themselves, repeated for each sample. The
+adapted component, on the same host, takes them as a second input. So only the matrices are trained
+and stored, and the component needs no copy of its weights.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 Pair = tuple[Tensor, Tensor]  # A and B
-Sizes = Sequence[tuple[int, int]]  # the inputs and outputs of each layer
+Sizes = Sequence[tuple[int, int]]  # the input and output size of each layer
 
 
 class Adapter(nn.Module):
-    """The matrices for some linear layers, which are told apart by their order."""
+    """The LoRA matrices for a component's linear layers, in their order."""
 
     def __init__(self, rank: int, alpha: float, layers: Sequence[int]) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Adapter(nn.Module):
         self.scale = alpha / rank
         for matrix in self.lora_A:
             nn.init.kaiming_uniform_(matrix, a=math.sqrt(5))
-        for matrix in self.lora_B:  # so that nothing is added at first
+        for matrix in self.lora_B:  # so that the initial update is zero
             nn.init.zeros_(matrix)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -40,7 +40,7 @@ class Adapter(nn.Module):
 
 
 def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:
-    """The matrices for each layer of a component, from the output of its adapter."""
+    """Splits an adapter's output into A and B for each of a component's layers."""
     if adapter is None:
         return [None] * len(sizes)
     row = adapter[0]  # they are the same for all samples
@@ -54,7 +54,7 @@ def pairs(adapter: Tensor | None, sizes: Sizes) -> list[Pair | None]:
 
 
 def adapted(layer: Callable[[Tensor], Tensor], x: Tensor, pair: Pair | None) -> Tensor:
-    """The output of a linear layer with what its adapter adds."""
+    """Applies a linear layer with its LoRA update."""
     return add_lora(layer(x), x, pair)
 
 
@@ -64,7 +64,7 @@ def add_lora(output: Tensor, x: Tensor, pair: Pair | None) -> Tensor:
 
 
 class Linear(nn.Linear):
-    """torch's Linear, which can be adapted."""
+    """torch's Linear, with an optional LoRA adapter."""
 
     def forward(self, x: Tensor, adapter: Tensor | None = None) -> Tensor:
         (pair,) = pairs(adapter, [(self.in_features, self.out_features)])

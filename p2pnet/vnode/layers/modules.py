@@ -1,6 +1,6 @@
-"""The component catalogue in torch: modules, and checks of their inputs.
+"""The torch module for each type in the component catalogue.
 
-Importing this module imports torch: only the compute thread does (`p2pnet.vnode.executor`).
+Importing this module imports torch, which only the compute thread does (`p2pnet.vnode.executor`).
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Concat(nn.Module):
 
 
 class Scale(nn.Module):
-    """Its input times a number."""
+    """Multiplies its input by a constant."""
 
     def __init__(self, factor: float) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class Scale(nn.Module):
 
 
 class SoftCap(nn.Module):
-    """Keeps values between -cap and cap (Gemma Team, "Gemma 2", 2024)."""
+    """Soft-capping: squashes values into (-cap, cap) (Gemma Team, "Gemma 2", 2024)."""
 
     def __init__(self, cap: float) -> None:
         super().__init__()
@@ -122,7 +122,7 @@ class Permute(nn.Module):
 
 
 class Reshape(nn.Module):
-    """Reshapes each sample; 0 keeps the input's length at that place, -1 takes the rest."""
+    """Reshapes each sample; 0 keeps the input's size in that dimension, and -1 is inferred."""
 
     def __init__(self, shape: Sequence[int]) -> None:
         super().__init__()
@@ -130,7 +130,7 @@ class Reshape(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         lengths = (length or x.shape[1 + place] for place, length in enumerate(self.shape))
-        return x.reshape(x.shape[0], *lengths)  # with len(x) torch.export takes a fixed number
+        return x.reshape(x.shape[0], *lengths)  # len(x) would fix the batch size in torch.export
 
 
 class Narrow(nn.Module):
@@ -170,8 +170,8 @@ class TokenEmbedding(nn.Module):
 class ClassLoss(nn.Module):
     """torch's CrossEntropyLoss and NLLLoss.
 
-    With class_dim -1, [..., classes] and [...] are flattened first. If all answers are to be
-    ignored the loss is 0, where torch has no number.
+    With class_dim -1, [..., classes] and [...] are flattened first. If all targets are ignored the
+    loss is 0, where torch returns NaN.
     """
 
     def __init__(
@@ -204,7 +204,7 @@ def _class_loss(measure: Callable[..., Tensor]) -> Callable[..., ClassLoss]:
 
 
 class BinaryLoss(nn.Module):
-    """torch's BCEWithLogitsLoss; `pos_weight` has a number for all, or one for each output."""
+    """torch's BCEWithLogitsLoss; `pos_weight` has one value, or one per output."""
 
     def __init__(self, reduction: str, pos_weight: Sequence[float]) -> None:
         super().__init__()
@@ -216,14 +216,14 @@ class BinaryLoss(nn.Module):
 
 
 class GivenGradient(nn.Module):
-    """A loss for callers that already have the output's gradient: the sum of their products."""
+    """A surrogate loss for callers that have the output's gradient: their dot product."""
 
     def forward(self, prediction: Tensor, gradient: Tensor) -> Tensor:
         return (prediction * gradient).sum()
 
 
 class HivemindExpert(nn.Module):
-    """A placeholder for an expert on a hivemind server, which `vnode.remote_stages` calls."""
+    """A placeholder for an expert on a hivemind server, which the hivemind feature calls."""
 
     def __init__(self, uid: str, output: Sequence[int]) -> None:
         super().__init__()
@@ -258,7 +258,7 @@ class LocalHead(nn.Module):
         """The prediction; in the target's shape, unless targets are classes."""
         if self.over == "picture":
             height, width = (min(HEAD_POOL, side) for side in x.shape[2:])
-            # On the CPU, as CUDA has no deterministic backward pass of it.
+            # On the CPU, as CUDA has no deterministic backward pass for this.
             x = F.adaptive_avg_pool2d(x.cpu(), (height, width)).to(x.device)
         if self.over != "last":
             x = x.flatten(1)
@@ -288,7 +288,7 @@ def _one_or_all(given: Sequence[Any]) -> Any:
     return given[0] if len(given) == 1 else tuple(given) or None
 
 
-# Those whose arguments are torch's.
+# The types that are torch's modules with torch's arguments.
 _PLAIN = (
     "LayerNorm", "RMSNorm", "GroupNorm", "BatchNorm1d", "BatchNorm2d", "Flatten", "ReLU", "ReLU6",
     "PReLU", "LeakyReLU", "ELU", "SELU", "GELU", "SiLU", "Mish", "Hardswish", "Hardsigmoid",

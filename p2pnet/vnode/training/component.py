@@ -37,7 +37,7 @@ from p2pnet.vnode.training.step_events import Metrics
 
 @dataclass(slots=True)
 class _Pass:
-    """What a forward pass keeps for its backward pass: this component's autograd graph."""
+    """The autograd graph that a forward pass keeps for its backward pass."""
 
     leaves: list[Tensor]
     output: Tensor
@@ -93,17 +93,17 @@ class Component(InferenceComponent):
 
     @property
     def params(self) -> Mapping[str, Tensor]:
-        """What is trained, by torch's names, in torch's order, which the gradients follow."""
+        """The trainable parameters, in torch's order, which is also that of the gradients."""
         return {} if self._frozen else self._params
 
     @property
     def holds(self) -> bool:
-        """Whether a step leaves something to apply."""
+        """Whether a step produces gradients or statistics to apply."""
         return bool(self.params) or self._buffers.spread > 0
 
     @property
     def held_like(self) -> list[Tensor]:
-        """Tensors with the shapes of what `backward` returns for parameters and statistics."""
+        """Tensors shaped like the gradients and statistics that `backward` returns."""
         like = [param.detach() for param in self.params.values()]
         if self._buffers.spread:
             like.append(self._buffers.no_statistics())
@@ -120,13 +120,16 @@ class Component(InferenceComponent):
         micro_batch: int = 0,
         age: int = 0,
     ) -> tuple[Tensor, Metrics | None]:
-        """The output in training mode, and the metrics if it is a loss.
+        """Computes the output in training mode, and the metrics if this is a loss.
 
-        `key` identifies the pass (a step's micro-batch) until its `backward`; a new pass with the
-        same key replaces the old one. `wants_gradient` says which inputs need gradients; by
-        default all that can have one. An `entry` above 0 uses the component's weight tied to
-        another layer. `draw` seeds random numbers. `age`: use the weights of so many steps ago, at
-        most `stash`. Changed buffers are *held* too, see `held_buffers`.
+        Buffer updates are *held* like gradients; see `held_buffers`.
+
+        Args:
+            key: identifies the pass until its `backward`; a new pass with this key replaces it.
+            wants_gradient: which inputs need gradients; by default all float inputs.
+            entry: if above 0, compute the TiedLinear that shares this component's weight.
+            draw: the seed for random numbers.
+            age: use the weights from this many steps ago, at most `stash`.
 
         Raises:
             MalformedError: inputs that the component does not support.
@@ -149,11 +152,11 @@ class Component(InferenceComponent):
             holding = self._buffers.holding()
         older = age > 0 and self._stash > 0
         params = self._older[-age] if older else self.params
-        aged = self._aged(params) if older else nullcontext()
+        aged = self._using_stashed(params) if older else nullcontext()
         with (
             torch.enable_grad(),
             self.translating_errors(inputs),
-            self._drawing(draw),
+            self._seeded(draw),
             holding,
             aged,
         ):
@@ -167,12 +170,11 @@ class Component(InferenceComponent):
     def backward(
         self, key: Hashable, gradients: Sequence[Tensor], weight: float = 1.0
     ) -> tuple[list[Tensor | None], list[Tensor]]:
-        """The gradients of the inputs (None if not wanted) and of all parameters, in order.
+        """Returns the gradients of the inputs (None if not needed) and of the parameters.
 
-        With `spread`, the latter end with the statistics.
-
-        Gradients of the output are summed in the given order. A loss takes none, and starts with
-        `weight`, its micro-batch's share of the samples. Nothing is applied.
+        With `spread`, the batch statistics follow the parameter gradients. The output's gradients
+        are summed in the given order. A loss takes none and starts from `weight`, its micro-batch's
+        share of the samples. Nothing is applied.
 
         Raises:
             MalformedError: a gradient's shape or dtype differs from the output's.
@@ -204,14 +206,14 @@ class Component(InferenceComponent):
         return inputs, [*rest, *done.statistics]
 
     def _bound(self, done: _Pass, total: Tensor) -> float:
-        """Computes `bound`, for a matrix product from the largest values of both matrices."""
+        """Bounds a Linear's gradients by the largest values of its input and output gradient."""
         if self.type != "Linear" or self._frozen:
             return math.inf
         rows = total.numel() // total.shape[-1]
         return rows * _largest(total) * max(1.0, _largest(done.leaves[0].detach()))
 
     def discard(self, key: Hashable) -> None:
-        """Drops the pass with that key, if any: it gets no backward pass."""
+        """Drops the forward pass with this key, if any."""
         self._passes.pop(key, None)
 
     def discard_if(self, unwanted: Callable[[Any], bool]) -> None:
@@ -233,11 +235,11 @@ class Component(InferenceComponent):
         terms: TrainingTerms = NO_TERMS,
         step: int = 0,
     ) -> None:
-        """Takes one optimizer step with the parameters' gradients, which are in torch's order.
+        """Takes one optimizer step with the parameter gradients, in torch's order.
 
-        Without gradients the optimizer does nothing: the VNode did not take part in the step.
-        With a `clip_norm` they are scaled as by torch.nn.utils.clip_grad_norm_, for the global
-        norm `norm`. `buffers` replace the state's; by default those that are held.
+        Without gradients the optimizer is skipped, as the VNode did not take part in the step. With
+        `clip_norm` they are clipped like torch.nn.utils.clip_grad_norm_ does, for the global norm
+        `norm`. `buffers` replace the committed buffers; by default the held ones do.
         """
         if self._frozen:
             return
@@ -252,7 +254,7 @@ class Component(InferenceComponent):
                 scale = clip_scale(norm, clip_norm)
                 here = [gradient * scale for gradient in here]
             if self._stash:
-                self._renew()
+                self._copy_params()
             self._optimizer.step(self._params, here, terms, step)
         self._buffers.replace(self._buffers.held if buffers is None else buffers)
         if not self._stash:
@@ -271,10 +273,10 @@ class Component(InferenceComponent):
         return {name: np.array(tensor.detach().to(CPU).numpy()) for name, tensor in tensors.items()}
 
     def load(self, tensors: Mapping[str, Array], step: int, *, may_rest: bool = False) -> None:
-        """Loads a state completely, or raises and changes nothing.
+        """Loads a state atomically.
 
-        The optimizer's state may be missing, as a whole, only at step 0, or with `may_rest`: the
-        VNode may have taken part in no step so far.
+        The optimizer state may be absent only at step 0, or with `may_rest`, which means that the
+        VNode may not have taken part in any step yet.
 
         Raises:
             MalformedError: a wrong name, shape, dtype or optimizer step count.
@@ -284,14 +286,14 @@ class Component(InferenceComponent):
             return
         expected = self._expected()
         fresh = (step == 0 or may_rest) and not any(name.startswith(OPTIMIZER) for name in tensors)
-        kept = [] if fresh else self._kept()
+        kept = [] if fresh else self._optimizer_tensors()
         expected |= {name: Expected("float32", shape) for _, _, name, shape in kept}
         check_state(tensors, expected)
         for _, key, name, _ in kept:
             if key == "step" and not _is_count(float(tensors[name])):
                 raise MalformedError(f"a state's {name} is {tensors[name]}, not a number of steps")
         if self._stash:
-            self._renew()
+            self._copy_params()
             self._older.clear()
         with torch.no_grad():
             for name, tensor in self._weights().items():
@@ -303,7 +305,7 @@ class Component(InferenceComponent):
             state[key] = kept_tensor if key == "step" else kept_tensor.to(self.device)
         self.forget()
 
-    def _kept(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
+    def _optimizer_tensors(self) -> list[tuple[str, str, str, tuple[int, ...]]]:
         """The optimizer's state tensors: parameter, key, name in a state, shape."""
         return [
             (param, key, f"{OPTIMIZER}{param}.{key}", shape)
@@ -312,7 +314,7 @@ class Component(InferenceComponent):
         ]
 
     def _loss(self, given: Tensor, target: Tensor) -> tuple[Tensor, Metrics]:
-        """The loss and its metrics; for classes, with the number of correct answers."""
+        """The loss and its metrics, which for classification include the correct count."""
         prediction, measure = given, self.module
         if isinstance(self.module, LocalHead):
             prediction, measure = self.module.predict(given, target), self.module.loss
@@ -320,11 +322,11 @@ class Component(InferenceComponent):
         value = float(loss.detach())
         if target.is_floating_point():
             return loss, Metrics(value, 0, len(target))
-        guess = prediction.detach().argmax(dim=as_int(self.config["class_dim"]))
-        answers = int((target != as_int(self.config.get("ignore_index", IGNORED))).sum())
-        return loss, Metrics(value, int((guess == target).sum()), max(1, answers))
+        predicted = prediction.detach().argmax(dim=as_int(self.config["class_dim"]))
+        targets_count = int((target != as_int(self.config.get("ignore_index", IGNORED))).sum())
+        return loss, Metrics(value, int((predicted == target).sum()), max(1, targets_count))
 
-    def _renew(self) -> None:
+    def _copy_params(self) -> None:
         """Copies the parameters, so that in-place steps do not change those of earlier passes."""
         for name, param in self._params.items():
             self._params[name] = nn.Parameter(param.detach().clone())
@@ -336,8 +338,8 @@ class Component(InferenceComponent):
             setattr(self.module.get_submodule(path), last, param)
 
     @contextmanager
-    def _aged(self, params: Mapping[str, Tensor]) -> Iterator[None]:
-        """Lets a forward pass use other parameters."""
+    def _using_stashed(self, params: Mapping[str, Tensor]) -> Iterator[None]:
+        """Makes a forward pass use stashed parameters."""
         try:
             self._use(params)
             yield
@@ -345,7 +347,7 @@ class Component(InferenceComponent):
             self._use(self._params)
 
     @contextmanager
-    def _drawing(self, draw: int) -> Iterator[None]:
+    def _seeded(self, draw: int) -> Iterator[None]:
         if not self.draws:
             yield
             return

@@ -1,1 +1,1 @@
-"""Fast inference for frozen language models: quantized layers and graph capture."""
+"""Language-model inference on a host: prefill and decode, kernel layers, graph capture."""

@@ -1,7 +1,7 @@
-"""Notes the calls that compute a token, and repeats them for the next ones, as CUDA graphs do.
+"""Graph capture, like CUDA graphs: records the calls of one decode step and replays them.
 
-A token is a few hundred numbers. To find out what comes next, check it and allocate its output
-takes longer than most operations on it, and is the same each time.
+A token is only a few hundred numbers. Dispatch, validation and allocation take longer than most
+operations on it, and are the same in every step.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ if TYPE_CHECKING:
     from p2pnet.features.language.kernels.launch import Plan
     from p2pnet.features.language.layers.kv_cache import KVCacheBatch
 
-Call = Callable[..., Array]  # of arrays, and of `caches` if it has some
+Call = Callable[..., Array]  # takes arrays, and `caches` if it has any
 Step = Callable[[], object]
 
 
 class Dispatch(Protocol):
-    """Makes a call. What takes one computes nothing by itself: a tape would not repeat that."""
+    """Executes a call. Code that is captured must compute only through it, or is not replayed."""
 
     def __call__(
         self, call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None
@@ -34,13 +34,13 @@ class Dispatch(Protocol):
 
 
 def run_eagerly(call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
-    """The `Dispatch` that notes nothing."""
+    """The `Dispatch` that records nothing."""
     return call(*inputs) if caches is None else call(*inputs, caches=caches)
 
 
 @dataclass(frozen=True, slots=True)
-class _Noted:
-    """A call; `inputs` are numbers of values."""
+class _RecordedCall:
+    """A recorded call; `inputs` are indices of values."""
 
     call: Call
     inputs: tuple[int, ...]
@@ -48,52 +48,52 @@ class _Noted:
 
 
 class GraphRecorder:
-    """The `Dispatch` that notes calls, beginning with these inputs and caches."""
+    """The `Dispatch` that records calls, starting from these inputs and caches."""
 
     def __init__(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> None:
-        self._nodes = {id(it): node for node, it in caches.items()}
-        self._values = list(inputs)  # then the output of each call
-        self._numbers = {id(it): number for number, it in enumerate(inputs)}
-        self._noted: list[_Noted] = []
+        self._nodes = {id(batch): node for node, batch in caches.items()}
+        self._values = list(inputs)  # followed by each call's output
+        self._numbers = {id(array): number for number, array in enumerate(inputs)}
+        self._calls: list[_RecordedCall] = []
 
     def __call__(self, call: Call, /, *inputs: Array, caches: KVCacheBatch | None = None) -> Array:
         found = run_eagerly(call, *inputs, caches=caches).view()  # a call may return its input
         cached = None if caches is None else self._nodes[id(caches)]
-        self._noted.append(_Noted(call, self._numbered(inputs), cached))
+        self._calls.append(_RecordedCall(call, self._numbered(inputs), cached))
         self._numbers[id(found)] = len(self._values)
         self._values.append(found)
         return found
 
     def tape(self, outputs: Sequence[Array]) -> CapturedGraph:
-        """What repeats the calls so far, and gives these."""
-        return CapturedGraph(self._noted, self._values, self._numbered(outputs))
+        """The graph of the calls so far, with these outputs."""
+        return CapturedGraph(self._calls, self._values, self._numbered(outputs))
 
     def _numbered(self, values: Sequence[Array]) -> tuple[int, ...]:
-        return tuple(self._numbers[id(it)] for it in values)
+        return tuple(self._numbers[id(array)] for array in values)
 
 
 class CapturedGraph:
-    """Calls on arrays that stay where they are.
+    """Recorded calls on preallocated arrays.
 
-    A call with a method `plan(output, *inputs)` is one of kernels. One that takes caches has
-    `plan_for_caches` instead, which also gives what points the plan at those of each run.
+    A kernel call has a method `plan(output, *inputs)`. One that takes caches has `plan_for_caches`
+    instead, which also returns a function that binds the plan to each run's caches.
 
     Attributes:
-        size_bytes: of its arrays.
+        size_bytes: the size of its arrays.
     """
 
     def __init__(
-        self, noted: Sequence[_Noted], values: Sequence[Array], outputs: Sequence[int]
+        self, calls: Sequence[_RecordedCall], values: Sequence[Array], outputs: Sequence[int]
     ) -> None:
-        given = len(values) - len(noted)
+        given = len(values) - len(calls)
         self._caches: dict[str, KVCacheBatch] = {}
-        arrays = _places(noted, values, outputs)
+        arrays = _allocate(calls, values, outputs)
         self.size_bytes = sum({id(array): array.nbytes for array in arrays}.values())
-        self._inputs, self._outputs = arrays[:given], [arrays[it] for it in outputs]
-        self._steps = _steps(noted, arrays, self._caches)
+        self._inputs, self._outputs = arrays[:given], [arrays[index] for index in outputs]
+        self._steps = _steps(calls, arrays, self._caches)
 
     def play(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> list[Array]:
-        """The outputs for other inputs of the same forms."""
+        """Replays the graph on inputs of the same shapes and dtypes."""
         for place, array in zip(self._inputs, inputs, strict=True):
             place[...] = array
         self._caches.update(caches)
@@ -102,55 +102,60 @@ class CapturedGraph:
                 step()
         finally:
             self._caches.clear()
-        return [it.copy() for it in self._outputs]
+        return [array.copy() for array in self._outputs]
 
 
-def _places(noted: Sequence[_Noted], values: Sequence[Array], kept: Sequence[int]) -> list[Array]:
-    """An array for each value; one that nobody needs any more serves again."""
-    given = len(values) - len(noted)
-    last = {number: at for at, it in enumerate(noted) for number in it.inputs}
-    arrays = [np.empty(it.shape, it.dtype) for it in values[:given]]
+def _allocate(
+    calls: Sequence[_RecordedCall], values: Sequence[Array], kept: Sequence[int]
+) -> list[Array]:
+    """Allocates an array for each value, reusing those of values that are no longer needed."""
+    given = len(values) - len(calls)
+    last = {number: at for at, record in enumerate(calls) for number in record.inputs}
+    arrays = [np.empty(array.shape, array.dtype) for array in values[:given]]
     free: dict[object, list[Array]] = defaultdict(list)
-    for at, (it, value) in enumerate(zip(noted, values[given:], strict=True)):
+    for at, (record, value) in enumerate(zip(calls, values[given:], strict=True)):
         alike = free[value.shape, value.dtype]
         arrays.append(alike.pop() if alike else np.empty(value.shape, value.dtype))
-        for number in set(it.inputs):
+        for number in set(record.inputs):
             if last[number] == at and number not in kept:
                 free[arrays[number].shape, arrays[number].dtype].append(arrays[number])
     return arrays
 
 
 def _steps(
-    noted: Sequence[_Noted], arrays: Sequence[Array], caches: Mapping[str, KVCacheBatch]
+    calls: Sequence[_RecordedCall], arrays: Sequence[Array], caches: Mapping[str, KVCacheBatch]
 ) -> list[Step]:
-    """Kernels that follow each other become one step, after those that tell them their caches."""
+    """Merges consecutive kernels into one step, which follows the steps that bind their caches."""
     steps: list[Step] = []
     plans: list[Plan] = []
-    for it, found in zip(noted, arrays[len(arrays) - len(noted) :], strict=True):
-        inputs = [arrays[number] for number in it.inputs]
-        if hasattr(it.call, "plan_for_caches"):
-            plan, point = it.call.plan_for_caches(found, *inputs)
-            steps.append(partial(_point, point, caches, it.cached or ""))
+    for record, found in zip(calls, arrays[len(arrays) - len(calls) :], strict=True):
+        inputs = [arrays[number] for number in record.inputs]
+        if hasattr(record.call, "plan_for_caches"):
+            plan, bind = record.call.plan_for_caches(found, *inputs)
+            steps.append(partial(_bind, bind, caches, record.cached or ""))
             plans.append(plan)
-        elif hasattr(it.call, "plan"):
-            plans.append(it.call.plan(found, *inputs))
+        elif hasattr(record.call, "plan"):
+            plans.append(record.call.plan(found, *inputs))
         else:
-            steps += [*_as_one(plans), partial(_repeat, it, found, inputs, caches)]
+            steps += [*_merged(plans), partial(_replay, record, found, inputs, caches)]
             plans = []
-    return steps + _as_one(plans)
+    return steps + _merged(plans)
 
 
-def _as_one(plans: Sequence[Plan]) -> list[Step]:
+def _merged(plans: Sequence[Plan]) -> list[Step]:
     return [reduce(operator.add, plans)] if plans else []
 
 
-def _point(
-    point: Callable[[KVCacheBatch], None], caches: Mapping[str, KVCacheBatch], node: str
+def _bind(
+    bind: Callable[[KVCacheBatch], None], caches: Mapping[str, KVCacheBatch], node: str
 ) -> None:
-    point(caches[node])
+    bind(caches[node])
 
 
-def _repeat(
-    it: _Noted, found: Array, inputs: list[Array], caches: Mapping[str, KVCacheBatch]
+def _replay(
+    record: _RecordedCall, found: Array, inputs: list[Array], caches: Mapping[str, KVCacheBatch]
 ) -> None:
-    np.copyto(found, run_eagerly(it.call, *inputs, caches=caches[it.cached] if it.cached else None))
+    np.copyto(
+        found,
+        run_eagerly(record.call, *inputs, caches=caches[record.cached] if record.cached else None),
+    )

@@ -1,8 +1,7 @@
-"""Layers of language models that are not trained, as calls of `p2pnet.features.language.kernels` on
-arrays.
+"""The forward passes of frozen language-model layers, as CPU kernel calls on numpy arrays.
 
-A token is a few hundred numbers: what torch does around an operation takes longer than the
-operation. These compute the same as their modules, but for the last bits, with the same weights.
+A token is only a few hundred numbers, so torch's overhead exceeds the operations themselves. These
+use the modules' weights, and match their results except in the last bits.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.attention import MultiheadAttention
 from p2pnet.vnode.layers.modules import Add, Embedding, SoftCap
 
-# Computes a component of its inputs and caches; None: these are for its module. What it calls
-# depends on nothing but their forms.
+# Computes a component from its inputs and caches, or returns None to fall back to torch. Which
+# calls it makes depends only on the inputs' shapes and dtypes.
 KernelForward = Callable[[Dispatch, Sequence[Array], KVCacheBatch | None], Array | None]
 
 
 def kernel_forward(module: nn.Module) -> KernelForward | None:
-    """That of a module on the CPU whose weights stay as they are; None if it has none."""
+    """The kernel forward pass of a frozen module on the CPU; None if there is none."""
     if isinstance(module, Add):
         return partial(_added, Sum())
     if isinstance(module, RotaryAttention | MultiheadAttention):
@@ -45,35 +44,33 @@ def kernel_forward(module: nn.Module) -> KernelForward | None:
     if isinstance(module, SharedKVAttention):
         return _shared_attention(module) if module.head_dim <= SIZE_MAX else None
     if isinstance(module, GatedDeltaNet) and max(module.sizes) <= SIZE_MAX:
-        recur = _Recurs(module)
+        recur = _DeltaNet(module)
         return lambda do, inputs, caches: (
             None if caches is None or len(inputs) > 1 else do(recur, *inputs, caches=caches)
         )
     if isinstance(module, Experts):
-        each = partial(_chosen, {int(number): _calls(it) for number, it in module.items()})
+        each = partial(_experts, {int(number): _calls(expert) for number, expert in module.items()})
         return lambda do, inputs, caches: do(each, *inputs)
     if isinstance(module, Embedding | KernelEmbedding):
         return partial(_scores, module)
     calls = _calls(module)
 
-    def in_a_row(
-        do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
-    ) -> Array | None:
+    def chain(do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None) -> Array | None:
         if len(inputs) > 1:  # an adapter
             return None
-        return _through(do, calls, inputs[0])
+        return _run_chain(do, calls, inputs[0])
 
-    return in_a_row if calls else None
+    return chain if calls else None
 
 
-def _through(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
+def _run_chain(do: Dispatch, calls: Sequence[Call], x: Array) -> Array:
     return reduce(lambda x, call: do(call, x), calls, x)
 
 
 def _added(
     add: Sum, do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
 ) -> Array | None:
-    if any(it.shape != inputs[0].shape or it.dtype != np.float32 for it in inputs):
+    if any(array.shape != inputs[0].shape or array.dtype != np.float32 for array in inputs):
         return None
     return reduce(partial(do, add), inputs)
 
@@ -84,7 +81,7 @@ def _scores(
     inputs: Sequence[Array],
     caches: KVCacheBatch | None,
 ) -> Array | None:
-    """Those of a TiedLinear, which gets floats where the Embedding gets tokens."""
+    """The logits of a TiedLinear, which gets floats whereas the Embedding gets token ids."""
     if inputs[0].dtype != np.float32:
         return None
     if isinstance(words, KernelEmbedding):
@@ -92,17 +89,19 @@ def _scores(
     return do(_plain(words.weight, None), inputs[0])
 
 
-def _chosen(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
-    """See `Experts`."""
+def _experts(experts: dict[int, list[Call]], x: Array, shares: Array) -> Array:
+    """The forward pass of `Experts`."""
     found = np.zeros_like(x)
     for number, calls in experts.items():
-        if (mine := shares[..., number] != 0).any():
-            found[mine] += _through(run_eagerly, calls, x[mine]) * shares[mine, number, None]
+        if (routed := shares[..., number] != 0).any():
+            found[routed] += (
+                _run_chain(run_eagerly, calls, x[routed]) * shares[routed, number, None]
+            )
     return found
 
 
 def _calls(module: nn.Module) -> list[Call]:
-    """What computes a module, one after another; nothing if it has no lean form."""
+    """The chain of calls that computes a module; empty if it has no kernels."""
     match module:
         case Router():
             return [_linear(module), partial(_shares, module)]
@@ -118,18 +117,18 @@ def _calls(module: nn.Module) -> list[Call]:
             return [Activation("gelu_tanh" if module.approximate == "tanh" else "gelu")]
         case GatedMLP():
             gate = Gate(module.activation, module.hidden)
-            return [_side_by_side(module), gate, _linear(module.down_proj)]
+            return [_fused(module), gate, _linear(module.down_proj)]
         case KVProjection():
             keys = Norm(module.eps, module.k_norm.weight.numpy())
             values = Norm(module.eps, np.ones(module.head_dim, np.float32))
-            return [_side_by_side(module), partial(_keys_and_values, module, keys, values)]
+            return [_fused(module), partial(_keys_and_values, module, keys, values)]
         case SoftCap():
             return [partial(_capped, module.cap)]
     return []
 
 
 def _capped(cap: float, x: Array) -> Array:
-    return (np.tanh(x.astype(np.float64) / cap) * cap).astype(np.float32)  # see `_turns`
+    return (np.tanh(x.astype(np.float64) / cap) * cap).astype(np.float32)  # see `_rope_table`
 
 
 def _by_head(norm: Norm, size: int, x: Array) -> Array:
@@ -143,7 +142,7 @@ def _keys_and_values(module: KVProjection, keys: Norm, values: Norm, x: Array) -
 
 
 def _shares(router: Router, scores: Array) -> Array:
-    return router.shares(torch.from_numpy(scores).double()).float().numpy()  # see `_turns`
+    return router.shares(torch.from_numpy(scores).double()).float().numpy()  # see `_rope_table`
 
 
 def _linear(layer: nn.Module) -> Call:
@@ -157,8 +156,8 @@ def _plain(weight: Tensor, bias: Tensor | None) -> Call:
     return PlainProduct(weight.numpy(), None if bias is None else bias.numpy())
 
 
-def _side_by_side(module: Fusable) -> Call:
-    """The outputs of the layers that take the same input."""
+def _fused(module: Fusable) -> Call:
+    """The concatenated outputs of a module's fusable layers."""
     if module.joined is not None:
         return _linear(module.joined)
     each = [_linear(getattr(module, name)) for name in module.beside]
@@ -168,15 +167,17 @@ def _side_by_side(module: Fusable) -> Call:
 def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
     if isinstance(module, MultiheadAttention):
         heads = Heads(module.num_heads, module.num_heads, module.head_dim)
-        attend = _Attends(Attention(heads), None)
+        attend = _CachedAttention(Attention(heads), None)
         into, out = _plain(module.in_proj_weight, module.in_proj_bias), _linear(module.out_proj)
     else:
-        norms = [it for it in (module.q_norm, module.k_norm) if it is not None]
+        norms = [norm for norm in (module.q_norm, module.k_norm) if norm is not None]
         turned, eps = module.rope[0] if module.rope else 0, norms[0].eps if norms else None
         heads = Heads(*module.heads, module.head_dim, module.window, turned, eps, module.gated)
         sinks = None if module.sinks is None else module.sinks.numpy()
-        attend = _Attends(Attention(heads, [it.weight.numpy() for it in norms], sinks), module.rope)
-        into, out = _side_by_side(module), _linear(module.o_proj)
+        attend = _CachedAttention(
+            Attention(heads, [norm.weight.numpy() for norm in norms], sinks), module.rope
+        )
+        into, out = _fused(module), _linear(module.o_proj)
 
     def attention(
         do: Dispatch, inputs: Sequence[Array], caches: KVCacheBatch | None
@@ -191,8 +192,8 @@ def _attention(module: RotaryAttention | MultiheadAttention) -> KernelForward:
 def _shared_attention(module: SharedKVAttention) -> KernelForward:
     size, into, out = module.head_dim, _linear(module.q_proj), _linear(module.o_proj)
     heads = Heads(*module.heads, size, module.window, size if module.rope else 0)
-    attend = _Attends(Attention(heads), module.rope)
-    norm = Norm(module.eps, module.q_norm.weight.numpy() * size**0.5)  # which the kernel divides by
+    attend = _CachedAttention(Attention(heads), module.rope)
+    norm = Norm(module.eps, module.q_norm.weight.numpy() * size**0.5)  # undoes the kernel's scaling
 
     def joined(queries: Array, kv: Array) -> Array:
         return np.concatenate([_by_head(norm, size, queries), kv], axis=-1)
@@ -207,42 +208,43 @@ def _shared_attention(module: SharedKVAttention) -> KernelForward:
     return attention
 
 
-class _Attends:
-    """An attention to caches, which only it can read from then on."""
+class _CachedAttention:
+    """The attention kernel with KV caches. It stores keys in a layout that only it can read."""
 
     def __init__(self, attention: Attention, rope: Rope | None) -> None:
         self._attention, self._rope = attention, rope
 
     def __call__(self, x: Array, caches: KVCacheBatch) -> Array:
         found = np.empty(self._attention.shape_for(floats(x)), np.float32)
-        plan, point = self.plan_for_caches(found, np.ascontiguousarray(x))
-        point(caches)
+        plan, bind = self.plan_for_caches(found, np.ascontiguousarray(x))
+        bind(caches)
         plan()
         return found
 
     def plan_for_caches(
         self, found: Array, x: Array
     ) -> tuple[Plan, Callable[[KVCacheBatch], None]]:
-        """See `Tape`."""
+        """See `CapturedGraph`."""
         (samples, tokens, _), heads = x.shape, self._attention.heads
-        kept, turns = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
+        kept, tables = np.empty((samples, KEPT), np.int64), list[tuple[int, object]]()
 
-        def point(caches: KVCacheBatch) -> None:
+        def bind(caches: KVCacheBatch) -> None:
             places = caches.places(samples, heads.keys, tokens, heads.size)
-            turns[:] = [_turns(self._rope, it[-1], tokens) for it in places]  # so that they stay
-            kept[:] = [(*place, it[0]) for place, it in zip(places, turns, strict=True)]
+            # `tables` keeps the arrays alive while the kernel has their addresses.
+            tables[:] = [_rope_table(self._rope, place[-1], tokens) for place in places]
+            kept[:] = [(*place, table[0]) for place, table in zip(places, tables, strict=True)]
 
-        return self._attention.plan(found, x, kept), point
+        return self._attention.plan(found, x, kept), bind
 
 
-@lru_cache(maxsize=32)  # all layers of a model turn alike, or in two ways, for each text
-def _turns(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
-    """The cosines and sines that `Attention` takes, and before them their address."""
+@lru_cache(maxsize=32)  # shared by all layers; at most two per sequence
+def _rope_table(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | None]:
+    """The address and the array of the cosines and sines that `Attention` takes."""
     if rope is None:
         return 0, None
     turns, scale = _frequencies(*rope)
     angles = np.arange(begin, begin + tokens, dtype=np.float32)[:, None] * turns.numpy()
-    exact = angles.astype(np.float64)  # in float32, libraries round a cosine this way or that
+    exact = angles.astype(np.float64)  # in float32, libraries round cosines differently
     both = (np.concatenate([np.cos(exact), np.sin(exact)], axis=1) * scale).astype(np.float32)
     return both.ctypes.data, both
 
@@ -250,8 +252,8 @@ def _turns(rope: Rope | None, begin: int, tokens: int) -> tuple[int, Array | Non
 _frequencies = lru_cache(maxsize=8)(partial(frequencies, nearest=True))
 
 
-class _Recurs:
-    """See `GatedDeltaNet`, whose caches it shares."""
+class _DeltaNet:
+    """The kernel forward pass of `GatedDeltaNet`, with the same cache layout."""
 
     def __init__(self, module: GatedDeltaNet) -> None:
         self._module, self._out = module, _linear(module.out_proj)
@@ -262,8 +264,11 @@ class _Recurs:
 
     def __call__(self, x: Array, caches: KVCacheBatch) -> Array:
         mixed, gate, share, decay = (layer(x) for layer in self._into)
-        bias, rate = (it.double().numpy() for it in (self._module.dt_bias, self._module.A_log))
-        kept = np.exp(-np.exp(rate) * np.logaddexp(0, decay + bias))  # in float64: see `_turns`
+        bias, rate = (
+            param.double().numpy() for param in (self._module.dt_bias, self._module.A_log)
+        )
+        # in float64: see `_rope_table`
+        kept = np.exp(-np.exp(rate) * np.logaddexp(0, decay + bias))
         both = np.stack([kept, 1 / (1 + np.exp(-share.astype(np.float64)))], -1).astype(np.float32)
         found = caches.each(self._next, *map(torch.from_numpy, (mixed, both))).numpy()
         return self._out(self._norm(found).reshape(gate.shape) * self._silu(gate))

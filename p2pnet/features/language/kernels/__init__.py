@@ -1,6 +1,6 @@
-"""What language models compute on a CPU, compiled by LLVM for the one at hand.
+"""CPU kernels for language models, JIT-compiled with LLVM for the machine at hand.
 
-A kernel adds its numbers in one order: whatever rows it computes beside them, with any number of
-threads, on any CPU. Libraries choose theirs by all three. So a text does not depend on what was
-guessed, who else was talking, or which host took over.
+They are batch-invariant and deterministic: a kernel sums in one fixed order, whatever the batch,
+the number of threads and the CPU. Libraries vary their order with all three. So generated text does
+not depend on draft tokens, on other users' requests, or on which host took over.
 """

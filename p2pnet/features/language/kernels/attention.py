@@ -1,9 +1,9 @@
-"""Kernels for the causal attention of a sequence's next tokens to all that it has.
+"""Kernels for the causal attention of a sequence's next tokens over its KV cache.
 
-Keys are taken in blocks that begin at fixed positions, with a running maximum and sum (Dao et al.,
-"FlashAttention", NeurIPS 2022). Keys that a query does not see add exact zeros.
+Keys are processed in blocks at fixed positions, with an online softmax (Dao et al.,
+"FlashAttention", NeurIPS 2022). Masked keys contribute exact zeros.
 
-A sequence keeps values as [heads, room, size], and keys as [heads, room / BLOCK, size, BLOCK].
+Values are cached as [heads, capacity, size], and keys as [heads, capacity / BLOCK, size, BLOCK].
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ from p2pnet.features.language.kernels.launch import Plan, with_columns
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.hops.tensors import Array
 
-SIZE_MAX = 512  # of a head, which is computed in registers
-KEPT = 5  # numbers that say where a sequence is, see `Attention.plan`
-_QUERIES = 6  # that are computed at once
-_SEEN = 256  # keys, as which those of a query count for `Plan.work`
+SIZE_MAX = 512  # the largest head size; a head is computed in registers
+KEPT = 5  # the integers that describe a sequence's cache, see `Attention.plan`
+_QUERIES = 6  # computed at once
+_KEYS_ASSUMED = 256  # the keys per query that `Plan.work` assumes
 _LOWEST = -3e38
 
 
 @dataclass(frozen=True, slots=True)
 class Heads:
-    """The form of an attention. A token's input has the queries, then the keys, then the values.
+    """An attention's shape. A token's input is its queries, keys and values, concatenated.
 
     Attributes:
-        queries, keys: how many heads there are of each, of `size` values.
-        window: how many tokens each one sees at most; 0: all.
-        turned: how many values of a query or key its position turns.
-        eps: of the norms of queries and keys; None: there are none.
-        gated: after each query come numbers that say how much of its output counts.
+        queries, keys: the numbers of query and KV heads, each of `size` values.
+        window: the sliding window in tokens; 0: none.
+        turned: the number of a head's values that RoPE rotates.
+        eps: the epsilon of the QK norms; None: there are none.
+        gated: each query is followed by a gate for its output.
     """
 
     queries: int
@@ -61,53 +61,53 @@ class Heads:
 
 
 class Attention:
-    """Adds the next tokens' keys and values to those of their sequences, and attends to all.
+    """Appends the next tokens' keys and values to their KV caches, and computes attention.
 
     Args:
-        norms: the weights for queries and for keys, if there is an `eps`.
-        sinks: for each head the score of attending to nothing.
+        norms: the weights of the query and key norms, if there is an `eps`.
+        sinks: each head's attention sink logit.
     """
 
     def __init__(self, heads: Heads, norms: Sequence[Array] = (), sinks: Array | None = None):
         self.heads, self._norms = heads, np.array(norms, np.float32)
         self._sinks = np.full(heads.queries, _LOWEST if sinks is None else sinks, np.float32)
-        self._kernels = compiled(_keep, heads), compiled(_attend, heads)
+        self._kernels = compiled(_append, heads), compiled(_attend, heads)
 
     def shape_for(self, shape: tuple[int, ...]) -> tuple[int, ...]:
-        """See `Operation`; of [sequences, tokens, inputs]."""
+        """Like `Operation.shape_for`, for an input [sequences, tokens, inputs]."""
         if len(shape) != 3:
-            raise ValueError(f"{shape} are no tokens of sequences")
+            raise ValueError(f"{shape} is not [sequences, tokens, inputs]")
         return with_columns(shape, self.heads.inputs, self.heads.queries * self.heads.size)
 
     def plan(self, found: Array, x: Array, kept: Array) -> Plan:
-        """See `Operation`.
+        """Like `Operation.plan`.
 
-        `kept`: int64 [sequences, KEPT], filled before each run: the addresses of keys and values,
-        their room, the first token's position, and the address of float32 [tokens, turned]: the
-        cosines of each token's angles, then the sines.
+        `kept` is int64 [sequences, KEPT], filled before each run with the addresses of the keys and
+        values, their capacity, the first token's position, and the address of the RoPE table:
+        float32 [tokens, turned], each token's cosines followed by its sines.
         """
         keep, attend = self._kernels
         tasks = (
             (keep, (x, self._norms, kept, *x.shape[:2])),
             (attend, (found, x, self._sinks, kept, *x.shape[:2])),
         )
-        return Plan(tasks, 2 * found.size * _SEEN, found.nbytes)
+        return Plan(tasks, 2 * found.size * _KEYS_ASSUMED, found.nbytes)
 
 
 class _Head:
-    """The keys and values that a head has of a sequence."""
+    """One head's part of a sequence's KV cache."""
 
     def __init__(self, code: Code, heads: Heads, kept: Memory, sequence: Value, head: Value):
         keys, values, room, self.begin, turns = (
-            (kept + (sequence * KEPT + it)).load() for it in range(KEPT)
+            (kept + (sequence * KEPT + field)).load() for field in range(KEPT)
         )
         before = head * room * heads.size
-        self.keys, self.values = (code.memory(it, F32) + before for it in (keys, values))
+        self.keys, self.values = (code.memory(address, F32) + before for address in (keys, values))
         self.turns = code.memory(turns, F32)
 
 
-def _keep(code: Code, heads: Heads) -> None:
-    """Puts keys and values where they are kept, and queries into `scratch`."""
+def _append(code: Code, heads: Heads) -> None:
+    """Writes keys and values to the KV cache, and queries to `scratch`."""
     (x, norms, kept), (sequences, tokens) = code.arrays(F32, F32, I64), code.arguments(2)
     size, shared = heads.size, heads.queries // heads.keys
     for item in code.share(sequences * heads.keys * tokens):
@@ -116,18 +116,20 @@ def _keep(code: Code, heads: Heads) -> None:
         row, at = sequence * tokens + token, own.begin + token
         given, turns = x + row * heads.inputs, own.turns + token * heads.turned
         for query in code.range(head * shared, (head + 1) * shared):
-            found = _turned(heads, given + query * (size * (1 + heads.gated)), norms, turns)
+            found = _normalize_and_rotate(
+                heads, given + query * (size * (1 + heads.gated)), norms, turns
+            )
             (code.scratch.of(F32) + (row * heads.queries + query) * size).store(found * size**-0.5)
         given += head * size + (heads.inputs - 2 * heads.keys * size)
         (own.values + at * size).store((given + heads.keys * size).load(size))
         key, column = code.room(F32, size), own.keys + (at // BLOCK * BLOCK * size + at % BLOCK)
-        key.store(_turned(heads, given, norms + size, turns))
+        key.store(_normalize_and_rotate(heads, given, norms + size, turns))
         for place in code.range(0, size):
             (column + place * BLOCK).store((key + place).load())
 
 
-def _turned(heads: Heads, given: Memory, norm: Memory, turns: Memory) -> Value:
-    """A query or a key after its norm, at its position."""
+def _normalize_and_rotate(heads: Heads, given: Memory, norm: Memory, turns: Memory) -> Value:
+    """A query or key after its norm and RoPE."""
     x, size, half = given.load(heads.size), heads.size, heads.turned // 2
     if heads.eps is not None:
         x = x / ((x * x).total() / size + heads.eps).sqrt() * norm.load(size)
@@ -141,7 +143,7 @@ def _turned(heads: Heads, given: Memory, norm: Memory, turns: Memory) -> Value:
 
 
 def _attend(code: Code, heads: Heads) -> None:
-    """Parts take turns, as later tokens have more to see."""
+    """Work items are dealt round-robin, as later tokens attend to more keys."""
     found, x, sinks, kept = code.arrays(F32, F32, F32, I64)
     sequences, tokens = code.arguments(2)
     size, shared = heads.size, heads.queries // heads.keys
@@ -153,11 +155,11 @@ def _attend(code: Code, heads: Heads) -> None:
         end = (begin + _QUERIES).at_most(tokens)
         for first, count in code.blocks(begin * shared, end * shared, sizes):
             queries = []
-            for number in (first + it for it in range(count)):
-                token, asking = number // shared, head * shared + number % shared
-                row, sink = sequence * tokens + token, (sinks + asking).load()
-                queries.append(_Query(code, heads, row, asking, own.begin + token, sink))
-            _read(code, size, own, queries)
+            for number in (first + offset for offset in range(count)):
+                token, query_head = number // shared, head * shared + number % shared
+                row, sink = sequence * tokens + token, (sinks + query_head).load()
+                queries.append(_Query(code, heads, row, query_head, own.begin + token, sink))
+            _attend_blocks(code, size, own, queries)
             for query in queries:
                 output = query.sums.load(size) / query.total.get()
                 if heads.gated:
@@ -166,14 +168,14 @@ def _attend(code: Code, heads: Heads) -> None:
 
 
 class _Query:
-    """What a query has found so far; its sink is the first key that it sees, of value 0.
+    """A query's online softmax state. Its sink acts as a first key with value 0.
 
     Attributes:
-        place, gate: where it is among all queries and outputs, and its gate among the inputs.
-        begin, end: the positions that it sees.
-        largest: of its scores, to which `total` and `sums` are relative.
-        total, sums: of the keys' shares, and of their values times these.
-        shares: those of a block.
+        place, gate: its offset among the queries and outputs, and its gate's among the inputs.
+        begin, end: the positions that it attends to.
+        largest: the running maximum score, to which `total` and `sums` are relative.
+        total, sums: the running sums of the weights, and of the weighted values.
+        shares: the current block's weights.
     """
 
     def __init__(
@@ -188,7 +190,7 @@ class _Query:
         self.sums.store(code.value(0, F32).spread(heads.size))
 
     def weigh(self, code: Code, block: Value) -> None:
-        """Makes `shares` of the scores that are there."""
+        """Turns a block's scores in `shares` into weights, and rescales the running sums."""
         seen = code.below(self.end - block, BLOCK) ^ code.below(self.begin - block, BLOCK)
         scores, before = self.shares.load(BLOCK).where(seen, _LOWEST), self.largest.get()
         largest = scores.folded(Value.at_least).at_least(before)
@@ -199,14 +201,14 @@ class _Query:
         self.shares.store(shares)
 
 
-def _read(code: Code, size: int, own: _Head, queries: Sequence[_Query]) -> None:
-    """Queries in the order of their positions read all blocks that one of them sees."""
+def _attend_blocks(code: Code, size: int, own: _Head, queries: Sequence[_Query]) -> None:
+    """Runs queries, sorted by position, over all blocks that any of them attends to."""
     begin, end = queries[0].begin, queries[-1].end
-    given = [code.scratch.of(F32) + it.place for it in queries]
-    shares, sums = [it.shares for it in queries], [it.sums for it in queries]
+    given = [code.scratch.of(F32) + query.place for query in queries]
+    shares, sums = [query.shares for query in queries], [query.sums for query in queries]
     for block in code.range(begin - begin % BLOCK, end, BLOCK):
-        for it in shares:
-            it.store(code.value(0, F32).spread(BLOCK))
+        for scores in shares:
+            scores.store(code.value(0, F32).spread(BLOCK))
         _add_products(code, shares, given, own.keys + block * size, BLOCK, 0, size)
         for query in queries:
             query.weigh(code, block)
@@ -223,12 +225,12 @@ def _add_products(
     begin: Value | int,
     end: Value | int,
 ) -> None:
-    """Adds to each of `sums` these rows of a matrix, times its factors for them."""
-    shards = math.gcd(columns, 64 if code.cpu.shards == 16 or len(sums) == 1 else 16)
-    for first in code.range(0, columns, shards):
-        each = [Variable((it + first).load(shards)) for it in sums]
+    """Adds to each of `sums` the matrix's rows `begin` to `end`, weighted by its `factors`."""
+    lanes = math.gcd(columns, 64 if code.cpu.lanes == 16 or len(sums) == 1 else 16)
+    for first in code.range(0, columns, lanes):
+        each = [Variable((memory + first).load(lanes)) for memory in sums]
         for row in code.range(begin, end):
-            values = (matrix + (row * columns + first)).load(shards)
+            values = (matrix + (row * columns + first)).load(lanes)
             for total, own in zip(each, factors, strict=True):
                 total.set(values.fma((own + row).load(), total.get()))
         for place, total in zip(sums, each, strict=True):

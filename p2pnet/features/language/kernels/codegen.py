@@ -1,8 +1,8 @@
-"""Writes functions on vectors, and compiles them: the door to llvmlite.
+"""A small DSL for SIMD kernels, and their JIT compilation. The only module that uses llvmlite.
 
-A kernel is a Python function that gets a `Code`, and runs once. Operations on a `Value` and loops
-over `Code.range` become machine code; all other loops and conditions are thereby unrolled. LLVM
-divides a vector among registers, and never reorders or fuses operations on floats.
+A kernel is a Python function that takes a `Code` and is traced once. Operations on a `Value` and
+loops over `Code.range` become machine code; all other loops and conditions are unrolled. LLVM
+splits vectors across registers, and never reorders or fuses floating-point operations.
 """
 
 from __future__ import annotations
@@ -15,38 +15,38 @@ from typing import Any
 
 from llvmlite import binding, ir
 
-Kind = Any  # of a number
+Kind = Any  # an LLVM scalar type
 I8, I16, I32, I64 = (ir.IntType(bits) for bits in (8, 16, 32, 64))
 F16, F32 = ir.HalfType(), ir.FloatType()
 _NAMES = {I8: "i8", I16: "i16", I32: "i32", I64: "i64", F16: "f16", F32: "f32"}
 _ADDRESS = ir.PointerType()
-_KERNELS_MAX = 64  # that are kept though nothing uses them
+_KERNELS_MAX = 64  # compiled kernels that are cached
 
 
 @dataclass(frozen=True, slots=True)
 class Cpu:
-    """A processor and its features, by LLVM's names; those that it lacks begin with a minus."""
+    """A CPU's name and features as LLVM spells them; absent features start with a minus."""
 
     name: str
     features: tuple[str, ...]
 
     def has(self, *features: str) -> bool:
-        return all(f"+{it}" in self.features for it in features)
+        return all(f"+{feature}" in self.features for feature in features)
 
     @property
     def is_old(self) -> bool:
-        """Whether it lacks fused multiplication and float16; then its last bits are its own."""
+        """Whether it lacks FMA or float16, in which case its last bits differ from others'."""
         return not self.has("neon") and not self.has("fma", "f16c")
 
     @property
-    def shards(self) -> int:
-        """How many floats to take as one vector: 32 such fit into the registers, or 16."""
+    def lanes(self) -> int:
+        """The floats per vector, such that the registers hold 32 or 16 vectors."""
         return 16 if self.has("avx512bw") else 8
 
 
 @cache
 def this_cpu() -> Cpu:
-    """Raises OSError if this process may not run what it compiles, or on another kind of CPU."""
+    """This machine's CPU. Raises OSError if JIT is forbidden, or the CPU is unsupported."""
     binding.check_jit_execution()
     binding.initialize_native_target()
     binding.initialize_native_asmprinter()
@@ -56,37 +56,38 @@ def this_cpu() -> Cpu:
         return Cpu(binding.get_host_cpu_name(), tuple(features))
     if kind not in ("aarch64", "arm64"):
         raise OSError(f"there are no kernels for {kind}")
-    from numpy._core._multiarray_umath import __cpu_features__ as found  # LLVM finds only some
+    from numpy._core._multiarray_umath import __cpu_features__ as found  # LLVM detects only some
 
     return Cpu("generic", ("+neon", "+dotprod") if found.get("ASIMDDP") else ("+neon",))
 
 
 class Value:
-    """A number or a vector. Beside a vector, a number counts for each lane."""
+    """A scalar or a vector. In an operation with a vector, a scalar is broadcast."""
 
-    def __init__(self, code: Code, it: Any) -> None:
-        self.code, self.it = code, it
-        self.shards: int = getattr(it.type, "count", 0)  # 0: a number
-        self.kind: Kind = it.type.element if self.shards else it.type
+    def __init__(self, code: Code, llvm: Any) -> None:
+        self.code, self.llvm = code, llvm
+        self.lanes: int = getattr(llvm.type, "count", 0)  # 0: a scalar
+        self.kind: Kind = llvm.type.element if self.lanes else llvm.type
 
     def _with(self, whole: str, real: str, other: Value | float) -> Value:
         operation = getattr(self.code.builder, real if self.kind == F32 else whole)
-        return Value(self.code, operation(*(it.it for it in self._alike(other))))
+        return Value(self.code, operation(*(operand.llvm for operand in self._broadcast(other))))
 
     def _compared(self, how: str, other: Value | float) -> Value:
         builder = self.code.builder
         compare = builder.fcmp_ordered if self.kind == F32 else builder.icmp_signed
-        return Value(self.code, compare(how, *(it.it for it in self._alike(other))))
+        return Value(self.code, compare(how, *(operand.llvm for operand in self._broadcast(other))))
 
-    def _alike(self, *others: Value | float) -> list[Value]:
-        each = [self, *(self.code.value(it, self.kind) for it in others)]
-        return [it.spread(max(it.shards for it in each)) for it in each]
+    def _broadcast(self, *others: Value | float) -> list[Value]:
+        each = [self, *(self.code.value(other, self.kind) for other in others)]
+        lanes = max(operand.lanes for operand in each)
+        return [operand.spread(lanes) for operand in each]
 
     __add__ = partialmethod(_with, "add", "fadd")
     __sub__ = partialmethod(_with, "sub", "fsub")
     __mul__ = partialmethod(_with, "mul", "fmul")
     __truediv__ = partialmethod(_with, "", "fdiv")
-    __floordiv__ = partialmethod(_with, "udiv", "")  # of numbers that are not negative
+    __floordiv__ = partialmethod(_with, "udiv", "")  # of non-negative numbers
     __mod__ = partialmethod(_with, "urem", "")
     __and__ = partialmethod(_with, "and_", "")
     __xor__ = partialmethod(_with, "xor", "")
@@ -96,7 +97,7 @@ class Value:
     __gt__ = partialmethod(_compared, ">")
 
     def fma(self, factor: Value | float, summand: Value | float) -> Value:
-        """Times and plus these, rounded once."""
+        """Fused multiply-add: self * factor + summand, rounded once."""
         if self.code.cpu.is_old:
             return self * factor + summand
         return self._by("fma", factor, summand)
@@ -108,67 +109,67 @@ class Value:
         return self._by("fabs")
 
     def _by(self, name: str, *others: Value | float) -> Value:
-        each = self._alike(*others)
+        each = self._broadcast(*others)
         return self.code.call(f"llvm.{name}.{each[0].named}", each[0], *each)
 
     def where(self, condition: Value, other: Value | float) -> Value:
-        """This where the condition holds, and the other elsewhere."""
-        this, that = self.spread(condition.shards)._alike(other)
-        return Value(self.code, self.code.builder.select(condition.it, this.it, that.it))
+        """Selects this value where the condition holds, and `other` elsewhere."""
+        this, that = self.spread(condition.lanes)._broadcast(other)
+        return Value(self.code, self.code.builder.select(condition.llvm, this.llvm, that.llvm))
 
     def at_least(self, bound: Value | float) -> Value:
-        """NaN stays."""
+        """The maximum; NaN is preserved."""
         return self.code.value(bound, self.kind).where(self < bound, self)
 
     def at_most(self, bound: Value | float) -> Value:
-        """NaN stays."""
+        """The minimum; NaN is preserved."""
         return self.code.value(bound, self.kind).where(self > bound, self)
 
     def to(self, kind: Kind) -> Value:
-        """The same numbers: signed integers as wider or narrower ones, or anything as F32."""
+        """Converts a signed integer to another width, or any value to F32."""
         builder = self.code.builder
         if self.kind == F16 and self.code.cpu.is_old:
-            bits = self.bits_as(I16).to(I32)  # with the sign in all of the upper half
+            bits = self.bits_as(I16).to(I32)  # sign-extended
             found = (bits << 13 & ~0x70000000).bits_as(F32) * 2.0**112
             return found.where((bits & 0x7C00) < 0x7C00, math.nan)
         if kind == F32:
             convert = builder.fpext if self.kind == F16 else builder.sitofp
         else:
             convert = builder.sext if kind.width > self.kind.width else builder.trunc
-        return Value(self.code, convert(self.it, _typed(kind, self.shards)))
+        return Value(self.code, convert(self.llvm, _typed(kind, self.lanes)))
 
     def bits_as(self, kind: Kind) -> Value:
-        shards = self.shards * _bytes(self.kind) // _bytes(kind)
-        return Value(self.code, self.code.builder.bitcast(self.it, _typed(kind, shards)))
+        lanes = self.lanes * _bytes(self.kind) // _bytes(kind)
+        return Value(self.code, self.code.builder.bitcast(self.llvm, _typed(kind, lanes)))
 
-    def spread(self, shards: int) -> Value:
-        """A number in so many lanes; a vector as it is."""
-        if self.shards or not shards:
+    def spread(self, lanes: int) -> Value:
+        """Broadcasts a scalar to this many lanes; a vector is unchanged."""
+        if self.lanes or not lanes:
             return self
-        one = self.code.builder.insert_element(_typed(self.kind, 1)(None), self.it, I32(0))
-        return Value(self.code, one).picked([0] * shards)
+        one = self.code.builder.insert_element(_typed(self.kind, 1)(None), self.llvm, I32(0))
+        return Value(self.code, one).picked([0] * lanes)
 
     def picked(self, places: Sequence[int]) -> Value:
-        """These lanes; those behind the last one are 0."""
-        return self._shuffled(self.it.type(None), [min(it, self.shards) for it in places])
+        """Selects lanes by index; indices out of range give 0."""
+        return self._shuffled(self.llvm.type(None), [min(place, self.lanes) for place in places])
 
     def beside(self, other: Value) -> Value:
-        """The lanes of both, of which they have equally many."""
-        return self._shuffled(other.it, range(2 * self.shards))
+        """Concatenates two vectors of equal length."""
+        return self._shuffled(other.llvm, range(2 * self.lanes))
 
     def _shuffled(self, other: Any, places: Sequence[int]) -> Value:
         order = _typed(I32, len(places))(list(places))
-        return Value(self.code, self.code.builder.shuffle_vector(self.it, other, order))
+        return Value(self.code, self.code.builder.shuffle_vector(self.llvm, other, order))
 
     def folded(self, join: Callable[[Value, Value], Value]) -> Value:
-        """One number of all lanes, by joining `halves` again and again."""
-        if self.shards == 1:
-            return Value(self.code, self.code.builder.extract_element(self.it, I32(0)))
+        """Reduces the lanes to a scalar, by repeatedly combining the `halves`."""
+        if self.lanes == 1:
+            return Value(self.code, self.code.builder.extract_element(self.llvm, I32(0)))
         return join(*self.halves()).folded(join)
 
     def halves(self) -> tuple[Value, Value]:
-        """Of the lanes, filled with zeros to a power of 2."""
-        half = 1 << (self.shards - 1).bit_length() - 1
+        """The two halves of the vector, after padding it with zeros to a power of 2."""
+        half = 1 << (self.lanes - 1).bit_length() - 1
         return self.picked(range(half)), self.picked(range(half, 2 * half))
 
     def total(self) -> Value:
@@ -176,82 +177,87 @@ class Value:
 
     @property
     def named(self) -> str:
-        """Its type, as in the names of LLVM's functions."""
-        return f"v{self.shards}" * bool(self.shards) + _NAMES[self.kind]
+        """The type's suffix in the names of LLVM's intrinsics."""
+        return f"v{self.lanes}" * bool(self.lanes) + _NAMES[self.kind]
 
 
 class Memory:
-    """Where numbers of one kind begin."""
+    """A typed pointer."""
 
-    def __init__(self, code: Code, it: Any, kind: Kind) -> None:
-        self.code, self.it, self.kind = code, it, kind
+    def __init__(self, code: Code, llvm: Any, kind: Kind) -> None:
+        self.code, self.llvm, self.kind = code, llvm, kind
 
     def __add__(self, count: Value | int) -> Memory:
-        steps = [self.code.value(count).it]
-        found = self.code.builder.gep(self.it, steps, source_etype=self.kind)
+        steps = [self.code.value(count).llvm]
+        found = self.code.builder.gep(self.llvm, steps, source_etype=self.kind)
         return Memory(self.code, found, self.kind)
 
     def of(self, kind: Kind) -> Memory:
-        return Memory(self.code, self.it, kind)
+        return Memory(self.code, self.llvm, kind)
 
-    def load(self, shards: int = 0, only: Value | None = None) -> Value:
-        """A number or a vector. Lanes for which `only` does not hold are 0, and not read."""
+    def load(self, lanes: int = 0, only: Value | None = None) -> Value:
+        """Loads a scalar or a vector. Lanes outside the mask `only` are 0, and are not read."""
         if only is None:
-            found = self.code.builder.load(self.it, align=1, typ=_typed(self.kind, shards))
+            found = self.code.builder.load(self.llvm, align=1, typ=_typed(self.kind, lanes))
             return Value(self.code, found)
-        zeros = self.code.value(0, self.kind).spread(shards)
+        zeros = self.code.value(0, self.kind).spread(lanes)
         return self.code.call(f"llvm.masked.load.{zeros.named}.p0", zeros, self, only, zeros)
 
     def store(self, value: Value, only: Value | None = None) -> None:
         if only is None:
-            self.code.builder.store(value.it, self.it, align=1)
+            self.code.builder.store(value.llvm, self.llvm, align=1)
         else:
             self.code.call(f"llvm.masked.store.{value.named}.p0", None, value, self, only)
 
     def shared(self) -> Value:
-        """A number that other threads change; what they wrote before that is there, too."""
-        return Value(self.code, self.code.builder.load_atomic(self.it, "acquire", 8, typ=I64))
+        """Atomically loads a counter, with acquire ordering."""
+        return Value(self.code, self.code.builder.load_atomic(self.llvm, "acquire", 8, typ=I64))
 
     def count(self) -> None:
-        """Adds 1 to such a number."""
-        self.code.builder.atomic_rmw("add", self.it, I64(1), "release")
+        """Atomically increments a counter, with release ordering."""
+        self.code.builder.atomic_rmw("add", self.llvm, I64(1), "release")
 
     def count_from(self, known: Value) -> Value:
-        """The same, and holds, unless it is another number by now."""
+        """Increments a counter if it equals `known` (compare-and-swap); true on success."""
         builder = self.code.builder
-        found = builder.cmpxchg(self.it, known.it, (known + 1).it, "monotonic")
+        found = builder.cmpxchg(self.llvm, known.llvm, (known + 1).llvm, "monotonic")
         return Value(self.code, builder.extract_value(found, 1))
 
     def prefetch(self, *, far: bool) -> None:
-        """Asks for what is here, if anything is; `far`: for the second cache, and at this point."""
+        """Prefetches this address. With `far`: into the L2 cache, at exactly this point."""
         code = self.code
-        code.call("llvm.prefetch.p0", None, self, *(code.value(it, I32) for it in (0, 3 - far, 1)))
-        if far:  # else LLVM puts them all together, and they wait for each other
+        code.call(
+            "llvm.prefetch.p0",
+            None,
+            self,
+            *(code.value(argument, I32) for argument in (0, 3 - far, 1)),
+        )
+        if far:  # or LLVM groups the prefetches, which then stall each other
             code.builder.asm(ir.FunctionType(ir.VoidType(), []), "", "~{memory}", [], True)
 
 
 class Variable:
-    """A value that changes in a loop."""
+    """A mutable value, for use in loops."""
 
     def __init__(self, first: Value) -> None:
-        self._shards = first.shards
-        self._place = first.code.room(first.kind, first.shards or 1)
+        self._lanes = first.lanes
+        self._place = first.code.room(first.kind, first.lanes or 1)
         self.set(first)
 
     def get(self) -> Value:
-        return self._place.load(self._shards)
+        return self._place.load(self._lanes)
 
     def set(self, value: Value) -> None:
         self._place.store(value)
 
 
 class Code:
-    """The function that is being written, which is called once for each part of its work.
+    """The kernel function being built. It is called once for each part of its work.
 
     Attributes:
-        scratch: bytes that all parts, and the next kernels, have in common.
-        rest: the arguments that have not been taken.
-        part, parts: which one this is, of how many. Threads compute them at the same time.
+        scratch: memory shared by all parts and by subsequent kernels.
+        rest: the arguments that have not been consumed.
+        part, parts: this part's index and the number of parts, which run in parallel.
     """
 
     def __init__(self, cpu: Cpu) -> None:
@@ -261,22 +267,22 @@ class Code:
         self.builder = ir.IRBuilder(function.append_basic_block())
         self.rest = Memory(self, function.args[0], I64)
         self.scratch = Memory(self, function.args[1], I8)
-        self.part, self.parts = (Value(self, it) for it in function.args[2:])
+        self.part, self.parts = (Value(self, argument) for argument in function.args[2:])
 
     def arguments(self, count: int) -> list[Value]:
-        """The next ones, all of I64."""
+        """Consumes the next arguments, as I64."""
         first, self.rest = self.rest, self.rest + count
         return [(first + place).load() for place in range(count)]
 
     def arrays(self, *kinds: Kind) -> list[Memory]:
-        """The next arguments, which are addresses."""
+        """Consumes the next arguments, as pointers."""
         return list(map(self.memory, self.arguments(len(kinds)), kinds))
 
     def memory(self, address: Value, kind: Kind) -> Memory:
-        return Memory(self, self.builder.inttoptr(address.it, _ADDRESS), kind)
+        return Memory(self, self.builder.inttoptr(address.llvm, _ADDRESS), kind)
 
     def room(self, kind: Kind, count: int) -> Memory:
-        """Memory of this part's own."""
+        """Allocates memory on the stack."""
         with self.builder.goto_block(self.builder.function.entry_basic_block):
             self.builder.position_at_start(self.builder.block)
             found = self.builder.alloca(ir.ArrayType(kind, count))
@@ -288,69 +294,69 @@ class Code:
             return number
         return Value(self, kind(float(number) if kind == F32 else number))
 
-    def below(self, count: Value, shards: int) -> Value:
-        """Holds for the first `count` of so many lanes."""
-        numbers = Value(self, _typed(I32, shards)(list(range(shards))))
-        return numbers < count.at_most(shards).at_least(0).to(I32)
+    def below(self, count: Value, lanes: int) -> Value:
+        """A mask that is true in the first `count` lanes."""
+        numbers = Value(self, _typed(I32, lanes)(list(range(lanes))))
+        return numbers < count.at_most(lanes).at_least(0).to(I32)
 
     def range(self, begin: Value | int, end: Value | int, step: Value | int = 1) -> Iterator[Value]:
-        """A loop; its body must not leave it."""
+        """Emits a loop. The body must not break out of it."""
         count = Variable(self.value(begin))
         for at in self.while_below(count.get, end):
             yield at
             count.set(at + step)
 
     def while_below(self, read: Callable[[], Value], end: Value | int) -> Iterator[Value]:
-        """A loop over what is read before each turn."""
+        """Emits a loop that runs while `read()` is below `end`, and yields that value."""
         builder = self.builder
         test, body, after = (builder.append_basic_block() for _ in range(3))
         builder.branch(test)
         builder.position_at_end(test)
         at = read()
-        builder.cbranch((at < end).it, body, after)
+        builder.cbranch((at < end).llvm, body, after)
         builder.position_at_end(body)
         yield at
         builder.branch(test)
         builder.position_at_end(after)
 
     def when(self, condition: Value) -> Any:
-        """A context, whose code runs only then."""
-        return self.builder.if_then(condition.it)
+        """A context whose code runs only if the condition holds."""
+        return self.builder.if_then(condition.llvm)
 
     def share(self, count: Value) -> Iterator[Value]:
-        """A loop over this part's share of so many."""
-        return self.range(*(count * (self.part + it) // self.parts for it in (0, 1)))
+        """Loops over this part's contiguous share of `count` items."""
+        return self.range(*(count * (self.part + offset) // self.parts for offset in (0, 1)))
 
     def blocks(self, begin: Value, end: Value, sizes: Sequence[int]) -> Iterator[tuple[Value, int]]:
-        """Loops over the first item and the size of blocks; `sizes` fall, down to 1."""
+        """Loops over blocks, yielding start and size. `sizes` must descend to 1."""
         for size in sizes:
             rest = end - (end - begin) % size
             for first in self.range(begin, rest, size):
                 yield first, size
             begin = rest
 
-    def across(self, count: Value, shards: int) -> Iterator[tuple[Value, Value | None]]:
-        """Loops over where vectors begin in so many numbers, with `only` for the rest."""
-        whole = count - count % shards
-        for at in self.range(0, whole, shards):
+    def across(self, count: Value, lanes: int) -> Iterator[tuple[Value, Value | None]]:
+        """Loops over `count` values in vectors, yielding the offset and a mask for the tail."""
+        whole = count - count % lanes
+        for at in self.range(0, whole, lanes):
             yield at, None
         with self.when(whole < count):
-            yield whole, self.below(count - whole, shards)
+            yield whole, self.below(count - whole, lanes)
 
     def call(self, function: str | Value, like: Value | None, *given: Value | Memory) -> Value:
-        """Calls a function by its name or its address; it returns one `like` that."""
+        """Calls a function by name or address; its result has the type of `like`."""
         form = ir.FunctionType(
-            like.it.type if like else ir.VoidType(), [it.it.type for it in given]
+            like.llvm.type if like else ir.VoidType(), [argument.llvm.type for argument in given]
         )
         if isinstance(function, str):
             called = self.module.globals.get(function) or ir.Function(self.module, form, function)
         else:
-            called = self.builder.inttoptr(function.it, form.as_pointer())
-        return Value(self, self.builder.call(called, [it.it for it in given]))
+            called = self.builder.inttoptr(function.llvm, form.as_pointer())
+        return Value(self, self.builder.call(called, [argument.llvm for argument in given]))
 
 
 class Kernel:
-    """Machine code, which stays at its `address` as long as this object lives."""
+    """Compiled machine code, valid at `address` for as long as this object lives."""
 
     def __init__(self, code: Code) -> None:
         code.builder.ret_void()
@@ -360,7 +366,7 @@ class Kernel:
         module = binding.parse_assembly(str(code.module))
         module.triple, module.data_layout = machine.triple, str(machine.target_data)
         module.verify()
-        passes = binding.create_new_module_pass_manager()  # others regroup sums, and spill them
+        passes = binding.create_new_module_pass_manager()  # other passes reorder and spill sums
         passes.add_sroa_pass()
         passes.add_instruction_combine_pass()
         passes.run(module, binding.create_pass_builder(machine, binding.PipelineTuningOptions()))
@@ -369,7 +375,7 @@ class Kernel:
 
 
 def compiled(write: Callable[..., None], *settings: Hashable) -> Kernel:
-    """What `write` makes of a `Code` and the settings."""
+    """Traces `write` with a `Code` and the settings, and compiles it; results are cached."""
     return _compiled(this_cpu(), write, *settings)
 
 
@@ -380,8 +386,8 @@ def _compiled(cpu: Cpu, write: Callable[..., None], *settings: Hashable) -> Kern
     return Kernel(code)
 
 
-def _typed(kind: Kind, shards: int) -> Any:
-    return ir.VectorType(kind, shards) if shards else kind
+def _typed(kind: Kind, lanes: int) -> Any:
+    return ir.VectorType(kind, lanes) if lanes else kind
 
 
 def _bytes(kind: Kind) -> int:

@@ -1,4 +1,4 @@
-"""Kernels for the values of a token: sums, norms and activations."""
+"""Row-wise kernels: sums, norms and activations."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from p2pnet.features.language.kernels.launch import Operation, Plan, with_column
 from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
 from p2pnet.hops.tensors import Array
 
-SHARDS = 16  # of a sum, on every CPU
-ROUNDING = 1.5 * 2**23  # added to a float, leaves the nearest integer in its last bits
-_COST = 16  # of a value, as `Plan.work`
+LANES = 16  # of a reduction; the same on every CPU
+ROUNDING = 1.5 * 2**23  # adding this leaves a float's nearest integer in its low bits
+_COST = 16  # per value, for `Plan.work`
 _EXPONENT_MAX = 80.0
-_LN2 = (0.693359375, -2.12194440e-4)  # the first has few digits, so its multiples are exact
+_LN2 = (0.693359375, -2.12194440e-4)  # split so that multiples of the first are exact
 _ERFC = (1.061405429, -1.453152027, 1.421413741, -0.284496736, 0.254829592, 0.0)
 
 
 def exp(x: Value) -> Value:
-    """Right to 2e-7 of itself, for x up to ±80, beyond which it stays."""
+    """exp with a relative error of 2e-7; x is clamped to ±80."""
     x = x.at_least(-_EXPONENT_MAX).at_most(_EXPONENT_MAX)
     rounded = x.fma(1 / math.log(2), ROUNDING)
     for part in _LN2:
@@ -45,14 +45,16 @@ def sigmoid(x: Value) -> Value:
 
 
 def _gelu(x: Value) -> Value:
-    """With erfc by Abramowitz and Stegun, 7.1.26."""
+    """GELU, with the erfc approximation 7.1.26 of Abramowitz and Stegun."""
     t = x.code.value(1, F32) / x.abs().fma(0.3275911 / math.sqrt(2), 1)
     tail = _polynomial(t, *_ERFC) * exp(x * x * -0.5) * 0.5
     return x * tail.where(x < 0, tail.fma(-1, 1))
 
 
 def _polynomial(x: Value, highest: float, *rest: float) -> Value:
-    return reduce(lambda so_far, it: so_far.fma(x, it), rest, x.code.value(highest, F32))
+    return reduce(
+        lambda so_far, coefficient: so_far.fma(x, coefficient), rest, x.code.value(highest, F32)
+    )
 
 
 def _clamped(gate: Value, up: Value) -> Value:
@@ -69,12 +71,12 @@ ACTIVATIONS: Mapping[str, Callable[[Value], Value]] = {
 
 
 def _each(code: Code, formula: Callable[..., Value], count: int) -> None:
-    """A formula of so many inputs, whose rows begin `step` values apart."""
+    """Applies a formula to `count` inputs whose rows have the stride `step`."""
     found, *inputs = code.arrays(*[F32] * (1 + count))
     rows, columns, step = code.arguments(3)
     for row in code.share(rows):
-        for at, only in code.across(columns, SHARDS):
-            values = [(it + (row * step + at)).load(SHARDS, only) for it in inputs]
+        for at, only in code.across(columns, LANES):
+            values = [(memory + (row * step + at)).load(LANES, only) for memory in inputs]
             (found + (row * columns + at)).store(formula(*values), only)
 
 
@@ -91,13 +93,13 @@ def _gate(code: Code, name: str) -> None:
 
 
 def _by_row(kernel: Kernel, *arrays: Array, step: int = 0) -> Plan:
-    """The first array is the output; the rows of inputs are `step` values apart, or like its."""
+    """The plan for a row-wise kernel. The first array is the output; `step` is the input stride."""
     size, columns = arrays[0].size, arrays[0].shape[-1]
     return Plan(((kernel, (*arrays, size // columns, columns, step or columns)),), _COST * size)
 
 
 class Sum(Operation):
-    """Of two arrays of one shape."""
+    """Adds two arrays of the same shape."""
 
     def __init__(self) -> None:
         self._kernel = compiled(_sum)
@@ -113,7 +115,7 @@ class Sum(Operation):
 
 
 class Activation(Operation):
-    """One of ACTIVATIONS."""
+    """Applies one of ACTIVATIONS."""
 
     def __init__(self, name: str) -> None:
         self._kernel = compiled(_activation, name)
@@ -127,7 +129,7 @@ class Activation(Operation):
 
 
 class Gate(Operation):
-    """One of ACTIVATIONS of the first `size` columns, times the others; or "clamped"."""
+    """activation(first `size` columns) * the others; `name` is in ACTIVATIONS, or "clamped"."""
 
     def __init__(self, name: str, size: int) -> None:
         self._kernel, self._size = compiled(_gate, name), size
@@ -149,19 +151,19 @@ def _norm(code: Code, eps: float, centred: bool) -> None:
         if centred:
             middle = _moment(code, given, columns, middle, 1)
         factor = code.value(1, F32) / (_moment(code, given, columns, middle, 2) + eps).sqrt()
-        for at, only in code.across(columns, SHARDS):
-            values = ((given + at).load(SHARDS, only) - middle) * factor
-            values *= (weight + at).load(SHARDS, only)
+        for at, only in code.across(columns, LANES):
+            values = ((given + at).load(LANES, only) - middle) * factor
+            values *= (weight + at).load(LANES, only)
             if centred:
-                values += (weight + (columns + at)).load(SHARDS, only)
+                values += (weight + (columns + at)).load(LANES, only)
             (found + (row * columns + at)).store(values, only)
 
 
 def _moment(code: Code, x: Memory, count: Value, middle: Value, power: int) -> Value:
-    """The mean of the distances from `middle`, or of their squares."""
-    sums = Variable(code.value(0, F32).spread(SHARDS))
-    for at, only in code.across(count, SHARDS):
-        away = (x + at).load(SHARDS, only) - middle
+    """The mean of the differences from `middle`, or of their squares."""
+    sums = Variable(code.value(0, F32).spread(LANES))
+    for at, only in code.across(count, LANES):
+        away = (x + at).load(LANES, only) - middle
         away = away if only is None else away.where(only, 0)
         sums.set(away.fma(away if power == 2 else 1, sums.get()))
     return sums.get().total() / count.to(F32)

@@ -1,4 +1,4 @@
-"""Runs kernels one after another, in one call that needs no Python, and with torch's threads."""
+"""Launches a sequence of kernels in one native call, on torch's OpenMP threads."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from p2pnet.hops.tensors import Array
 
 logger = logging.getLogger(__name__)
 
-_SHARED = 1 << 20  # work, from which it pays to wake threads
-_LINE = 64  # bytes of the processor's cache
-_WIDTH = 8  # numbers for a task: a kernel's address and its arguments
-# A written plan: parts of a task, tasks, the scratch's address; then, in lines of their own, how
-# many parts are taken and done; then the tasks.
+_SHARED = 1 << 20  # the work from which waking threads pays off
+_LINE = 64  # the cache line size in bytes
+_WIDTH = 8  # integers per task: a kernel's address and its arguments
+# A serialized plan: the parts per task, the task count and the scratch address; then, in separate
+# cache lines, the counters of taken and finished parts; then the tasks.
 _TAKEN, _DONE, _TASKS = 8, 16, 24
 
 Task = tuple[Kernel, Sequence[Array | int]]
@@ -29,7 +29,7 @@ Task = tuple[Kernel, Sequence[Array | int]]
 
 @dataclass(frozen=True, slots=True)
 class _Team:
-    """Threads of OpenMP: how many there are, and what has each of them call a function."""
+    """An OpenMP thread team: its size, and the function that starts a parallel region."""
 
     size: Callable[[], int] = lambda: 1
     start: Any = None
@@ -39,13 +39,13 @@ _team = _Team()
 
 
 def use_threads(library: str, size: Callable[[], int]) -> None:
-    """From now on, so many threads of a library's OpenMP compute: two pools would be rivals."""
+    """Runs kernels on a library's OpenMP threads, since a second pool would compete with them."""
     global _team
     try:
         start = ctypes.CDLL(library).GOMP_parallel
     except (OSError, AttributeError) as error:
         if size() > 1:
-            logger.warning("language models are computed by one thread (%s)", error)
+            logger.warning("language models run on a single thread (%s)", error)
         return
     start.argtypes = (ctypes.c_int64, ctypes.c_int64, ctypes.c_uint, ctypes.c_uint)
     _team = _Team(size, start)
@@ -53,9 +53,9 @@ def use_threads(library: str, size: Callable[[], int]) -> None:
 
 @dataclass(frozen=True)
 class Plan:
-    """Kernels with their arguments. It keeps the arrays, whose content may change between runs.
+    """Kernels with their arguments. It keeps the arrays alive; their contents may change.
 
-    `work`: about how many multiplications it has.
+    `work` estimates the number of multiplications.
     """
 
     tasks: tuple[Task, ...]
@@ -67,7 +67,7 @@ class Plan:
         return Plan(self.tasks + other.tasks, self.work + other.work, scratch_bytes)
 
     def __call__(self) -> None:
-        (words, address), (worker, call) = self._written, _worker()
+        (words, address), (worker, call) = self._serialized, _worker()
         threads = _team.size() if self.work >= _SHARED else 1
         words[0], words[_TAKEN], words[_DONE] = threads, 0, 0
         if threads > 1:
@@ -76,18 +76,21 @@ class Plan:
             call(address)
 
     @cached_property
-    def _written(self) -> tuple[Array, int]:
-        """What `_work` reads, followed by the scratch; and its address."""
+    def _serialized(self) -> tuple[Array, int]:
+        """The serialized plan that `_work` reads, followed by the scratch; and its address."""
         size = _TASKS + _WIDTH * len(self.tasks)
-        written = aligned(8 * size + self.scratch_bytes)[: 8 * size].view(np.int64)
-        address = written.ctypes.data
+        serialized = aligned(8 * size + self.scratch_bytes)[: 8 * size].view(np.int64)
+        address = serialized.ctypes.data
         words = [0, len(self.tasks), address + 8 * size] + [0] * (_TASKS - 3)
         for kernel, given in self.tasks:
             words.append(kernel.address)
-            words += [it.ctypes.data if isinstance(it, np.ndarray) else it for it in given]
+            words += [
+                argument.ctypes.data if isinstance(argument, np.ndarray) else argument
+                for argument in given
+            ]
             words += [0] * (_WIDTH - 1 - len(given))
-        written[:] = words
-        return written, address
+        serialized[:] = words
+        return serialized, address
 
 
 @cache
@@ -97,9 +100,9 @@ def _worker() -> tuple[Kernel, Callable[[int], None]]:
 
 
 def _work(code: Code) -> None:
-    """What each thread does: takes the next part of a task, once the tasks before it are done.
+    """Each thread's loop: takes the next part of a task once all earlier tasks are finished.
 
-    So one that other programs keep from its core holds the rest up for a part at most.
+    A thread that is descheduled therefore delays the others by at most one part.
     """
     plan, (parts, count), (scratch,) = code.rest, code.arguments(2), code.arrays(I8)
     for number in code.while_below((plan + _TAKEN).shared, count * parts):
@@ -113,10 +116,10 @@ def _work(code: Code) -> None:
 
 
 class Operation(ABC):
-    """Computes float32 [..., outputs] of float32 [..., columns], each row by itself."""
+    """A row-wise operation from float32 [..., columns] to float32 [..., outputs]."""
 
     def __call__(self, *inputs: Array) -> Array:
-        """Raises ValueError for inputs of another form."""
+        """Runs the operation; raises ValueError for inputs of the wrong shape or dtype."""
         inputs = tuple(map(np.ascontiguousarray, inputs))
         found = np.empty(self.shape_for(*map(floats, inputs)), np.float32)
         self.plan(found, *inputs)()
@@ -124,28 +127,28 @@ class Operation(ABC):
 
     @abstractmethod
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        """That of the output. Raises ValueError for any that a kernel would read beyond."""
+        """The output's shape. Raises ValueError for inputs that a kernel would overrun."""
 
     @abstractmethod
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        """What computes into `found`; all are contiguous, with shapes as in `shape_for`."""
+        """The plan that computes into `found`. Arrays must be contiguous and pass `shape_for`."""
 
 
 def floats(array: Array) -> tuple[int, ...]:
-    """The shape of an array of float32; raises ValueError for another."""
+    """The shape of a non-empty float32 array; raises ValueError for any other."""
     if array.dtype != np.float32 or not array.ndim or not array.size:
-        raise ValueError(f"{array.dtype} {array.shape} are no rows of float32")
+        raise ValueError(f"{array.dtype} {array.shape} is not a non-empty array of float32 rows")
     return tuple(array.shape)
 
 
 def with_columns(shape: tuple[int, ...], columns: int, outputs: int) -> tuple[int, ...]:
-    """The shape with `outputs` for its `columns`; raises ValueError if it has others."""
+    """Replaces a shape's last dimension, `columns`, by `outputs`; raises ValueError."""
     if shape[-1] != columns:
-        raise ValueError(f"{shape} has not {columns} columns")
+        raise ValueError(f"{shape} does not have {columns} columns")
     return (*shape[:-1], outputs)
 
 
 def aligned(size_bytes: int) -> Array:
-    """Bytes that begin with a line of the processor's cache."""
+    """Allocates bytes aligned to a cache line."""
     room = np.empty(size_bytes + _LINE, np.uint8)
     return room[-room.ctypes.data % _LINE :][:size_bytes]

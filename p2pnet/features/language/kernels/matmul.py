@@ -1,13 +1,13 @@
-"""Kernels that multiply rows with a matrix of weights.
+"""Matrix multiplication kernels, for quantized and for float32 weights.
 
-A token reads every weight once, so it takes as long as the memory does. Packed weights are thus
-laid out in the order in which they are read: tiles of a vector's outputs, group after group of 32
-columns. Each lane adds up one output from the first group to the last, and several rows are
-multiplied with a weight while it is in a register.
+A decode step reads every weight once, so it is memory-bound. Quantized weights are therefore laid
+out in reading order: tiles of one vector's outputs, in groups of 32 columns. Each lane accumulates
+one output from the first group to the last, and several rows reuse a weight while it is in a
+register.
 
-Within a group products are of integers, which CPUs multiply two to four times as fast as floats,
-and add exactly. For that a row's group is scaled and rounded to 16 bits; for int4 to 8, as in
-llama.cpp. Weights of bfloat16 become 16-bit integers, too.
+Within a group the products are integers, which CPUs multiply two to four times as fast as floats,
+and add exactly. For that, activations are quantized per group to 16 bits; for int4 to 8 bits, as in
+llama.cpp. bfloat16 weights also become 16-bit integers.
 """
 
 from __future__ import annotations
@@ -31,99 +31,99 @@ from p2pnet.features.language.kernels.codegen import (
     compiled,
     this_cpu,
 )
-from p2pnet.features.language.kernels.elementwise import ROUNDING, SHARDS
+from p2pnet.features.language.kernels.elementwise import LANES, ROUNDING
 from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats, with_columns
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 
 _BITS = {BFLOAT16: 16, INT8: 8, INT4: 4}
-_TOGETHER = 96  # rows that pass a tile while the processor's cache has it; whole blocks
-_AHEAD = 4096  # bytes that are asked for before they are needed
-_LAID_OUT = 1024  # outputs at a time, which need memory twice
-_LEAST = 1e-20  # scale; smaller values have no squares in float32
-# The Euclidean lengths of a group in 16 bits. Their product bounds a sum, and is below 2 ** 31.
+_ROWS_PER_PASS = 96  # rows per tile while it is in the CPU cache; whole blocks
+_PREFETCH = 4096  # the prefetch distance in bytes
+_LAID_OUT = 1024  # outputs converted at a time, which need memory twice
+_LEAST = 1e-20  # the smallest scale; squares of smaller values underflow float32
+# The maximum Euclidean norms of a 16-bit group. Their product bounds a sum, and is below 2 ** 31.
 _WEIGHTS_MAX, _ROW_MAX = 32767, 65000
-# A rounded group has its scale, its sum times that, what its products begin with, then its values.
+# A quantized activation group: its scale, its scaled sum, the accumulator's start, its values.
 _SCALE, _TOTAL, _FIRST, _VALUES = 0, 4, 8, 16
 
 
 @dataclass(frozen=True, slots=True)
-class _Form:
-    """How a matrix is laid out and multiplied.
+class _Layout:
+    """A quantized matrix's memory layout and arithmetic.
 
-    A tile has the factors and the biases of its outputs, then for each group `bits` words (see
-    `dots`); for int4 also their scales as float16, and with `lows` their lowest values.
+    A tile has its outputs' factors and biases, then `bits` words per group (see `dot_products`).
+    For int4 it also has each group's float16 scales, and with `lows` its minima.
 
     Attributes:
-        bits: of a weight. Fewer than 16 are unsigned, and the middle of their range stands for 0.
-        row_bits: to which a row's values are rounded.
-        lanes: the outputs of a tile, see `Cpu`.
-        lows: instead of that middle, each group has a lowest value of its own.
+        bits: per weight. Below 16, weights are unsigned with the zero point in the middle.
+        row_bits: per quantized activation.
+        lanes: the outputs per tile, see `Cpu`.
+        lows: each group has its own minimum instead of that zero point.
     """
 
     bits: int
     row_bits: int
-    shards: int
+    lanes: int
     lows: bool
 
     @property
     def blocks(self) -> tuple[int, ...]:
-        """How many rows are multiplied at once: as many as the registers have sums for."""
-        return tuple(range(self.shards // 2, 0, -1))
+        """The numbers of rows to multiply at once, limited by registers for accumulators."""
+        return tuple(range(self.lanes // 2, 0, -1))
 
     @property
     def group_bytes(self) -> int:
-        """In a tile."""
-        return self.shards * (4 * self.bits + 2 * (self.bits == 4) + 2 * self.lows)
+        """The size of one group in a tile."""
+        return self.lanes * (4 * self.bits + 2 * (self.bits == 4) + 2 * self.lows)
 
     @property
     def row_bytes(self) -> int:
-        """Of a row's group, once it is rounded."""
+        """The size of one quantized activation group."""
         return _VALUES + GROUP * self.row_bits // 8
 
     def rounded(self, code: Code, row: Value, group: Value | int, groups: Value) -> Memory:
-        """Where a row's group is: beside those of the other rows of its block."""
+        """The address of a row's quantized group, next to those of its block's other rows."""
         block = self.blocks[0]
         place = (row // block * groups + group) * block + row % block
         return code.scratch + place * self.row_bytes
 
 
 class Product(Operation):
-    """Multiplies with a packed matrix, of which it keeps a copy, and adds a bias.
+    """Multiplies by a quantized matrix, of which it keeps a tiled copy, and adds a bias.
 
-    `scores`: large outputs that differ little, for which rows have 16 bits in any case.
+    With `scores` the outputs are logits, which are large and close, so activations get 16 bits.
     """
 
     def __init__(
         self, parts: Mapping[str, Array], bias: Array | None = None, *, scores: bool = False
     ) -> None:
-        kind = next(it for it in _BITS if it in parts)
+        kind = next(name for name in _BITS if name in parts)
         values, scales = parts[kind], parts.get(SCALES, np.empty(0))
         self._outputs, self._columns = len(values), values[0].nbytes * 8 // _BITS[kind]
         self._groups = -(-self._columns // GROUP)
         lows = kind == INT4 and bool((scales[..., 1] != np.float32(-8) * scales[..., 0]).any())
         row_bits = 8 if kind == INT4 and not scores else 16
-        self._form = _Form(_BITS[kind], row_bits, this_cpu().shards, lows)
-        self._tiles = _tiled(self._form, values, scales, bias, self._groups)
-        self._kernels = compiled(_round_rows, self._form), compiled(_multiply, self._form)
+        self._layout = _Layout(_BITS[kind], row_bits, this_cpu().lanes, lows)
+        self._tiles = _tiled(self._layout, values, scales, bias, self._groups)
+        self._kernels = compiled(_quantize_rows, self._layout), compiled(_multiply, self._layout)
 
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
         (shape,) = shapes
         return with_columns(shape, self._columns, self._outputs)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
-        (round_rows, multiply), form = self._kernels, self._form
+        (quantize_rows, multiply), layout = self._kernels, self._layout
         rows = found.size // self._outputs
         tasks = (
-            (round_rows, (*inputs, rows, self._groups, self._columns)),
+            (quantize_rows, (*inputs, rows, self._groups, self._columns)),
             (multiply, (found, self._tiles, rows, self._groups, self._outputs)),
         )
-        scratch_bytes = (rows + form.blocks[0]) * self._groups * form.row_bytes
+        scratch_bytes = (rows + layout.blocks[0]) * self._groups * layout.row_bytes
         return Plan(tasks, found.size * self._columns, scratch_bytes)
 
 
 def _as_integers(matrix: Array) -> tuple[Array, Array]:
-    """A matrix of bfloat16 as int16, and a factor for each output."""
+    """Converts a bfloat16 matrix to int16, with a factor per output."""
     found, factors = np.empty(matrix.shape, np.int16), np.empty(len(matrix), np.float32)
     given = found, factors, np.ascontiguousarray(matrix), *matrix.shape
     Plan(((compiled(_round_weights), given),), matrix.size)()
@@ -131,7 +131,7 @@ def _as_integers(matrix: Array) -> tuple[Array, Array]:
 
 
 def _round_weights(code: Code) -> None:
-    """Factors are powers of 2, so only weights below 1/128 of the longest group can change."""
+    """Factors are powers of 2, so only weights below 1/128 of the largest group norm change."""
     (found, factors, matrix), (outputs, columns) = code.arrays(I16, F32, I16), code.arguments(2)
 
     def group(at: Value, only: Value | None) -> Value:
@@ -139,7 +139,7 @@ def _round_weights(code: Code) -> None:
 
     for output in code.share(outputs):
         first, longest = output * columns, Variable(code.value(0, I32))
-        for at, only in code.across(columns, GROUP):  # as bits, of which NaN has the largest
+        for at, only in code.across(columns, GROUP):  # compared as bits, so that NaN is the largest
             longest.set(longest.get().at_least(_length(group(first + at, only)).abs().bits_as(I32)))
         least = (longest.get().bits_as(F32) / _WEIGHTS_MAX).at_least(_LEAST).bits_as(I32)
         factor = ((least & 0x7F800000).bits_as(F32)) * 2  # or infinity
@@ -153,142 +153,149 @@ def _length(values: Value) -> Value:
     return (values * values).total().sqrt()
 
 
-def _tiled(form: _Form, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
-    """See `_Form`."""
-    count, shards = -(-len(values) // form.shards), form.shards
-    tiles = aligned(count * (8 * shards + groups * form.group_bytes)).reshape(count, -1)
+def _tiled(layout: _Layout, values: Array, scales: Array, bias: Array | None, groups: int) -> Array:
+    """Lays out a matrix in tiles; see `_Layout`."""
+    count, lanes = -(-len(values) // layout.lanes), layout.lanes
+    tiles = aligned(count * (8 * lanes + groups * layout.group_bytes)).reshape(count, -1)
     bias = np.zeros(len(values), np.float32) if bias is None else bias
     for first in range(0, len(values), _LAID_OUT):
         some = slice(first, first + _LAID_OUT)
         weights, factors = (
-            _as_integers(values[some]) if form.bits == 16 else (values[some], scales[some])
+            _as_integers(values[some]) if layout.bits == 16 else (values[some], scales[some])
         )
         _lay_out(
-            form, tiles[first // shards : some.stop // shards], weights, factors, bias[some], groups
+            layout,
+            tiles[first // lanes : some.stop // lanes],
+            weights,
+            factors,
+            bias[some],
+            groups,
         )
     return tiles
 
 
 def _lay_out(
-    form: _Form, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
+    layout: _Layout, tiles: Array, values: Array, scales: Array, bias: Array, groups: int
 ) -> None:
-    """Outputs and columns are filled up with zeros."""
-    count, shards = len(tiles), form.shards
+    """Writes some tiles, padding outputs and columns with zeros."""
+    count, lanes = len(tiles), layout.lanes
 
-    def filled(array: Array, columns: int) -> Array:
+    def padded(array: Array, columns: int) -> Array:
         flat = np.ascontiguousarray(array).reshape(len(array), -1)
-        lacking = [(0, count * shards - len(flat)), (0, columns - flat.shape[1])]
-        return np.pad(flat, lacking) if np.any(lacking) else flat
+        padding = [(0, count * lanes - len(flat)), (0, columns - flat.shape[1])]
+        return np.pad(flat, padding) if np.any(padding) else flat
 
-    def by_shard(array: Array) -> Array:
-        return array.reshape(count, shards, groups, -1).transpose(0, 2, 3, 1)
+    def by_lane(array: Array) -> Array:
+        return array.reshape(count, lanes, groups, -1).transpose(0, 2, 3, 1)
 
-    factors, biases = np.split(tiles[:, : 8 * shards].view(np.float32), 2, axis=1)
-    factors[...] = 1 if form.bits == 4 else filled(scales, 1).reshape(count, -1)
-    biases[...] = filled(bias, 1).reshape(count, -1)
-    each = tiles[:, 8 * shards :].reshape(count, groups, -1)
-    words, rest = np.split(each, [4 * shards * form.bits], axis=2)
-    values = filled(values, 4 * groups * form.bits // values.itemsize).view(np.uint32)
-    words.view(np.uint32).reshape(count, groups, -1, shards)[...] = by_shard(values)
-    if form.bits == 8:
+    factors, biases = np.split(tiles[:, : 8 * lanes].view(np.float32), 2, axis=1)
+    factors[...] = 1 if layout.bits == 4 else padded(scales, 1).reshape(count, -1)
+    biases[...] = padded(bias, 1).reshape(count, -1)
+    each = tiles[:, 8 * lanes :].reshape(count, groups, -1)
+    words, rest = np.split(each, [4 * lanes * layout.bits], axis=2)
+    values = padded(values, 4 * groups * layout.bits // values.itemsize).view(np.uint32)
+    words.view(np.uint32).reshape(count, groups, -1, lanes)[...] = by_lane(values)
+    if layout.bits == 8:
         words ^= 0x80
-    if form.bits == 4:
-        both = by_shard(filled(scales, 2 * groups))
-        rest.view(np.float16).reshape(count, groups, -1, shards)[...] = both[:, :, : 1 + form.lows]
+    if layout.bits == 4:
+        both = by_lane(padded(scales, 2 * groups))
+        rest.view(np.float16).reshape(count, groups, -1, lanes)[...] = both[:, :, : 1 + layout.lows]
 
 
-def _round_rows(code: Code, form: _Form) -> None:
-    """Puts the rows into `scratch`, as `_multiply` reads them."""
+def _quantize_rows(code: Code, layout: _Layout) -> None:
+    """Quantizes the activations into `scratch`, in the layout that `_multiply` reads."""
     (x,), (rows, groups, columns) = code.arrays(F32), code.arguments(3)
     for row in code.share(rows):
         for at, only in code.across(columns, GROUP):
             values = (x + (row * columns + at)).load(GROUP, only)
-            _round_group(form, values, form.rounded(code, row, at // GROUP, groups))
+            _quantize_group(layout, values, layout.rounded(code, row, at // GROUP, groups))
 
 
-def _round_group(form: _Form, values: Value, place: Memory) -> None:
+def _quantize_group(layout: _Layout, values: Value, place: Memory) -> None:
     largest = values.abs().bits_as(I32).folded(Value.at_least).bits_as(F32)  # or NaN
-    if form.row_bits == 16:
+    if layout.row_bits == 16:
         scale = (largest / 32767).at_least(_length(values) / _ROW_MAX).at_least(_LEAST)
     else:
         scale = (largest / 127).at_least(_LEAST)
     nearest = values.fma(values.code.value(1, F32) / scale, ROUNDING)
-    whole = nearest.bits_as(I32).to(I16 if form.row_bits == 16 else I8)
+    whole = nearest.bits_as(I32).to(I16 if layout.row_bits == 16 else I8)
     (place + _SCALE).of(F32).store(scale)
-    if form.lows:
+    if layout.lows:
         (place + _TOTAL).of(F32).store(whole.to(I32).total().to(F32) * scale)
-    elif form.bits < 16:
-        (place + _FIRST).of(I32).store(whole.to(I32).total() * -(1 << form.bits - 1))
-    in_word, apart = 32 // form.bits, form.row_bits // form.bits  # the order of `_words`
+    elif layout.bits < 16:
+        (place + _FIRST).of(I32).store(whole.to(I32).total() * -(1 << layout.bits - 1))
+    in_word, apart = 32 // layout.bits, layout.row_bits // layout.bits  # the order of `_words`
     order = sorted(range(GROUP), key=lambda column: (column // in_word, column % apart))
     (place + _VALUES).store(whole.picked(order))
 
 
-def _multiply(code: Code, form: _Form) -> None:
+def _multiply(code: Code, layout: _Layout) -> None:
     (found, tiles), (rows, groups, outputs) = code.arrays(F32, I8), code.arguments(3)
-    shards = form.shards
-    for tile, row, size in _blocks(code, (outputs + (shards - 1)) // shards, rows, form.blocks):
-        own = tiles + tile * (groups * form.group_bytes + 8 * shards)
-        sums = [Variable(code.value(0, F32).spread(shards)) for _ in range(size)]
-        first = form.rounded(code, row, 0, groups)
+    lanes = layout.lanes
+    for tile, row, size in _blocks(code, (outputs + (lanes - 1)) // lanes, rows, layout.blocks):
+        own = tiles + tile * (groups * layout.group_bytes + 8 * lanes)
+        sums = [Variable(code.value(0, F32).spread(lanes)) for _ in range(size)]
+        first = layout.rounded(code, row, 0, groups)
         for group in code.range(0, groups):
-            given = first + group * (form.blocks[0] * form.row_bytes)
-            each = [given + it * form.row_bytes for it in range(size)]
-            _add_group(code, form, sums, own + (group * form.group_bytes + 8 * shards), each)
-        factors, biases = own.of(F32).load(shards), (own.of(F32) + shards).load(shards)
-        only = code.below(outputs - tile * shards, shards)
+            given = first + group * (layout.blocks[0] * layout.row_bytes)
+            each = [given + number * layout.row_bytes for number in range(size)]
+            _add_group(code, layout, sums, own + (group * layout.group_bytes + 8 * lanes), each)
+        factors, biases = own.of(F32).load(lanes), (own.of(F32) + lanes).load(lanes)
+        only = code.below(outputs - tile * lanes, lanes)
         for number, total in enumerate(sums):
-            place = found + ((row + number) * outputs + tile * shards)
+            place = found + ((row + number) * outputs + tile * lanes)
             place.store(total.get().fma(factors, biases), only)
 
 
 def _blocks(
     code: Code, tiles: Value, rows: Value, sizes: Sequence[int]
 ) -> Iterator[tuple[Value, Value, int]]:
-    """Loops over this part's tiles, each with the first row and the size of all blocks."""
-    for begin in code.range(0, rows, _TOGETHER):
+    """Loops over this part's tiles and all row blocks; yields tile, first row and size."""
+    for begin in code.range(0, rows, _ROWS_PER_PASS):
         for tile in code.share(tiles):
-            for row, size in code.blocks(begin, (begin + _TOGETHER).at_most(rows), sizes):
+            for row, size in code.blocks(begin, (begin + _ROWS_PER_PASS).at_most(rows), sizes):
                 yield tile, row, size
 
 
 def _add_group(
-    code: Code, form: _Form, sums: Sequence[Variable], weights: Memory, rows: Sequence[Memory]
+    code: Code, layout: _Layout, sums: Sequence[Variable], weights: Memory, rows: Sequence[Memory]
 ) -> None:
-    """Adds the products of a group of weights with that of each row to its sum."""
-    shards, dot = (
-        form.shards,
-        dot_products.of_shorts if form.row_bits == 16 else dot_products.of_nibbles,
+    """Adds the dot product of a weight group with each row's group to that row's sum."""
+    lanes, dot = (
+        layout.lanes,
+        dot_products.of_shorts if layout.row_bits == 16 else dot_products.of_nibbles,
     )
-    is_centred = form.bits < 16 and not form.lows
-    first = [(it + _FIRST).of(I32).load() if is_centred else code.value(0, I32) for it in rows]
-    given = [it + _VALUES for it in rows]
-    wholes = dot([it.spread(shards) for it in first], _words(form, weights, len(rows)), given)
-    scales = (weights + 4 * shards * form.bits).of(F16)
+    is_centred = layout.bits < 16 and not layout.lows
+    first = [(row + _FIRST).of(I32).load() if is_centred else code.value(0, I32) for row in rows]
+    given = [row + _VALUES for row in rows]
+    wholes = dot(
+        [start.spread(lanes) for start in first], _words(layout, weights, len(rows)), given
+    )
+    scales = (weights + 4 * lanes * layout.bits).of(F16)
     for total, row, whole in zip(sums, rows, wholes, strict=True):
         scale = (row + _SCALE).of(F32).load()
-        if form.bits == 4:
-            scale *= scales.load(shards).to(F32)
+        if layout.bits == 4:
+            scale *= scales.load(lanes).to(F32)
         total.set(whole.to(F32).fma(scale, total.get()))
-        if form.lows:
-            lows = (scales + shards).load(shards).to(F32)
+        if layout.lows:
+            lows = (scales + lanes).load(lanes).to(F32)
             total.set(lows.fma((row + _TOTAL).of(F32).load(), total.get()))
 
 
-def _words(form: _Form, weights: Memory, rows: int) -> Iterator[Value]:
-    """A group's weights, as wide as a row's values: a word becomes several, of every nth column."""
-    far = form.bits == 16 and rows > 4  # else memory and products would take turns
-    mask = sum(((1 << form.bits) - 1) << it for it in range(0, 32, form.row_bits))
-    for at in range(0, form.group_bytes, 4 * form.shards):
+def _words(layout: _Layout, weights: Memory, rows: int) -> Iterator[Value]:
+    """A group's weights, widened like the activations: each word holds every nth column."""
+    far = layout.bits == 16 and rows > 4  # or loads and products would not overlap
+    mask = sum(((1 << layout.bits) - 1) << shift for shift in range(0, 32, layout.row_bits))
+    for at in range(0, layout.group_bytes, 4 * layout.lanes):
         if not at % 64:
-            (weights + (at + _AHEAD * (1 + far))).prefetch(far=far)
-        if at < 4 * form.shards * form.bits:
-            word = (weights + at).of(I32).load(form.shards)
-            yield from (word >> it & mask for it in range(0, form.row_bits, form.bits))
+            (weights + (at + _PREFETCH * (1 + far))).prefetch(far=far)
+        if at < 4 * layout.lanes * layout.bits:
+            word = (weights + at).of(I32).load(layout.lanes)
+            yield from (word >> shift & mask for shift in range(0, layout.row_bits, layout.bits))
 
 
 class PlainProduct(Operation):
-    """Multiplies with a matrix of float32 [outputs, columns] where it is, and adds a bias."""
+    """Multiplies by a float32 matrix [outputs, columns] without copying it, and adds a bias."""
 
     def __init__(self, matrix: Array, bias: Array | None = None) -> None:
         self._outputs, self._columns = floats(matrix)
@@ -307,20 +314,20 @@ class PlainProduct(Operation):
 
 
 def _multiply_plain(code: Code) -> None:
-    """Here lanes are columns; a tile that is not full has its last output several times."""
+    """Here the lanes are columns. An incomplete tile repeats its last output."""
     found, x, matrix, bias = code.arrays(F32, F32, F32, F32)
     rows, columns, outputs = code.arguments(3)
-    width, sizes = (4, range(6, 0, -1)) if code.cpu.shards == 16 else (2, range(2, 0, -1))
+    width, sizes = (4, range(6, 0, -1)) if code.cpu.lanes == 16 else (2, range(2, 0, -1))
     for tile, row, size in _blocks(code, (outputs + (width - 1)) // width, rows, sizes):
-        own = [(tile * width + it).at_most(outputs - 1) for it in range(width)]
-        sums = [[Variable(code.value(0, F32).spread(SHARDS)) for _ in own] for _ in range(size)]
-        for at, only in code.across(columns, SHARDS):
-            weights = [(matrix + (it * columns + at)).load(SHARDS, only) for it in own]
+        own = [(tile * width + offset).at_most(outputs - 1) for offset in range(width)]
+        sums = [[Variable(code.value(0, F32).spread(LANES)) for _ in own] for _ in range(size)]
+        for at, only in code.across(columns, LANES):
+            weights = [(matrix + (output * columns + at)).load(LANES, only) for output in own]
             following = matrix + ((tile + 1) * columns + at) * width
             for line in range(width):
-                (following + line * SHARDS).prefetch(far=True)
+                (following + line * LANES).prefetch(far=True)
             for number, totals in enumerate(sums):
-                values = (x + ((row + number) * columns + at)).load(SHARDS, only)
+                values = (x + ((row + number) * columns + at)).load(LANES, only)
                 for total, weight in zip(totals, weights, strict=True):
                     total.set(values.fma(weight, total.get()))
         for number, totals in enumerate(sums):

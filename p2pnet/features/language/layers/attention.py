@@ -14,17 +14,17 @@ from p2pnet.features.language.layers.kv_cache import KVCacheBatch, causal
 from p2pnet.vnode.layers.attention import grouped_attention
 from p2pnet.vnode.layers.lora import adapted, pairs
 
-_FAR = 128  # tokens, from which all distances are alike
+_MAX_DISTANCE = 128  # the distance in tokens beyond which all share one bucket
 
 Rope = tuple[int, str, float, tuple[float, ...]]  # the arguments of `frequencies`
 
 
 class RotaryAttention(Fusable):
-    """The self-attention of Llama, Mistral and Qwen; causal unless tokens see `ahead`.
+    """The self-attention of Llama, Mistral and Qwen; causal unless `ahead` is set.
 
-    Positions turn queries and keys (Su et al., "RoFormer", 2021), or the first `turned` values of
-    each, and several query heads can share a key (Ainslie et al., "GQA", EMNLP 2023). If it is
-    `gated`, each query comes with numbers that say how much of the output counts.
+    RoPE rotates queries and keys (Su et al., "RoFormer", 2021), or only the first `turned` values
+    of each. Several query heads can share a KV head (Ainslie et al., "GQA", EMNLP 2023). If
+    `gated`, the query projection also yields a sigmoid gate for the output.
     """
 
     beside = ("q_proj", "k_proj", "v_proj")
@@ -50,8 +50,8 @@ class RotaryAttention(Fusable):
         distances: int,
     ) -> None:
         super().__init__()
-        asked, kept = num_heads * head_dim, num_kv_heads * head_dim
-        self.q_proj = nn.Linear(embed_dim, asked * (1 + gated), bias=bias)
+        query_size, kv_size = num_heads * head_dim, num_kv_heads * head_dim
+        self.q_proj = nn.Linear(embed_dim, query_size * (1 + gated), bias=bias)
         self.k_proj = nn.Linear(embed_dim, num_kv_heads * head_dim, bias=bias)
         self.v_proj = nn.Linear(embed_dim, num_kv_heads * head_dim, bias=bias)
         self.o_proj = nn.Linear(num_heads * head_dim, embed_dim, bias=out_bias)
@@ -61,8 +61,8 @@ class RotaryAttention(Fusable):
         self.distance = nn.Embedding(distances, num_heads) if distances else None
         self.distances, self.heads = distances, (num_heads, num_kv_heads)
         self.head_dim, self.window, self.gated, self.ahead = head_dim, window, gated, ahead
-        into = (asked * (1 + gated), kept, kept)
-        self._sizes = [*((embed_dim, size) for size in into), (asked, embed_dim)]
+        into = (query_size * (1 + gated), kv_size, kv_size)
+        self._sizes = [*((embed_dim, size) for size in into), (query_size, embed_dim)]
         rotary = (turned or head_dim, rope, theta, tuple(rope_scaling))
         self.rope: Rope | None = None if rope == "none" else rotary
 
@@ -87,7 +87,7 @@ class RotaryAttention(Fusable):
         elif self.ahead:
             near = None
             if self.distance is not None:
-                near = self.distance(_distances(tokens, self.distances).to(x.device))
+                near = self.distance(_position_buckets(tokens, self.distances).to(x.device))
                 near = near.permute(2, 0, 1)[None].to(query.dtype)
             output = grouped_attention(query, key, value, near)
         else:
@@ -101,23 +101,27 @@ class RotaryAttention(Fusable):
 def rotated(
     query: Tensor, key: Tensor, rope: Rope, caches: KVCacheBatch | None
 ) -> tuple[Tensor, Tensor]:
-    """Both at their positions, [samples, heads, tokens, values]."""
+    """Applies RoPE to queries and keys of shape [samples, heads, tokens, values]."""
     begin = (0,) if caches is None else caches.begin
     cos, sin = (angles.to(query.device) for angles in _angles(rope, begin, query.shape[2]))
-    both = _turned(torch.cat([query, key], dim=1), cos, sin)
+    both = _rotate(torch.cat([query, key], dim=1), cos, sin)
     return both[:, : query.shape[1]], both[:, query.shape[1] :]
 
 
-@lru_cache(maxsize=8)  # all layers of a model have the same
-def _distances(tokens: int, kinds: int) -> Tensor:
-    """The kind of distance from each token to each other one (Raffel et al., "T5", JMLR 2020).
+@lru_cache(maxsize=8)  # the same in all layers
+def _position_buckets(tokens: int, buckets: int) -> Tensor:
+    """The relative position bucket of each pair of tokens (Raffel et al., "T5", JMLR 2020).
 
-    Half of them are for tokens behind it; near ones have one each, and far ones share some.
+    Each direction has half of the buckets. Near distances have one each, and far ones share.
     """
     places = torch.arange(tokens)
     away = places[None] - places[:, None]
-    half, near = kinds // 2, kinds // 4
-    far = (away.abs().clamp(min=1).float() / near).log() / math.log(_FAR / near) * (half - near)
+    half, near = buckets // 2, buckets // 4
+    far = (
+        (away.abs().clamp(min=1).float() / near).log()
+        / math.log(_MAX_DISTANCE / near)
+        * (half - near)
+    )
     shared = (near + far.long()).clamp(max=half - 1)
     return torch.where(away.abs() < near, away.abs(), shared) + half * (away > 0)
 
@@ -127,18 +131,18 @@ def positions(begin: Sequence[int], tokens: int) -> Tensor:
     return torch.tensor(begin)[:, None] + torch.arange(tokens)
 
 
-@lru_cache(maxsize=8)  # all layers of a model turn alike
+@lru_cache(maxsize=8)  # the same in all layers
 def _angles(rope: Rope, begin: tuple[int, ...], tokens: int) -> tuple[Tensor, Tensor]:
-    """Cosine and sine of how far each position is turned, [sequences, 1, tokens, values]."""
-    turns, scale = frequencies(*rope)
-    angles = positions(begin, tokens)[..., None].float() * turns
+    """RoPE's cosines and sines, [sequences, 1, tokens, values]."""
+    inv_freq, scale = frequencies(*rope)
+    angles = positions(begin, tokens)[..., None].float() * inv_freq
     angles = torch.cat([angles, angles], dim=-1)[:, None]
     return angles.cos() * scale, angles.sin() * scale
 
 
-def _turned(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+def _rotate(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     if (size := cos.shape[-1]) < x.shape[-1]:
-        return torch.cat([_turned(x[..., :size], cos, sin), x[..., size:]], dim=-1)
+        return torch.cat([_rotate(x[..., :size], cos, sin), x[..., size:]], dim=-1)
     first, second = x.chunk(2, dim=-1)
     return x * cos + torch.cat([-second, first], dim=-1) * sin
 
@@ -146,34 +150,34 @@ def _turned(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
 def frequencies(
     head_dim: int, kind: str, theta: float, scaling: Sequence[float], *, nearest: bool = False
 ) -> tuple[Tensor, float]:
-    """By how much each pair of a head's values turns from token to token, and a factor for all.
+    """RoPE's frequency for each pair of a head's values, and a factor for all values.
 
-    `kind` and `scaling` are how a model was stretched to longer sequences than it began with:
+    `kind` is the method of context extension, and `scaling` its parameters:
 
         default
-        linear   factor
-        llama3   factor, low and high frequency factor, original length
-        yarn     factor, original length, fast and slow beta, attention factor
-        yarn_exact  the same, without rounding
-        proportional  the share of pairs that turn at all, factor
-        longrope  attention factor, then a factor for each pair
+        linear        factor
+        llama3        factor, low and high frequency factor, original length
+        yarn          factor, original length, fast and slow beta, attention factor
+        yarn_exact    the same, without rounding
+        proportional  the fraction of pairs that rotate, factor
+        longrope      attention factor, then a factor for each pair
 
-    `nearest`: with the same last bits on every CPU, instead of those that transformers has here.
+    With `nearest`, the last bits are the same on every CPU, instead of matching transformers'.
     """
     exponents = torch.arange(0, head_dim, 2, device="cpu").float() / head_dim
-    turns = 1.0 / (theta ** (exponents.double() if nearest else exponents)).float()
+    inv_freq = 1.0 / (theta ** (exponents.double() if nearest else exponents)).float()
     if kind == "linear":
-        return turns / scaling[0], 1.0
+        return inv_freq / scaling[0], 1.0
     if kind == "proportional":
-        turns[int(scaling[0] * head_dim // 2) :] = 0
-        return turns / scaling[1], 1.0
+        inv_freq[int(scaling[0] * head_dim // 2) :] = 0
+        return inv_freq / scaling[1], 1.0
     if kind == "longrope":  # Ding et al., "LongRoPE", ICML 2024
-        return turns / torch.tensor(scaling[1:], device="cpu"), scaling[0]
+        return inv_freq / torch.tensor(scaling[1:], device="cpu"), scaling[0]
     if kind == "llama3":
         factor, low, high, length = scaling
-        waves = 2 * math.pi / turns
+        waves = 2 * math.pi / inv_freq
         share = ((length / waves - low) / (high - low)).clamp(0, 1)
-        return (1 - share) * turns / factor + share * turns, 1.0
+        return (1 - share) * inv_freq / factor + share * inv_freq, 1.0
     if kind in ("yarn", "yarn_exact"):  # Peng et al., "YaRN", 2023
         factor, length, fast, slow, attention = scaling
 
@@ -186,5 +190,5 @@ def frequencies(
         low, high = max(low, 0), min(high, head_dim - 1)
         width = high - low or 0.001
         stretched = ((torch.arange(head_dim // 2, device="cpu") - low) / width).clamp(0, 1)
-        return stretched * turns / factor + (1 - stretched) * turns, attention
-    return turns, 1.0
+        return stretched * inv_freq / factor + (1 - stretched) * inv_freq, attention
+    return inv_freq, 1.0

@@ -1,4 +1,4 @@
-"""The feed-forward layers of language models: one, or a few of many experts for each token."""
+"""The feed-forward layers of language models: gated MLPs and mixture of experts (MoE)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from p2pnet.vnode.layers.lora import adapted, pairs
 
 
 class GatedMLP(Fusable):
-    """The feed-forward layer of Llama and its kin: down(activation(gate(x)) * up(x))."""
+    """A gated MLP (SwiGLU, GeGLU), as in Llama: down(activation(gate(x)) * up(x))."""
 
     beside = ("gate_proj", "up_proj")
 
@@ -41,7 +41,7 @@ class GatedMLP(Fusable):
 
 
 class Router(nn.Linear):
-    """Gives each token's share of its `top` experts, and 0 for the others."""
+    """The MoE router: returns each token's weights for its `top` experts, and 0 for the rest."""
 
     def __init__(
         self, in_features: int, experts: int, top: int, normalised: bool, bias: bool
@@ -61,9 +61,9 @@ class Router(nn.Linear):
 
 
 class Experts(nn.ModuleDict):
-    """Some experts of a layer: the sum of what they add to each token that is theirs.
+    """Some experts of an MoE layer: sums their weighted outputs for the tokens routed to them.
 
-    As in Shazeer et al., "The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017.
+    See Shazeer et al., "The Sparsely-Gated Mixture-of-Experts Layer", ICLR 2017.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Experts(nn.ModuleDict):
     ) -> None:
         numbers = range(first, first + count)
         super().__init__(
-            {str(it): GatedMLP(in_features, hidden, activation, bias) for it in numbers}
+            {str(number): GatedMLP(in_features, hidden, activation, bias) for number in numbers}
         )
 
     def forward(self, x: Tensor, shares: Tensor) -> Tensor:
@@ -86,6 +86,6 @@ class Experts(nn.ModuleDict):
         output = torch.zeros_like(tokens)
         for number, expert in self.items():
             share = rows[:, int(number)]
-            if len(mine := share.nonzero()[:, 0]):
-                output = output.index_add(0, mine, expert(tokens[mine]) * share[mine, None])
+            if len(routed := share.nonzero()[:, 0]):
+                output = output.index_add(0, routed, expert(tokens[routed]) * share[routed, None])
         return output.view_as(x)

@@ -10,9 +10,9 @@ from p2pnet.vnode.layers.lora import Pair, Sizes, adapted, add_lora
 
 
 class Fusable(nn.Module):
-    """A component some of whose linear layers take the same input.
+    """A component with several linear layers that take the same input.
 
-    Their frozen weights can become one `joined` layer, which takes less time than several.
+    If they are frozen they can be fused into one layer, `joined`, which is faster.
     """
 
     beside: tuple[str, ...]  # the names of these layers
@@ -22,7 +22,7 @@ class Fusable(nn.Module):
         self.joined: nn.Module | None = None
 
     def outputs(self, x: Tensor, sizes: Sizes, pairs: Sequence[Pair | None]) -> list[Tensor]:
-        """Those of the layers beside each other, with what their adapters add."""
+        """The outputs of the fusable layers, with their LoRA updates."""
         if self.joined is None:
             layers = (getattr(self, name) for name in self.beside)
             return [adapted(layer, x, pair) for layer, pair in zip(layers, pairs, strict=True)]

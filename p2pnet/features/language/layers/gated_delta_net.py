@@ -14,10 +14,10 @@ from p2pnet.vnode.layers.lora import adapted, pairs
 
 
 class GatedDeltaNet(nn.Module):
-    """The layers that Qwen 3.5 has between those with attention, with the names of transformers.
+    """The linear attention layer of Qwen 3.5, with the parameter names of transformers.
 
-    Instead of all earlier keys and values they keep a matrix for each head, however long a text is
-    (Yang et al., "Gated Delta Networks: Improving Mamba2 with Delta Rule", ICLR 2025).
+    Its state is one matrix per head, whatever the sequence length (Yang et al., "Gated Delta
+    Networks: Improving Mamba2 with Delta Rule", ICLR 2025).
     """
 
     def __init__(
@@ -49,13 +49,13 @@ class GatedDeltaNet(nn.Module):
 
     @property
     def into(self) -> list[nn.Module]:
-        """The layers that take its input."""
+        """The input projections."""
         return [self.in_proj_qkv, self.in_proj_z, self.in_proj_b, self.in_proj_a]
 
     def with_earlier(self, cache: KVCache, mixed: Tensor) -> Tensor:
-        """The next part of what is convolved, after the tokens before it that this needs.
+        """Prepends the cached convolution inputs to a chunk's, and advances the cache.
 
-        The cache counts the part, and has matrices as its `values`, to which it is to be added.
+        The cache's `keys` hold those inputs. Its `values` hold the state, which the caller updates.
         """
         samples, tokens, channels = mixed.shape
         if not cache.tokens or cache.keys is None:
@@ -70,18 +70,18 @@ class GatedDeltaNet(nn.Module):
         self, x: Tensor, adapter: Tensor | None = None, caches: KVCacheBatch | None = None
     ) -> Tensor:
         *into, out = pairs(adapter, self._sizes)
-        mixed, gate, share, decay = (
+        mixed, gate, beta, decay = (
             adapted(layer, x, pair) for layer, pair in zip(self.into, into, strict=True)
         )
-        # The logarithm of how much of the matrices stays at each token.
+        # The logarithm of the state's decay factor at each token.
         decay = -self.A_log.exp() * F.softplus(decay + self.dt_bias)
-        given = (mixed, share.sigmoid(), decay)
+        given = (mixed, beta.sigmoid(), decay)
         found = self._next(KVCache(), *given) if caches is None else caches.each(self._next, *given)
         found = self.norm(found) * F.silu(gate.view_as(found))
         return adapted(self.out_proj, found.flatten(2), out)
 
-    def _next(self, cache: KVCache, mixed: Tensor, share: Tensor, decay: Tensor) -> Tensor:
-        """The next part of sequences, [samples, tokens, heads, values]."""
+    def _next(self, cache: KVCache, mixed: Tensor, beta: Tensor, decay: Tensor) -> Tensor:
+        """The output for the next chunk, [samples, tokens, heads, values]."""
         (samples, tokens, _), (heads, key_heads) = mixed.shape, self.heads
         mixed = F.silu(self.conv1d(self.with_earlier(cache, mixed).transpose(1, 2))).transpose(1, 2)
         query, key, value = (
@@ -91,41 +91,41 @@ class GatedDeltaNet(nn.Module):
             )
         )
         query, key = (
-            (it * torch.rsqrt((it * it).sum(dim=-1, keepdim=True) + DELTA_LEAST)).repeat_interleave(
-                heads // key_heads, dim=1
-            )
-            for it in (query, key)
+            (
+                part * torch.rsqrt((part * part).sum(dim=-1, keepdim=True) + DELTA_LEAST)
+            ).repeat_interleave(heads // key_heads, dim=1)
+            for part in (query, key)
         )
         query = query / math.sqrt(query.shape[-1])
-        matrices, found = cache.values, []
-        assert matrices is not None
-        share, decay = share.transpose(1, 2)[..., None], decay.transpose(1, 2)
+        state, found = cache.values, []
+        assert state is not None
+        beta, decay = beta.transpose(1, 2)[..., None], decay.transpose(1, 2)
         for begin in range(0, tokens, DELTA_TOKENS):
             some = slice(begin, begin + DELTA_TOKENS)
-            given = (query[:, :, some], key[:, :, some], value[:, :, some], share[:, :, some])
-            output, matrices = _delta_rule(*given, decay[:, :, some], matrices)
+            given = (query[:, :, some], key[:, :, some], value[:, :, some], beta[:, :, some])
+            output, state = _delta_rule(*given, decay[:, :, some], state)
             found.append(output)
-        cache.values = matrices
+        cache.values = state
         return torch.cat(found, dim=2).transpose(1, 2)
 
 
 def _delta_rule(
-    query: Tensor, key: Tensor, value: Tensor, share: Tensor, decay: Tensor, matrices: Tensor
+    query: Tensor, key: Tensor, value: Tensor, beta: Tensor, decay: Tensor, state: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """What a few tokens read, [samples, heads, tokens, values], and the matrices after them.
+    """The chunkwise delta rule; returns outputs [samples, heads, tokens, values] and the state.
 
-    Each token's key finds a value in the matrix, and a share of the difference to its own value is
-    added. What it finds depends on the tokens before it, so this solves a triangular system.
+    Each token's key retrieves a value from the state, which moves by the fraction `beta` toward the
+    token's own value. The retrieved value depends on earlier tokens, hence a triangular system.
     """
     later = torch.ones(2 * decay.shape[-1:], dtype=torch.bool, device=decay.device).triu(1)
     # CUDA's cumsum is not deterministic.
     total = decay.cumsum(dim=2) if decay.is_cpu else F.linear(decay, (~later).float())
-    # How much of what a token added is still there at another one.
+    # The decay between each pair of tokens.
     left = (total[..., :, None] - total[..., None, :]).masked_fill(later, -math.inf).exp()
     kept = total.exp()[..., None]
-    system = share * (key @ key.transpose(2, 3)) * left
-    wanted = share * (value - kept * (key @ matrices))
+    system = beta * (key @ key.transpose(2, 3)) * left
+    wanted = beta * (value - kept * (key @ state))
     added = torch.linalg.solve_triangular(system, wanted, upper=False, unitriangular=True)
-    output = kept * (query @ matrices) + (query @ key.transpose(2, 3) * left) @ added
+    output = kept * (query @ state) + (query @ key.transpose(2, 3) * left) @ added
     last = left[:, :, -1, :, None]
-    return output, kept[:, :, -1:] * matrices + (key * last).transpose(2, 3) @ added
+    return output, kept[:, :, -1:] * state + (key * last).transpose(2, 3) @ added

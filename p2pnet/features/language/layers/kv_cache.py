@@ -1,8 +1,8 @@
-"""The caches of a session, and attention to them or to a whole sequence.
+"""The KV cache, and causal attention with or without it.
 
-In a session a sequence arrives in parts, often token by token. Keys and values of earlier tokens
-are cached, so that each token is computed once. Parts of several sessions can be computed in one
-batch: each attends to its own cache.
+A session's sequence arrives in chunks for prefill, then token by token for decode. The keys and
+values of earlier tokens are cached, so that each token is computed once. Chunks of several sessions
+can be computed in one batch, each with its own cache.
 """
 
 from __future__ import annotations
@@ -19,24 +19,23 @@ from torch import Tensor
 from p2pnet.graph.catalogue.sequences import BLOCK
 from p2pnet.vnode.layers.attention import grouped_attention
 
-_PADDED = 256  # tokens that a sequence may lack beside others: more cost more than a call for each
-_SOON = 16  # tokens within which caches are not copied again
-_SCORES = 1 << 24  # that are there at a time, where we compute them ourselves
+_PADDING_MAX = 256  # the most padding in stacked caches; more is slower than separate calls
+_SOON = 16  # stack caches only if they then have room for this many tokens
+_SCORES = 1 << 24  # attention scores that are materialized at a time
 
-Place = tuple[int, int, int, int]  # addresses of keys and values, their room, the next position
+Place = tuple[int, int, int, int]  # key address, value address, capacity, next position
 
 
 @dataclass(slots=True, eq=False, weakref_slot=True)
 class KVCache:
-    """A component's cache for a sequence.
+    """One component's KV cache for one sequence.
 
     Attributes:
-        tokens: the number of tokens so far.
-        keys, values: of an attention, [samples, heads, room for tokens, values]; None before the
-            first part.
-        earliest: the first position at which another part may come.
-        tokens_max: the length that the sequence cannot exceed; 0: unknown.
-        beside: the caches with which it shares the tensors, of which `keys` and `values` are rows.
+        tokens: the number of cached tokens.
+        keys, values: [samples, heads, capacity, values]; None before the first chunk.
+        earliest: the earliest position to which the cache can rewind.
+        tokens_max: the sequence's maximum length; 0: unknown.
+        stack: the stacked caches of which `keys` and `values` are rows, if any.
     """
 
     tokens: int = 0
@@ -44,7 +43,7 @@ class KVCache:
     values: Tensor | None = None
     earliest: int = 0
     tokens_max: int = 0
-    beside: _Rows | None = None
+    stack: _Stack | None = None
 
     @property
     def size_bytes(self) -> int:
@@ -56,7 +55,7 @@ class KVCache:
         )
 
     def add(self, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:
-        """Adds a part's keys and values; returns those of the whole sequence."""
+        """Appends a chunk's keys and values; returns those of the whole sequence."""
         before = self.tokens
         keys, values = self.grow(key.shape, value.shape, key.device)
         keys[..., before : self.tokens, :], values[..., before : self.tokens, :] = key, value
@@ -65,27 +64,27 @@ class KVCache:
     def grow(
         self, key: Sequence[int], value: Sequence[int], device: torch.device | None = None
     ) -> tuple[Tensor, Tensor]:
-        """Counts a part whose keys and values have these shapes; returns where they belong."""
+        """Makes room for a chunk with these shapes and counts it; returns the buffers."""
         before, self.tokens = self.tokens, self.tokens + key[-2]
-        if self.beside is not None and not self.beside.lasts(self.tokens):
-            self.beside.part()
-        self.keys = self._with_room(self.keys, key, before, device)
-        self.values = self._with_room(self.values, value, before, device)
+        if self.stack is not None and not self.stack.fits(self.tokens):
+            self.stack.part()
+        self.keys = self._with_capacity(self.keys, key, before, device)
+        self.values = self._with_capacity(self.values, value, before, device)
         return self.keys, self.values
 
     def last(self) -> tuple[Tensor, Tensor] | None:
-        """What was added for the last token; None before the first."""
+        """The last token's key and value; None if the cache is empty."""
         if self.keys is None or self.values is None or not self.tokens:
             return None
         return self.keys[..., self.tokens - 1, :], self.values[..., self.tokens - 1, :]
 
-    def _with_room(
+    def _with_capacity(
         self, kept: Tensor | None, part: Sequence[int], before: int, device: torch.device | None
     ) -> Tensor:
         end = before + part[-2]
         if kept is not None and end <= kept.shape[-2]:
             return kept
-        # Twice the room each time: a sequence is copied only a few times as it grows.
+        # Doubling the capacity keeps the number of copies small.
         wanted = end if kept is None else max(end, min(2 * end, self.tokens_max or 2 * end))
         grown = torch.empty(*part[:-2], -(-wanted // BLOCK) * BLOCK, part[-1], device=device)
         if kept is not None:
@@ -93,46 +92,48 @@ class KVCache:
         return grown
 
 
-class _Rows:
-    """Caches of sequences whose next tokens are computed together, by one call for all.
+class _Stack:
+    """KV caches stacked into one tensor, so that one attention call decodes all sequences.
 
-    They take no more memory than apart.
+    They take no more memory than separate caches.
     """
 
     def __init__(self, caches: Sequence[KVCache], room: int) -> None:
         self.room = room
-        self.keys = _stacked([(it.keys, it.tokens) for it in caches if it.keys is not None], room)
+        self.keys = _stacked(
+            [(cache.keys, cache.tokens) for cache in caches if cache.keys is not None], room
+        )
         self.values = _stacked(
-            [(it.values, it.tokens) for it in caches if it.values is not None], room
+            [(cache.values, cache.tokens) for cache in caches if cache.values is not None], room
         )
         self._caches = [weakref.ref(cache) for cache in caches]
-        before = {it.beside for it in caches if it.beside is not None}
+        before = {cache.stack for cache in caches if cache.stack is not None}
         for row, cache in enumerate(caches):
             cache.keys, cache.values = self.keys[row : row + 1], self.values[row : row + 1]
-            cache.beside = self
+            cache.stack = self
         for rows in before:
             rows.part()
 
-    def are(self, caches: Sequence[KVCache]) -> bool:
-        """Whether they are these, in this order."""
-        return [it() for it in self._caches] == caches
+    def holds(self, caches: Sequence[KVCache]) -> bool:
+        """Whether the stack has exactly these caches, in this order."""
+        return [ref() for ref in self._caches] == caches
 
-    def lasts(self, tokens: int) -> bool:
-        """Whether there is room for so many, and no sequence is gone."""
-        return tokens <= self.room and all(it() is not None for it in self._caches)
+    def fits(self, tokens: int) -> bool:
+        """Whether this many tokens fit, and every sequence is still alive."""
+        return tokens <= self.room and all(ref() is not None for ref in self._caches)
 
     def part(self) -> None:
-        """Gives those that are left tensors of their own: one alone would keep all in memory."""
-        for row, it in enumerate(self._caches):
-            if (cache := it()) is not None and cache.beside is self:
+        """Gives the remaining caches their own tensors, or one would keep the whole stack alive."""
+        for row, ref in enumerate(self._caches):
+            if (cache := ref()) is not None and cache.stack is self:
                 cache.keys = self.keys[row : row + 1].clone()
                 cache.values = self.values[row : row + 1].clone()
-                cache.beside = None
+                cache.stack = None
         self._caches = []
 
 
 def _stacked(each: Sequence[tuple[Tensor, int]], room: int) -> Tensor:
-    """Sequences of these lengths as rows; after them zeros, as even the unseen must be numbers."""
+    """Stacks sequences, padded with zeros: even masked positions must not be NaN."""
     first, _ = each[0]
     whole = first.new_zeros(len(each), first.shape[1], room, first.shape[3])
     for row, (kept, tokens) in zip(whole, each, strict=True):
@@ -140,23 +141,23 @@ def _stacked(each: Sequence[tuple[Tensor, int]], room: int) -> Tensor:
     return whole
 
 
-def _rows_of(caches: Sequence[KVCache]) -> _Rows | None:
-    """The caches as rows; None: their sequences are too different, or just begin."""
-    longest, rows = max(cache.tokens for cache in caches), caches[0].beside
-    if rows is not None and longest < rows.room and rows.are(caches):
+def _stack_of(caches: Sequence[KVCache]) -> _Stack | None:
+    """The caches as a stack; None if their lengths differ too much, or one is empty."""
+    longest, rows = max(cache.tokens for cache in caches), caches[0].stack
+    if rows is not None and longest < rows.room and rows.holds(caches):
         return rows
     mean = sum(cache.tokens for cache in caches) // len(caches)
-    room = max(BLOCK, mean + min(mean, _PADDED))
-    if longest + _SOON > room or any(it.keys is None or len(it.keys) > 1 for it in caches):
+    room = max(BLOCK, mean + min(mean, _PADDING_MAX))
+    if longest + _SOON > room or any(cache.keys is None or len(cache.keys) > 1 for cache in caches):
         return None
-    return _Rows(caches, room)
+    return _Stack(caches, room)
 
 
-@lru_cache(maxsize=2)  # most layers of a model see alike
-def _next_of_rows(
+@lru_cache(maxsize=2)  # the same in most layers
+def _decode_indices(
     begin: tuple[int, ...], window: int, device: torch.device
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """The rows, the place of the next token in each, and what to add to its products."""
+    """For a decode step: the row indices, each row's position, and the additive mask."""
     places = torch.tensor(begin, device=device)
     others = torch.arange(max(begin) + 1, device=device)
     unseen = others > places[:, None]
@@ -167,7 +168,7 @@ def _next_of_rows(
 
 
 class KVCacheBatch:
-    """The caches of one component for a batch: one for all samples, or one for each."""
+    """One component's KV caches for a batch: one for all samples, or one per sample."""
 
     def __init__(self, each: Sequence[KVCache]) -> None:
         self._each = list(each)
@@ -183,7 +184,7 @@ class KVCacheBatch:
         return tuple(cache.tokens for cache in self._each)
 
     def advance(self, tokens: int) -> None:
-        """Notes tokens of which nothing is cached but their number."""
+        """Counts tokens without caching anything for them."""
         for cache in self._each:
             cache.tokens += tokens
 
@@ -196,19 +197,19 @@ class KVCacheBatch:
         scale: float = 0.0,
         sinks: Tensor | None = None,
     ) -> Tensor:
-        """Causal attention of a part to itself and all before it; adds its keys and values.
+        """Causal attention of a chunk to itself and the cache, to which it is appended.
 
-        With a `window`, to so many tokens at most. `sinks`: see `_masked`.
+        `window` is the sliding window, if any. For `sinks`, see `_masked`.
         """
         several = len(self._each) > 1 and query.ndim == 4 and query.shape[-2] == 1 and sinks is None
-        if several and (rows := _rows_of(self._each)) is not None:
+        if several and (rows := _stack_of(self._each)) is not None:
             begin = self.begin
-            row, place, mask = _next_of_rows(begin, window, query.device)
+            row, place, mask = _decode_indices(begin, window, query.device)
             rows.keys[row, :, place], rows.values[row, :, place] = key[:, :, 0], value[:, :, 0]
             self.advance(1)
             end = max(begin) + 1
             keys, values = rows.keys[:, :, :end], rows.values[:, :, :end]
-            return _of_one_token(query, keys, values, mask, scale)
+            return _decode_attention(query, keys, values, mask, scale)
 
         def attend(cache: KVCache, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             return _attend(cache, query, key, value, window, scale, sinks)
@@ -216,9 +217,9 @@ class KVCacheBatch:
         return self.each(attend, query, key, value)
 
     def places(self, samples: int, heads: int, tokens: int, size: int) -> list[Place]:
-        """Makes room for the next tokens of each sample, and counts them; the caller writes them.
+        """Makes room for the next tokens and counts them; a kernel then writes them.
 
-        Raises ValueError if the caches are of another number of samples.
+        Raises ValueError if the caches have a different number of samples.
         """
         part, found = (samples // len(self._each), heads, tokens, size), []
         for cache in self._each:
@@ -233,7 +234,7 @@ class KVCacheBatch:
         return found
 
     def each(self, read: Callable[..., Tensor], *inputs: Tensor) -> Tensor:
-        """What `read` makes of each cache and the samples that belong to it."""
+        """Calls `read` with each cache and its samples, and concatenates the results."""
         if len(self._each) == 1:
             return read(self._each[0], *inputs)
         rows = (tensor.chunk(len(self._each)) for tensor in inputs)
@@ -255,11 +256,11 @@ def _attend(
         if window:
             keys, values = keys[..., -window:, :], values[..., -window:, :]
         if sinks is None:
-            return _of_one_token(query, keys, values, None, scale)
+            return _decode_attention(query, keys, values, None, scale)
         return _masked(query, keys, values, None, scale, sinks)
     if not before:
         return causal(query, key, value, window, scale=scale, sinks=sinks)
-    mask = _mask_of_part(part, before, window, query.device)
+    mask = _chunk_mask(part, before, window, query.device)
     return _masked(query, keys, values, mask, scale, sinks)
 
 
@@ -272,7 +273,7 @@ def causal(
     scale: float = 0.0,
     sinks: Tensor | None = None,
 ) -> Tensor:
-    """Attention of whole sequences, in which each token sees itself and those before it."""
+    """Causal attention over whole sequences, without a cache."""
     tokens = query.shape[-2]
     if sinks is not None or (window and window < tokens):
         mask = _mask(tokens, 0, window, query.device)
@@ -285,13 +286,13 @@ def _mask(part: int, before: int, window: int, device: torch.device) -> Tensor:
     return seen.triu(before - window + 1) if window else seen
 
 
-_mask_of_part = lru_cache(maxsize=2)(_mask)  # most layers of a model see alike
+_chunk_mask = lru_cache(maxsize=2)(_mask)  # the same in most layers
 
 
-def _of_one_token(
+def _decode_attention(
     query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, scale: float
 ) -> Tensor:
-    """The same with the heads that share a key as its tokens, so that it is read once."""
+    """Decode attention. Query heads that share a KV head act as tokens, so it is read once."""
     together = query.reshape(*key.shape[:-2], -1, query.shape[-1]) if query.ndim > 3 else query
     return grouped_attention(together, key, value, mask, scale=scale).reshape(*query.shape[:-1], -1)
 
@@ -304,7 +305,7 @@ def _masked(
     scale: float,
     sinks: Tensor | None,
 ) -> Tensor:
-    """Attention that may also go to nothing: each head has a score for that in `sinks`."""
+    """Masked attention, optionally with attention sinks: an extra softmax logit per head."""
     if sinks is None:
         return grouped_attention(query, key, value, mask, scale=scale)
     scale = scale or query.shape[-1] ** -0.5

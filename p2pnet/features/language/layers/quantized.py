@@ -1,7 +1,6 @@
-"""Layers whose weights stay quantized on any device, for hosts without
-`p2pnet.features.language.kernels`.
+"""Quantized layers in torch, for any device: used where the CPU kernels are not.
 
-Each pass dequantizes a few rows at a time to float32, with the values of `packing.unpack`. So a GPU
+Each pass dequantizes a few rows at a time, to the same values as `vnode.quantization`. So a GPU
 holds no more than is reserved for the quantized weights.
 """
 
@@ -17,7 +16,7 @@ from torch import Tensor, nn
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, KINDS, SCALES
 
-# Weights that are float32 at a time: what a CPU's cache holds; on a GPU, few enough launches.
+# Weights dequantized at a time: what fits a CPU's cache; on a GPU, enough for few launches.
 _CPU_VALUES, _GPU_VALUES = 1 << 18, 1 << 22
 
 
@@ -83,5 +82,5 @@ class QuantizedEmbedding(nn.Module):
         return self._weight.rows(tokens.flatten()).view(*tokens.shape, -1)
 
     def scores(self, x: Tensor) -> Tensor:
-        """See `p2pnet.vnode.layers.modules.Embedding`."""
+        """The output of the TiedLinear that shares this weight."""
         return self._weight.multiply(x)

@@ -1,4 +1,4 @@
-"""Layers whose weights stay packed in memory: a token reads them all, so it takes less time."""
+"""Quantized layers on the CPU kernels. Decoding is memory-bound, so fewer bits are faster."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from p2pnet.vnode.quantization import unpack
 
 logger = logging.getLogger(__name__)
 
-_VOCABULARY = 8192  # rows, from which a matrix gives scores of words
+_VOCABULARY = 8192  # a matrix with at least this many rows may be an LM head
 
 
 class KernelLinear(nn.Module):
-    """A Linear with a packed weight. `scores`: its outputs may be those of words."""
+    """A Linear with a quantized weight. With `scores`, its outputs may be logits."""
 
     def __init__(
         self, parts: Mapping[str, Array], bias: Array | None, *, scores: bool = False
@@ -32,7 +32,7 @@ class KernelLinear(nn.Module):
 
 
 class KernelEmbedding(nn.Module):
-    """An Embedding with a packed weight, which a TiedLinear can share."""
+    """An Embedding with a quantized weight, which a TiedLinear can share."""
 
     def __init__(self, parts: Mapping[str, Array]) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class KernelEmbedding(nn.Module):
 
     @cached_property
     def on_arrays(self) -> Call:
-        """`scores`; made when it is asked for, as not all models share their words."""
+        """`scores` on arrays; built on first use, as not all models tie their embeddings."""
         return _product(self._parts, None, scores=True)
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -49,7 +49,7 @@ class KernelEmbedding(nn.Module):
         return torch.from_numpy(taken).view(*tokens.shape, -1)
 
     def scores(self, x: Tensor) -> Tensor:
-        """See `p2pnet.vnode.layers.modules.Embedding`."""
+        """The output of the TiedLinear that shares this weight."""
         return torch.from_numpy(self.on_arrays(x.numpy()))
 
 
@@ -63,7 +63,7 @@ def _product(parts: Mapping[str, Array], bias: Array | None, scores: bool) -> Ca
 
 @cache
 def has_kernels() -> bool:
-    """Whether `p2pnet.features.language.kernels` work in this process."""
+    """Whether the compiled kernels work in this process."""
     try:
         from p2pnet.features.language.kernels import codegen, launch
 

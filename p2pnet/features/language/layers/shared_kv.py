@@ -15,7 +15,7 @@ from p2pnet.vnode.layers.lora import adapted, pairs
 
 
 class KVProjection(Fusable):
-    """A token's keys, then its values, normalized by head and not yet rotated."""
+    """Projects to concatenated keys and values, normalized per head and before RoPE."""
 
     def __init__(
         self, embed_dim: int, num_kv_heads: int, head_dim: int, bias: bool, eps: float, k_eq_v: bool
@@ -36,9 +36,9 @@ class KVProjection(Fusable):
 
 
 class SharedKVAttention(nn.Module):
-    """Causal attention to the output of a KVProjection, with rotary positions.
+    """Causal attention with RoPE over the output of a KVProjection.
 
-    Queries are normalized like keys, and their products are not scaled.
+    Queries are normalized like keys, and the attention scores are not scaled.
     """
 
     def __init__(
