@@ -345,7 +345,7 @@ def test_an_answer_in_a_form() -> None:
             assert await text(grammar='root ::= "He" [xy]') == "Hex"
             wrong: list[tuple[dict[str, Any], str]] = [
                 ({"guided_regex": "(", }, "grammar or schema cannot be used"),
-                ({"guided_regex": "a", "guided_choice": ["b"]}, "only one form"),
+                ({"guided_regex": "a", "guided_choice": ["b"]}, "give only one of"),
                 ({"json_schema": {"type": "nonsense"}}, "Invalid type: nonsense"),
             ]  # fmt: skip
             for asked, message in wrong:
@@ -530,7 +530,7 @@ def test_embeddings() -> None:
             both = 512 * first + 88 * rest
             assert row.embedding == pytest.approx((both / np.linalg.norm(both)).tolist(), abs=1e-6)
             wrong: list[tuple[str, Any]] = [
-                ("none that is empty", ""), ("none that is empty", ["Hi", ""]),
+                ("none of them empty", ""), ("none of them empty", ["Hi", ""]),
                 ("must have a text", []), ("at most 2048", ["Hi"] * 2049),
                 ("input", 7),
                 ("send texts", [9906]), ("send texts", [[9906, 11]]),  # as OpenAI counts them

@@ -69,9 +69,9 @@ def test_an_allowed_origin_needs_the_key_or_this_machines_address() -> None:
     [
         ("*", "require an API key"),
         ("null", "require an API key"),
-        ("localhost:3000", "is no origin"),
-        ("https://chat.example/app", "is no origin"),
-        ("https://*.example", "is no origin"),
+        ("localhost:3000", "is not an origin"),
+        ("https://chat.example/app", "is not an origin"),
+        ("https://*.example", "is not an origin"),
     ],
 )
 def test_origins_that_are_refused(origin: str, error: str) -> None:

@@ -115,7 +115,7 @@ def test_a_long_talk_goes_on_and_says_what_is_forgotten() -> None:
             for number in range(12):
                 await say(page, "Hi")
                 await api.expect(page.locator(".assistant").nth(number)).to_have_text(ANSWERS["Hi"])
-            await api.expect(page.locator(".note").first).to_contain_text("it has forgotten")
+            await api.expect(page.locator(".note").first).to_contain_text("are no longer sent")
             await api.expect(page.locator(".error")).to_have_count(0)
 
     run(use())
