@@ -50,7 +50,7 @@ def test_what_does_not_fit_is_named() -> None:
     for wrong in ({"w:int4": state["w:int4"]}, state | {"w:scales": state["w:scales"][:1]}):
         with pytest.raises(MalformedError, match="w is quantized in an unknown format"):
             quantized_parts("w", wrong, (64, 96))
-    with pytest.raises(MalformedError, match="unknown way"):
+    with pytest.raises(MalformedError, match="unknown format"):
         quantized_parts("w", state, (96, 64))
     assert not can_quantize((60, 96), INT4)
 

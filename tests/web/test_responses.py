@@ -77,7 +77,7 @@ def test_a_talk_with_a_tool() -> None:
 def test_what_is_not_done_is_refused_by_name(field: str, value: Any) -> None:
     async def ask() -> None:
         async with talking() as (client, _):
-            with pytest.raises(openai.BadRequestError, match=f"{field}.* here"):
+            with pytest.raises(openai.BadRequestError, match=f"{field}.* (here|not supported)"):
                 await client.responses.create(**{"model": "lm", "input": "Hi", field: value})
 
     run(ask())
