@@ -24,7 +24,6 @@ from p2pnet.client.training.network_data import NetworkData
 from p2pnet.client.training.step_queue import StepQueue
 from p2pnet.client.training.trainer import NetworkTrainer
 from p2pnet.client.weights import FILE_SUFFIXES, NetworkWeights, copy_network
-from p2pnet.client.weights import fetch_weights as fetch_weights
 from p2pnet.errors import UsageError
 from p2pnet.graph.adapters import Adaptation
 from p2pnet.hops.tensors import Array

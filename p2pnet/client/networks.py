@@ -308,6 +308,3 @@ def access_of(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> Acc
     if not status.HasField("access"):
         return graph.access
     return access_in(status.access)
-
-
-Networks = Connection

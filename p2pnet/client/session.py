@@ -15,7 +15,6 @@ from pathlib import Path
 
 from p2pnet.base.core import keep_latest
 from p2pnet.base.keys import KeyPair, sha256, short
-from p2pnet.base.tasks import ask_each
 from p2pnet.base.waits import waiting
 from p2pnet.client.connection import Patience, ReplyT, raise_refusal
 from p2pnet.client.networks import (
@@ -55,7 +54,7 @@ from p2pnet.v1 import (
     vnode_pb2,
 )
 
-__all__ = ["NetworkInfo", "Session", "ask_each"]
+__all__ = ["NetworkInfo", "Session"]
 
 CONTROL_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # how long a new client waits to learn the members

@@ -13,8 +13,8 @@ from memory_wire import keypair_of
 from virtual_time import play
 
 from p2pnet.client import submission
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.log.entries import parse_entry

@@ -13,10 +13,10 @@ import numpy as np
 from memory_wire import keypair_of
 
 from p2pnet.client import submission
-from p2pnet.client.network import fetch_weights
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
+from p2pnet.client.weights import fetch_weights
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
