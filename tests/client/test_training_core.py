@@ -457,13 +457,16 @@ def test_an_orchestrator_that_has_lost_the_network_is_left_for_good() -> None:
 
 
 @pytest.mark.parametrize("code", [STALE, UNKNOWN])
-def test_it_goes_where_the_former_orchestrator_says_but_not_in_circles(code: int) -> None:
+def test_redirect_starts_a_search_at_once_but_repeated_ones_back_off(code: int) -> None:
     run = training(2)
-    assert only(OpenStream, run.take(refused(code, host=B))).peer == B
-    assert not of(OpenStream, run.take(refused(UNKNOWN, host=A)))
+    effects = [*run.take(refused(code, host=B)), *run.wait(0)]
+    assert only(FindOrchestrator, effects)
+    assert not of(OpenStream, effects)
+    assert only(OpenStream, run.take(OrchestratorFound(B, 2))).peer == B
+    effects = [*run.take(refused(UNKNOWN, host=A)), *run.wait(0)]
+    assert not of(FindOrchestrator, effects)
+    assert not of(OpenStream, effects)
     only(FindOrchestrator, run.wait(RETRY_MAX_S))
-    run.take(OrchestratorFound(B, 2))  # found is another thing than hinted at
-    assert only(OpenStream, run.take(refused(UNKNOWN, host=A))).peer == A
 
 
 def test_on_a_silent_stream_it_looks_whether_there_is_another() -> None:

@@ -250,7 +250,9 @@ class FeederCore:
         if refusal.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
             self._link.superseded()
         if is_not_orchestrator(refusal.code):
-            self._link.refused(detail, refusal.host, now)
+            self._link.close_stream(detail, now)
+            if refusal.host:  # a redirect, which the search for the orchestrator follows
+                self._link.newer_term_seen(now)
         elif refusal.code == common_pb2.REFUSAL_CODE_CLOSED:
             raise UsageError(detail)
         elif refusal.code == common_pb2.REFUSAL_CODE_BAD_REQUEST:

@@ -49,7 +49,6 @@ class OrchestratorLink:
         self._find_at: float | None = None
         self._asked_at: float | None = None
         self._retry_s = RETRY_S
-        self._is_redirected = False  # to the present peer, by another orchestrator
         self._waiting_since: float | None = None  # for `ready`
         self._has_answered = False  # whether the orchestrator sent anything on the present stream
         self._answered_at = 0.0
@@ -69,7 +68,6 @@ class OrchestratorLink:
         elif self.up:
             self._find_at = now + SILENT_S
         elif same or newer or found.term >= self._floor:
-            self._is_redirected = False
             self._open(found.peer, now)
         else:
             self.why = f"found only {short(found.peer)}, which has an older claim"
@@ -117,14 +115,6 @@ class OrchestratorLink:
         self.why = reason
         if self._waiting_since is None:
             self._waiting_since = now
-
-    def refused(self, why: str, peer: str, now: float) -> None:
-        """Leaves a peer that is not the orchestrator; tries `peer`, if that was named instead."""
-        before = self.peer
-        self.close_stream(why, now)
-        if peer not in ("", before) and not self._is_redirected:
-            self._is_redirected = True
-            self._open(peer, now)
 
     def superseded(self) -> None:
         """Notes that a newer claim has replaced our orchestrator's."""
