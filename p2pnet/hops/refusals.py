@@ -83,6 +83,11 @@ def refused(error: Exception) -> RefusedError:
     return RefusedError(clip(detail), code=FAILED)
 
 
+def bad_request(detail: str) -> RefusedError:
+    """Builds the error for a request that is invalid in itself."""
+    return RefusedError(detail, code=BAD_REQUEST)
+
+
 def clip(reason: str) -> str:
     """Truncates a reason before it is forwarded, because it may quote a peer or a spec."""
     return reason[:REASON_CHARS_MAX]

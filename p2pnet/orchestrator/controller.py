@@ -123,7 +123,7 @@ class Controller:
         if network.phase is Phase.ALLOCATING:
             assert self._recovery.pending.pending
         if network.phase is Phase.OVER:
-            assert not self._requests.any
+            assert not self._requests.has()
 
     # Queries
 
@@ -156,7 +156,7 @@ class Controller:
             orchestrator=network.key.peer_id,
             vnodes=[health[vnode] for vnode in network.graph.vnodes() if vnode in health],
             locations=network.locations(),
-            relocations=self._recovery.relocations.rows,
+            relocations=self._recovery.relocations,
             states=network.states,
             steps_decided=training.steps_decided,
             step_bytes=training.step_bytes,
@@ -314,7 +314,7 @@ class Controller:
         self._begin = None
         network.placed(copies_of(history.placement, history.standbys))
         network.verdicts_changed()
-        self._recovery.relocations.take_over(history)
+        self._recovery.load_relocations()
         if history.term:
             network.taken_over = history.term + 1
             network.note(
@@ -369,11 +369,11 @@ class Controller:
                 self._recovery.trouble("its charter lists other datasets now")
 
     def _not_appended(self, reason: str) -> None:
-        what = self._log.was_not_appended()
+        what, why = self._log.was_not_appended(), f"the log cannot be written: {reason}"
         if what is Entry.CLOSING:
-            self._requests.closed(FAILED, f"the log cannot be written: {reason}")
+            self._requests.answer_all(m.CancelRequested, FAILED, why)
         if what is Entry.STATEMENT:
-            self._requests.stated(FAILED, f"the log cannot be written: {reason}")
+            self._requests.stated(FAILED, why)
         if what is Entry.COMMIT:
             self.training.commits.not_committed(reason)
         if self.network.phase is Phase.CLAIMING:
@@ -419,7 +419,7 @@ class Controller:
             self._write()
         elif self.network.ready:
             self._serve_requests()
-        elif self._requests.resigns and self.network.phase is not Phase.CLAIMING:
+        elif self._requests.has(m.Resign) and self.network.phase is not Phase.CLAIMING:
             self._resign()  # the next orchestrator continues from the log
 
     def _serve_requests(self) -> None:
@@ -427,18 +427,18 @@ class Controller:
         requests = self._requests
         requests.serve_snapshots(self.training)
         leaving = requests.serve_leaves()
-        if requests.leaves and not leaving:  # it only keeps the log
+        if requests.has(m.HostLeaving) and not leaving:  # it only keeps the log
             self._migrations.replace_log_replicas(patient=False)
             return
         if leaving:
             self._migrations.empty(leaving)
-        if requests.resigns and not leaving and not self._migrations.busy:
+        if requests.has(m.Resign) and not leaving and not self._migrations.busy:
             self.training.last_snapshot()
-            if requests.resigns and not self.training.has_uncommitted_work:
+            if requests.has(m.Resign) and not self.training.has_uncommitted_work:
                 self._resign()
 
     def _resign(self) -> None:
-        self._requests.resigned()
+        self._requests.answer_all(m.Resign)
         self._over(DRAINING, "its orchestrator has handed it over")
 
     # The end
@@ -450,7 +450,7 @@ class Controller:
     def _closed(self) -> None:
         closing = self.network.history.closing
         assert closing is not None
-        self._requests.closed()
+        self._requests.answer_all(m.CancelRequested)
         self._over(CLOSED, closed_by_owner(self.network.graph.name, closing.reason))
 
     def _over(self, code: common_pb2.RefusalCode, reason: str, orchestrator: str = "") -> None:
@@ -459,7 +459,7 @@ class Controller:
         self._recovery.stop()
         self._log.forget()
         self.training.end(STALE_TERM if code == DRAINING else code, reason)
-        self._requests.refuse_all(code, reason)
+        self._requests.answer_all(m.Request, code, reason)
         if code in (CLOSED, STALE_TERM):  # our hosts may not know yet
             term = network.history.term if code == CLOSED else network.term
             network.out += [network.release(host, term) for host in network.current_hosts]

@@ -21,6 +21,7 @@ from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
 from p2pnet.orchestrator.controller_events import MakePlan, Planned
 from p2pnet.orchestrator.controller_state import ControllerState
+from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.placement.planner import PlacementPlanner, host_view, unplanned
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
 from p2pnet.records.keyspace import name_key, network_key, vnode_key
@@ -93,48 +94,31 @@ CLOSED_TTL_S = 30  # of a closed network: whoever looks it up learns so, and the
 class Publisher:
     """The DHT records of one network: its orchestrator, and the host of each VNode."""
 
-    def __init__(
-        self,
-        swarm: Peers,
-        network_id: str,
-        name: str,
-        manifest: common_pb2.Signed,
-        state_url: str,
-        ttl_s: int,
-    ) -> None:
-        self._swarm = swarm
-        self._network_id = network_id
-        self._name = name
-        self._manifest = manifest
-        self._state_url = state_url
-        self._ttl_s = ttl_s
+    def __init__(self, swarm: Peers, state: ControllerState) -> None:
+        self._swarm, self._state = swarm, state
+        self._ttl_s = LEASE_S
         self._records = OwnRecords(swarm.keypair)
         self._keys: dict[bytes, None] = {}
         self._term, self._network = 0, b""  # the newest network record
 
-    async def publish(
-        self,
-        term: int,
-        acceptances: Sequence[common_pb2.Signed],
-        vnodes: Sequence[str],
-        log_replicas: Sequence[str],
-    ) -> None:
+    async def publish(self, effect: m.Publish) -> None:
         """Puts the records of an epoch, and renews them until the next epoch's."""
+        state, term = self._state, effect.term
         network = records_pb2.NetworkRecord(
-            network_id=self._network_id,
-            name=self._name,
-            manifest=self._manifest,
+            network_id=state.network_id,
+            name=state.graph.name,
+            manifest=state.manifest,
             epoch=term,
             orchestrator=self._swarm.keypair.peer_id,
-            vnodes=vnodes,
-            state_url=self._state_url,
-            keepers=log_replicas,
+            vnodes=state.graph.vnodes(),
+            state_url=state.charter.state_url,
+            keepers=effect.log_replicas,
         ).SerializeToString(deterministic=True)
         self._term, self._network = term, network
         jobs = self._network_jobs()
-        for accepted in acceptances:
+        for accepted in effect.acceptances:
             allocation = records_pb2.Allocation.FromString(accepted.payload)
-            key = vnode_key(self._network_id, allocation.vnode)
+            key = vnode_key(state.network_id, allocation.vnode)
             body = accepted.SerializeToString(deterministic=True)
             jobs.append((key, self._maker(key, records_pb2.RECORD_KIND_ALLOCATION, term, body)))
         self._keys.update(dict.fromkeys(key for key, _ in jobs))
@@ -148,7 +132,7 @@ class Publisher:
         await self.close()
 
     def _network_jobs(self) -> list[tuple[bytes, Callable[[], common_pb2.Signed]]]:
-        keys = (name_key(self._name), network_key(self._network_id))
+        keys = (name_key(self._state.graph.name), network_key(self._state.network_id))
         kind = records_pb2.RECORD_KIND_NETWORK
         return [(key, self._maker(key, kind, self._term, self._network)) for key in keys]
 
@@ -158,7 +142,7 @@ class Publisher:
         for put in puts:
             put.add_done_callback(_note)
         if late:
-            logger.info("network %s: %d records are not in the DHT yet", self._name, len(late))
+            logger.info("%s: %d records are not in the DHT yet", self._state.graph.name, len(late))
 
     async def close(self) -> None:
         """Stops renewing the records, so that they expire."""
@@ -215,22 +199,15 @@ class ControllerShell:
     `on_over` is called once, when this node has finished with the network.
     """
 
-    def __init__(
-        self,
-        swarm: Peers,
-        core: Controller,
-        log: Log,
-        publisher: Publisher,
-        planner: PlannerShell,
-        on_over: OnOver,
-    ) -> None:
+    def __init__(self, swarm: Peers, core: Controller, log: Log, on_over: OnOver) -> None:
         self.core = core
         self.settled = asyncio.Event()  # placed and published in the DHT, or over
         self.over: m.Stopped | None = None
         self._swarm = swarm
         self._log = log
-        self._publisher = publisher
-        self._planner = planner
+        state = core.network
+        self._publisher = Publisher(swarm, state)
+        self._planner = PlannerShell(swarm, state.graph, state.network_id, state.charter.limits)
         self._on_over = on_over
         self._feeders: dict[int, asyncio.Queue[orchestrator_pb2.TrainEvent]] = {}
         self._feeder_numbers = itertools.count(1)
@@ -346,11 +323,8 @@ class ControllerShell:
             return m.NotAppended(str(error))
 
     async def _publish(self, effect: m.Publish) -> None:
-        vnodes = self.state.graph.vnodes()
         try:
-            await self._publisher.publish(
-                effect.term, effect.acceptances, vnodes, effect.log_replicas
-            )
+            await self._publisher.publish(effect)
         finally:
             self.settled.set()  # its submitter may look up its VNodes at once
 

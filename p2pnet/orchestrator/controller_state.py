@@ -31,6 +31,11 @@ def by_host(copies: Copies) -> dict[str, tuple[str, ...]]:
     return {host: tuple(hosts[host]) for host in sorted(hosts)}
 
 
+def primaries(copies: Copies) -> dict[str, str]:
+    """The host of each VNode's first replica."""
+    return {vnode: peers[0] for vnode, peers in copies.items()}
+
+
 class Phase(Enum):
     """The conductor's progress towards a ready network."""
 
@@ -184,11 +189,8 @@ class ControllerState:
     @property
     def lost_log_replica(self) -> str:
         """A keeper that is gone or leaving and can be replaced; "" if there is none."""
-        log_replicas = self.history.log_replicas
-        if not log_replicas or self.next_log_replicas == log_replicas:
-            return ""
-        staying = self.next_log_replicas
-        return next((peer for peer in log_replicas if peer not in staying), "")
+        staying = self.next_log_replicas if self.history.log_replicas else ()
+        return next((peer for peer in self.history.log_replicas if peer not in staying), "")
 
     @property
     def lacks_log_replicas(self) -> bool:
@@ -199,10 +201,8 @@ class ControllerState:
     @property
     def log_has_majority(self) -> bool:
         """Whether a majority of the keepers is alive."""
-        log_replicas = self.history.log_replicas
-        return 2 * sum(log_replica in self.hosts.alive for log_replica in log_replicas) > len(
-            log_replicas
-        )
+        replicas = self.history.log_replicas
+        return 2 * sum(replica in self.hosts.alive for replica in replicas) > len(replicas)
 
     @property
     def job(self) -> Job | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Protocol
 
@@ -233,7 +233,8 @@ class LeaderTakeover:
             self._lapse(watched, _GONE, now)
         if watched.lapsed_at is not None:
             if now >= max(self._turn(watched), watched.trying_until):
-                effects += self._try(watched, now)
+                watched.trying_until, known = now + TRY_S, watched.known
+                effects.append(TakeOver(known.network_id, known.term, watched.reason))
         elif not watched.asking and now >= watched.ask_at and self._asks(watched):
             watched.asking = True
             request = orchestrator_pb2.LeaseRequest(network_id=watched.known.network_id)
@@ -247,11 +248,6 @@ class LeaderTakeover:
         if orchestrator == self._me:
             return True
         return orchestrator in self._alive and self._rank(watched) < ASKERS
-
-    def _try(self, watched: _Watched, now: float) -> list[Effect]:
-        watched.trying_until = now + TRY_S
-        known = watched.known
-        return [TakeOver(known.network_id, known.term, watched.reason)]
 
     def _turn(self, watched: _Watched) -> float:
         assert watched.lapsed_at is not None
@@ -300,7 +296,7 @@ def known_networks(log_replica: LogSource, host: ClaimSource) -> list[KnownNetwo
     seen = [it for history in log_replica.histories() if (it := of_history(history)) is not None]
     kept = {it.network_id: (it.term, it.closed) for it in seen}
     for signed, closed in host.claims():
-        hosted = of_claim(signed, closed=closed)
+        hosted = _of_claim(signed.payload, closed)
         if hosted is not None and (hosted.term, closed) > kept.get(hosted.network_id, (-1, False)):
             seen.append(hosted)
     return seen
@@ -323,46 +319,22 @@ def of_history(history: History) -> KnownNetwork | None:
     )
 
 
-def of_claim(signed: common_pb2.Signed, *, closed: bool = False) -> KnownNetwork | None:
-    """The network of a claim that a host has checked; None if its manifest is invalid."""
-    return _of_entry(signed.payload, closed)
-
-
 @lru_cache(maxsize=256)  # a host looks at its claims every second
-def _of_entry(payload: bytes, closed: bool) -> KnownNetwork | None:
+def _of_claim(payload: bytes, closed: bool) -> KnownNetwork | None:
+    """Describes a network from a validated claim; None if its manifest is invalid."""
     entry = log_pb2.LogEntry.FromString(payload)
     claim = entry.claim
-    return of_manifest(
-        claim.manifest,
-        claim.epoch,
-        claim.orchestrator,
-        tuple(entry.keepers),
-        tuple(claim.hosts),
-        closed=closed,
-    )
+    known = of_manifest(claim.manifest, claim.epoch, claim.orchestrator, entry.keepers)
+    return known and replace(known, hosts=tuple(claim.hosts), closed=closed)
 
 
 def of_manifest(
-    manifest: common_pb2.Signed,
-    term: int,
-    orchestrator: str,
-    log_replicas: Sequence[str],
-    hosts: Sequence[str] = (),
-    *,
-    closed: bool = False,
+    manifest: common_pb2.Signed, term: int, orchestrator: str, log_replicas: Sequence[str]
 ) -> KnownNetwork | None:
     """A network as another peer describes it; None if the manifest is invalid."""
     try:
         charter = open_manifest(manifest)
     except RemoteError:
         return None
-    return KnownNetwork(
-        network_id_of(manifest),
-        manifest,
-        charter,
-        term,
-        orchestrator,
-        tuple(log_replicas),
-        tuple(hosts),
-        closed,
-    )
+    network_id = network_id_of(manifest)
+    return KnownNetwork(network_id, manifest, charter, term, orchestrator, tuple(log_replicas), ())

@@ -112,9 +112,8 @@ class LeaderTakeoverShell:
             except P2PNetError as error:
                 logger.warning("cannot list the logs in %s: %s", self._state_url, error)
                 found = []
-            for network_id in [it for it in found if it not in closed][
-                : leader_takeover.NETWORKS_MAX
-            ]:
+            active = [network_id for network_id in found if network_id not in closed]
+            for network_id in active[: leader_takeover.NETWORKS_MAX]:
                 log = self._stored.setdefault(network_id, LogInStore(store, network_id))
                 try:
                     sighting = leader_takeover.of_history(await log.history())
@@ -167,9 +166,7 @@ class LeaderTakeoverShell:
             return  # another orchestrator has claimed it meanwhile
         try:
             await self._take_over(sighting, effect.reason)
-        except RemoteError as error:
-            logger.info("did not take over network %s: %s", sighting.charter.name, error)
-            self._driver.feed(leader_takeover.Failed(effect.network_id))
         except P2PNetError as error:
-            logger.warning("cannot take over network %s: %s", sighting.charter.name, error)
+            level = logging.INFO if isinstance(error, RemoteError) else logging.WARNING
+            logger.log(level, "cannot take over network %s: %s", sighting.charter.name, error)
             self._driver.feed(leader_takeover.Failed(effect.network_id))

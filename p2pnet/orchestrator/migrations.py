@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from p2pnet.base.keys import short
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
-from p2pnet.hops.refusals import BUSY
+from p2pnet.hops.refusals import BUSY, FAILED
 from p2pnet.log.history import claims_left
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller_state import ControllerState, by_host
@@ -38,50 +38,6 @@ class Migration:
     waiting: dict[str, None] = field(default_factory=dict)
     cutting: bool = False
     tries: int = 0
-
-    def prepare(self, copies: Copies, network: ControllerState) -> None:
-        """Has hosts fetch the states that they will need for this placement."""
-        self.copies, had = copies, by_host(network.assignment.left)
-        gains = {
-            host: vnodes
-            for host, here in by_host(copies).items()
-            if (vnodes := tuple(v for v in here if v not in had.get(host, ())))
-        }
-        self.waiting = dict.fromkeys(gains)
-        for host, vnodes in gains.items():
-            request = pnode_pb2.ReadyRequest(
-                network_id=network.network_id,
-                manifest=network.manifest,
-                graph=network.graph.to_json(),
-                vnodes=vnodes,
-                states={v: network.states[v] for v in vnodes if v in network.states},
-            )
-            network.out.append(m.CallHost(host, request, READY_TIMEOUT_S))
-
-    def host_ready(self, host: str, failed: m.HostFailed | None, network: ControllerState) -> bool:
-        """A host has what it needs, or has failed; False if the move must be planned anew."""
-        if host not in self.waiting:
-            return True
-        del self.waiting[host]
-        if failed is not None:
-            if failed.code != BUSY:
-                network.hosts.exclude_temporarily(host, network.now)
-            self.tries += 1
-            self.waiting.clear()
-            self.copies = {}
-            return False
-        self.cutting = not self.waiting
-        return True
-
-    @property
-    def given_up(self) -> bool:
-        """Whether another plan is not worthwhile."""
-        return self.purpose is m.Purpose.IMPROVE or self.tries >= TRIES
-
-    def newcomers(self, network: ControllerState) -> tuple[str, ...]:
-        """Hosts that have no part of the network yet."""
-        there = dict.fromkeys(network.current_hosts)
-        return tuple(host for host in by_host(self.copies) if host not in there)
 
 
 class Migrations:
@@ -135,7 +91,7 @@ class Migrations:
             self._move = Migration(purpose, reason)
             self._recovery.make_plan(purpose)
         else:
-            self._requests.refuse_leaves("the owner allows no more claims")
+            self._refuse_leaves("the owner allows no more claims")
 
     @property
     def _claims_left(self) -> bool:
@@ -154,30 +110,62 @@ class Migrations:
         ):
             self._move = None
             if event.purpose is m.Purpose.MOVE:
-                self._requests.refuse_leaves(event.reason)
+                self._refuse_leaves(event.reason)
         elif not network.may_host(copies):
             self._move = None
             return True
         else:
             move.reason = event.reason or move.reason
-            move.prepare(copies, network)
+            self._prefetch(move, copies)
         return False
+
+    def _prefetch(self, move: Migration, copies: Copies) -> None:
+        """Asks the hosts of a new placement to fetch the states of the VNodes that they gain."""
+        network = self._network
+        move.copies, move.waiting, had = copies, {}, by_host(network.assignment.left)
+        for host, placed in by_host(copies).items():
+            if vnodes := [vnode for vnode in placed if vnode not in had.get(host, ())]:
+                move.waiting[host] = None
+                request = pnode_pb2.ReadyRequest(
+                    network_id=network.network_id,
+                    manifest=network.manifest,
+                    graph=network.graph.to_json(),
+                    vnodes=vnodes,
+                    states={v: network.states[v] for v in vnodes if v in network.states},
+                )
+                network.out.append(m.CallHost(host, request, READY_TIMEOUT_S))
+
+    def _refuse_leaves(self, reason: str) -> None:
+        why = f"the VNodes have nowhere to go: {reason}"
+        self._requests.answer_all(m.HostLeaving, FAILED, why)
 
     def host_ready(self, host: str, failed: m.HostFailed | None) -> None:
         """A host has the states of the VNodes that it is to get, or has failed."""
         network, move = self._network, self._move
         if move is None or not network.ready:
             return
-        if not move.host_ready(host, failed, network):
-            if not move.given_up:
-                self._recovery.make_plan(move.purpose)
+        if host in move.waiting:
+            del move.waiting[host]
+            if failed is not None:
+                self._prefetch_failed(move, host, failed)
                 return
-            self._move = None
-            if move.purpose is m.Purpose.MOVE:
-                self._requests.refuse_leaves("" if failed is None else failed.reason)
-        elif move.cutting:
-            self._training.last_snapshot(move.newcomers(network))
+            move.cutting = not move.waiting
+        if move.cutting:
+            current = network.current_hosts
+            self._training.last_snapshot(tuple(h for h in by_host(move.copies) if h not in current))
             self.go_on()
+
+    def _prefetch_failed(self, move: Migration, host: str, failed: m.HostFailed) -> None:
+        if failed.code != BUSY:
+            self._network.hosts.exclude_temporarily(host, self._network.now)
+        move.tries, move.waiting, move.copies = move.tries + 1, {}, {}
+        if move.purpose is m.Purpose.IMPROVE:
+            self._move = None
+        elif move.tries < TRIES:
+            self._recovery.make_plan(move.purpose)
+        else:
+            self._move = None
+            self._refuse_leaves(failed.reason)
 
     def go_on(self) -> None:
         """Claims the placement of a move, once all decided steps are committed."""

@@ -37,7 +37,7 @@ from p2pnet.log.jobs import OpenJob
 from p2pnet.net.rpc.server import Caller, Method, served
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.controller import Controller
-from p2pnet.orchestrator.controller_shell import ControllerShell, PlannerShell, Publisher, call_host
+from p2pnet.orchestrator.controller_shell import ControllerShell, call_host
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.heartbeats import LEASE_S
 from p2pnet.orchestrator.leader_takeover import KnownNetwork, closed_by_owner, of_manifest
@@ -288,14 +288,9 @@ class Orchestrator:
         assert network_id not in self._networks
         self._check_may_take(network_id, charter)
         key, verifier = self._swarm.keypair, self._verifier_for(graph)
-        network = ControllerShell(
-            self._swarm,
-            Controller(key, history, signed, graph, states=states, step=step, verifier=verifier),
-            self._logs.take(network_id, signed),
-            Publisher(self._swarm, network_id, graph.name, signed, charter.state_url, LEASE_S),
-            PlannerShell(self._swarm, graph, network_id, charter.limits),
-            self._over,
-        )
+        core = Controller(key, history, signed, graph, states=states, step=step, verifier=verifier)
+        log = self._logs.take(network_id, signed)
+        network = ControllerShell(self._swarm, core, log, self._over)
         self._networks[network_id] = network
         self._former.pop(network_id, None)
         return network
@@ -449,5 +444,4 @@ def _refusing() -> Iterator[None]:
         yield
     except P2PNetError as error:
         code = error.code if isinstance(error, RefusedError) else 0
-        failed = FAILED
-        raise RefusedError(str(error) or "not in time", code=code or failed) from None
+        raise RefusedError(str(error) or "not in time", code=code or FAILED) from None

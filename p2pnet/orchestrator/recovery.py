@@ -5,20 +5,23 @@ A part of `Controller`, which tells what this is for.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
+from itertools import pairwise
 
 from p2pnet.errors import RemoteError
 from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.graph.draft import OFF
 from p2pnet.hops.refusals import FAILED, REASON_CHARS_MAX
 from p2pnet.log.entries import placement_of
-from p2pnet.log.history import History, check_entry
+from p2pnet.log.history import check_entry
 from p2pnet.log.new_entries import new_claim
 from p2pnet.orchestrator import controller_events as m
 from p2pnet.orchestrator.allocation import PendingAllocation
-from p2pnet.orchestrator.controller_state import ControllerState, Phase
+from p2pnet.orchestrator.controller_state import ControllerState, Phase, primaries
 from p2pnet.orchestrator.training.strategy import TrainingStrategy
-from p2pnet.v1 import common_pb2, log_pb2, orchestrator_pb2
+from p2pnet.v1 import common_pb2, log_pb2
+from p2pnet.v1.orchestrator_pb2 import Relocation
 
 WAIT_S = 5.0  # before trying again without enough hosts or log keepers
 FUTILE_MAX = 3  # recoveries without a commit before backing off; each is an entry of the log
@@ -49,7 +52,7 @@ class Recovery:
         over: Callable[[common_pb2.RefusalCode, str], None],
     ) -> None:
         self.pending = PendingAllocation(network)
-        self.relocations = Relocations()
+        self.relocations = deque[Relocation](maxlen=RELOCATIONS_KEPT)
         self.resume_at: float | None = None
         self._network = network
         self._training = training
@@ -62,6 +65,13 @@ class Recovery:
         self._plans: dict[m.Purpose, None] = {}  # plans being made
         self._setback = ""  # which steps were lost; "" after a commit
         self._ready_at = 0.0
+
+    def load_relocations(self) -> None:
+        """Reads earlier relocations from the log, which does not record their durations."""
+        for (_, old), (_, new) in pairwise(self._network.history.claims):
+            if new.epoch == old.epoch + 1:  # otherwise the claims in between were compacted
+                before, after = placement_of(old), placement_of(new)
+                self.relocations += _relocations(before, after, new.epoch, new.reason)
 
     def trouble(self, reason: str, host: str = "") -> None:
         """Goes on without a host that has failed, or starts a recovery; if it was ready."""
@@ -185,16 +195,8 @@ class Recovery:
             barred = network.hosts.barred(network.now)
             verifier = self._training.commits.verifier
             disputed = verifier is not None and verifier.disputed
-            network.out.append(
-                m.MakePlan(
-                    purpose,
-                    network.assignment.left,
-                    barred,
-                    probe,
-                    disputed,
-                    self._training.pace.measured,
-                )
-            )
+            current, pace = network.assignment.left, self._training.pace.measured
+            network.out.append(m.MakePlan(purpose, current, barred, probe, disputed, pace))
 
     def planned(self, event: m.Planned) -> None:
         """There is a plan; the conductor deals with those for moves."""
@@ -239,7 +241,7 @@ class Recovery:
             history,
             network.key,
             network.manifest,
-            placement={vnode: hosts[0] for vnode, hosts in self.pending.copies.items()},
+            placement=primaries(self.pending.copies),
             standbys=others(self.pending.copies),
             log_replicas=network.next_log_replicas,
             reason=self._reason,
@@ -315,7 +317,11 @@ class Recovery:
     def _placed(self) -> None:
         network, pending = self._network, self.pending
         since = network.now if self._noticed_at is None else self._noticed_at
-        self.relocations.note(network, pending.copies, self._reason, since)
+        after, term, why = primaries(pending.copies), network.term, self._reason
+        for row in _relocations(network.placement, after, term, why, network.now - since):
+            self.relocations.append(row)
+            hosts = {"from_host": row.from_host, "to_host": row.to_host}
+            network.note("relocated", vnode=row.vnode, **hosts, epoch=term, reason=why)
         pending.settle()
         network.phase, network.hindered, network.why = Phase.READY, False, self._setback
         if network.graph.checked != OFF and not network.assignment.copied:
@@ -325,53 +331,14 @@ class Recovery:
         self._ready()
 
 
-class Relocations:
-    """The last relocations with cause and duration, oldest first."""
-
-    def __init__(self) -> None:
-        self.rows: list[orchestrator_pb2.Relocation] = []
-
-    def take_over(self, history: History) -> None:
-        """Reads earlier relocations from the log, which does not tell their durations."""
-        before: dict[str, str] = {}
-        term = 0
-        for _, claim in history.claims:
-            now = placement_of(claim)
-            if claim.epoch == term + 1:  # else the log has forgotten the placement before it
-                for vnode, host in _moved(before, now):
-                    self._add(vnode, before[vnode], host, claim.epoch, claim.reason)
-            before, term = now, claim.epoch
-
-    def note(self, network: ControllerState, copies: Copies, reason: str, since: float) -> None:
-        """Records a move to a placement; its cause was noticed at `since`."""
-        now = {vnode: hosts[0] for vnode, hosts in copies.items()}
-        for vnode, host in _moved(network.placement, now):
-            before = network.placement[vnode]
-            self._add(vnode, before, host, network.term, reason, network.now - since)
-            network.note(
-                "relocated",
-                vnode=vnode,
-                from_host=before,
-                to_host=host,
-                epoch=network.term,
-                reason=reason,
-            )
-
-    def _add(
-        self, vnode: str, before: str, host: str, term: int, reason: str, seconds: float = 0.0
-    ) -> None:
-        self.rows.append(
-            orchestrator_pb2.Relocation(
-                vnode=vnode,
-                from_host=before,
-                to_host=host,
-                epoch=term,
-                reason=reason,
-                seconds=seconds,
-            )
+def _relocations(
+    before: Mapping[str, str], after: Mapping[str, str], term: int, reason: str, seconds: float = 0
+) -> list[Relocation]:
+    """The VNodes whose hosts differ between two placements."""
+    return [
+        Relocation(
+            vnode=vnode, from_host=old, to_host=host, epoch=term, reason=reason, seconds=seconds
         )
-        del self.rows[:-RELOCATIONS_KEPT]
-
-
-def _moved(before: Mapping[str, str], now: Mapping[str, str]) -> list[tuple[str, str]]:
-    return [(vnode, host) for vnode, host in sorted(now.items()) if before.get(vnode, host) != host]
+        for vnode, host in sorted(after.items())
+        if (old := before.get(vnode, host)) != host
+    ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from p2pnet.errors import RefusedError, RemoteError
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NOT_GRANTED
+from p2pnet.hops.refusals import BAD_REQUEST, BUSY, NOT_GRANTED
 from p2pnet.log.jobs import open_job
 from p2pnet.log.new_entries import new_access_entry, new_closing, new_job_entry
 from p2pnet.log.permissions import Signer
@@ -38,7 +38,7 @@ class PendingRequests:
     def add(self, event: m.Request) -> None:
         """A new request has come in."""
         network = self._network
-        if isinstance(event, m.CancelRequested) and self._first(m.CancelRequested) is not None:
+        if isinstance(event, m.CancelRequested) and self.has(m.CancelRequested):
             network.answer(event.ask, BUSY, "it is being cancelled already")
             return
         self._waiting[event.ask] = event
@@ -52,9 +52,6 @@ class PendingRequests:
 
     def _all(self, kind: type[RequestT]) -> list[RequestT]:
         return [it for it in self._waiting.values() if isinstance(it, kind)]
-
-    def _first(self, kind: type[RequestT]) -> RequestT | None:
-        return next(iter(self._all(kind)), None)
 
     def _answer(
         self, asked: m.Request, code: common_pb2.RefusalCode | None = None, why: str = ""
@@ -90,11 +87,6 @@ class PendingRequests:
             else:
                 training.snapshot_now()
 
-    @property
-    def leaves(self) -> bool:
-        """Whether a peer waits until it may leave."""
-        return self._first(m.HostLeaving) is not None
-
     def serve_leaves(self) -> str:
         """Answers peers that may leave; returns one that still hosts something, or ""."""
         network = self._network
@@ -108,13 +100,13 @@ class PendingRequests:
     def entry(self) -> tuple[Entry, common_pb2.Signed] | None:
         """What users want to have in the log next. What can't be there is refused."""
         network = self._network
-        if (closing := self._first(m.CancelRequested)) is not None:
+        for closing in self._all(m.CancelRequested):
             try:
                 entry = new_closing(network.history, network.key, closing.cancellation)
                 check_new_entry(entry, network.history)
                 return Entry.CLOSING, entry
             except RemoteError as error:
-                self.closed(NOT_GRANTED, str(error))
+                self._answer(closing, NOT_GRANTED, str(error))
         for asked in self._all(m.StatementRequested) if network.term else ():
             try:
                 return Entry.STATEMENT, self._statement(asked)
@@ -144,36 +136,17 @@ class PendingRequests:
         if feeder.here and not feeder.begin.for_job:  # that of a stopped job is about to leave
             raise RefusedError(why_busy(network.graph.name))
 
-    def refuse_leaves(self, reason: str) -> None:
-        """Tells leaving peers that their VNodes cannot be moved."""
-        for asked in self._all(m.HostLeaving):
-            self._answer(asked, FAILED, f"the VNodes have nowhere to go: {reason}")
+    def has(self, kind: type[m.Request] = m.Request) -> bool:
+        """Whether a request of this kind is waiting."""
+        return bool(self._all(kind))
 
-    @property
-    def resigns(self) -> bool:
-        """Whether this orchestrator's own node is about to leave."""
-        return self._first(m.Resign) is not None
-
-    def resigned(self) -> None:
-        """Tells this orchestrator's node that it may leave."""
-        for asked in self._all(m.Resign):
-            self._answer(asked)
-
-    def closed(self, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
-        """The owner's cancellation is in the log, or failed for the given reason."""
-        if (asked := self._first(m.CancelRequested)) is not None:
-            self._answer(asked, code, why)
+    def answer_all(
+        self, kind: type[m.Request], code: common_pb2.RefusalCode | None = None, why: str = ""
+    ) -> None:
+        """Answers all requests of a kind, with a refusal if `code` is given."""
+        for request in self._all(kind):
+            self._answer(request, code, why)
 
     def stated(self, code: common_pb2.RefusalCode | None = None, why: str = "") -> None:
-        """The oldest statement is in the log, or failed for the given reason."""
+        """Answers the oldest `StatementRequested`, with a refusal if `code` is given."""
         self._answer(self._all(m.StatementRequested)[0], code, why)
-
-    def refuse_all(self, code: common_pb2.RefusalCode, why: str) -> None:
-        """Refuses all requests, as this orchestrator has finished with the network."""
-        for asked in list(self._waiting.values()):
-            self._answer(asked, code, why)
-
-    @property
-    def any(self) -> bool:
-        """Whether a request waits for an answer."""
-        return bool(self._waiting)

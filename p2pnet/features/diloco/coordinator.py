@@ -135,14 +135,14 @@ class DilocoTraining(TrainingStrategy):
         """How far the present round is, for people; "" if there is none."""
         if not self._wanted:
             return super().detail
-        if self._round is None or not self._is_under_way:
+        if self._open is None:
             if self._given_up:
                 return f"the last round had no result: {self._given_up}"
             why = next((it.why for it in self._participants.by_peer.values() if it.why), "")
             if self._round is not None and not why:
                 return "the next round begins"
             return f"no peer trains it yet{why and ': '}{why}"
-        parts = self._round.parts
+        parts = self._open.parts
         left_out = [f"{short(peer)} {part.why}" for peer, part in parts.items() if part.why]
         working = [part.steps for part in parts.values() if not part.update and not part.why]
         said = "what they have trained is put together"
@@ -164,9 +164,8 @@ class DilocoTraining(TrainingStrategy):
         times += [it.at for it in self._participants.by_peer.values() if not it.asked]
         if any(peer not in self._participants.by_peer for peer in self._network.hosts.alive):
             times.append(now)
-        if self._is_under_way:
-            assert self._round is not None
-            times.append(self._round.deadline() or math.inf)
+        if self._open:
+            times.append(self._open.deadline() or math.inf)
         elif self._gather_until is not None:
             times.append(max(self._gather_until, self._waits_until))
         if self._verification is not None:
@@ -190,11 +189,10 @@ class DilocoTraining(TrainingStrategy):
             self._job, self._round = network.job.signed.payload, None
             self._gather_until, self._given_up = None, ""
             self._participants.job_begins()
-        if self._is_under_way and self._after != network.committed_step:
+        if self._open and self._after != network.committed_step:
             self._round = None  # the network has gone back
-        if self._is_under_way:
-            assert self._round is not None
-            for peer in self._round.peers:
+        if self._open:
+            for peer in self._open.peers:
                 if peer not in network.hosts.alive:
                     self._tell(rounds.Failed(peer, "has left, or has failed"))
                 elif not network.hosts.may_host(peer, now):  # it is not asked, so it has no vote
@@ -202,11 +200,9 @@ class DilocoTraining(TrainingStrategy):
             self._tell(Tick())
         if self.commits.busy:
             return  # it is over, and will be committed
-        if not self._is_under_way:
+        if not self._open:
             self._begin()
-        for peer in [
-            peer for peer in self._participants.by_peer if peer not in network.hosts.alive
-        ]:
+        for peer in self._participants.by_peer.keys() - network.hosts.alive:
             del self._participants.by_peer[peer]
         if self._verification is not None:
             since = min((int(it.step) for it in network.history.commits.commits), default=0)
@@ -239,7 +235,7 @@ class DilocoTraining(TrainingStrategy):
         it = self._participants.by_peer.get(host)
         if it is None:
             return
-        it.asked, is_now = False, asked.after_step == self._after and self._is_under_way
+        it.asked, is_now = False, asked.after_step == self._after and self._open is not None
         if isinstance(event, m.HostFailed):
             may_wait = event.code in (0, BUSY)
             if may_wait and now < it.heard_at + SILENT_S:
@@ -262,15 +258,16 @@ class DilocoTraining(TrainingStrategy):
             if not self._units and (host in self._made or not asked.samples):
                 it.at = now + WAITING_EVERY_S
             self._take(host, it, asked, reply)
-        elif takes_part and self._is_under_way:
+        elif takes_part and self._open:
             it.at = now  # it was asked about the round before
         elif reply.ready:
             it.at = now + IDLE_EVERY_S
         self._advance()
 
     @property
-    def _is_under_way(self) -> bool:
-        return self._round is not None and self._round.phase is not rounds.Phase.OVER
+    def _open(self) -> rounds.Round | None:
+        """The round in progress, if any."""
+        return self._round if self._round and self._round.phase is not rounds.Phase.OVER else None
 
     def _begin(self) -> None:
         """Begins a round once all that could take part are ready, or have had the time."""
@@ -327,8 +324,8 @@ class DilocoTraining(TrainingStrategy):
     def _ask(self, peer: str, it: Participant) -> None:
         network = self._network
         part, takes_part = None, False
-        if self._is_under_way and self._round is not None:
-            part, takes_part = self._round.parts.get(peer), peer in self._round.peers
+        if self._open:
+            part, takes_part = self._open.parts.get(peer), peer in self._open.peers
         over = takes_part and bool(self._units)
         case = None
         if self._verification is not None and (part is None or part.update or part.why):
@@ -427,11 +424,11 @@ class DilocoTraining(TrainingStrategy):
         network.note("repeated", step=found.after, peer=found.peer, reason=found.why)
         left_out = {found.peer: found.why} | dict.fromkeys(found.liars, "has lied")
         for peer, why in left_out.items():
-            is_now = self._is_under_way and (found.after == self._after or peer in found.liars)
-            if is_now and self._round is not None and peer in self._round.parts:
+            is_relevant = found.after == self._after or peer in found.liars
+            if is_relevant and self._open and peer in self._open.parts:
                 self._tell(rounds.Verified(peer, why))
-        if self._is_under_way and self._round is not None and self._verification is not None:
-            for peer, part in self._round.parts.items():
+        if self._open and self._verification is not None:
+            for peer, part in self._open.parts.items():
                 if part.unsure and not self._verification.awaits(peer, self._after):
                     self._tell(rounds.Verified(peer))
         for peer, units in found.liars.items():

@@ -10,56 +10,40 @@ computed a lane first, so copies never drift apart.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
 
 from p2pnet.errors import MalformedError
+from p2pnet.features.verification.attempts import Attempt
 from p2pnet.graph.attestations import result_name, unpack_result
 from p2pnet.graph.data_parallel import ReplicaAssignment
+from p2pnet.v1.vnode_pb2 import CompareRequest
+
+Comparisons = dict[tuple[str, str], CompareRequest]  # by verifier and verified host
 
 
-@dataclass(frozen=True, slots=True)
-class PlannedComparison:
-    """One copy repeats what a host has computed of a step.
+def plan_comparisons(attempt: Attempt, pick: Callable[[Sequence[str]], str]) -> Comparisons:
+    """Draws a verifier for each host's share of each VNode; empty if a VNode has one replica.
 
-    Attributes:
-        by, host: the copy's host, and the one that is checked.
-        lanes: by VNode.
-        stated: digests of what the host got and made, by name.
-        answers: in the whole batch.
+    The requests do not name the network, term and step yet.
     """
-
-    by: str
-    host: str
-    shards: Mapping[str, tuple[int, ...]]
-    stated: Mapping[str, bytes]
-    answers: int
-
-
-def comparisons(
-    assignment: ReplicaAssignment,
-    stated: Mapping[str, Mapping[str, bytes]],
-    pick: Callable[[Sequence[str]], str],
-) -> tuple[PlannedComparison, ...]:
-    """Who is to repeat what of a step; nothing if a VNode has no other copy.
-
-    `stated`: by host, what it got and made.
-    """
-    found: dict[tuple[str, str], dict[str, tuple[int, ...]]] = {}
-    for vnode in assignment.copies:
-        shards: dict[str, tuple[int, ...]] = {}
-        for shard in range(assignment.shards):
-            host = assignment.host(vnode, shard)
-            shards[host] = (*shards.get(host, ()), shard)
-        for host, mine in shards.items():
-            others = [it for it in assignment.living(vnode) if it != host]
-            if not others:
-                return ()
-            found.setdefault((pick(others), host), {})[vnode] = mine
+    assignment = attempt.assignment
+    stated = {host: {**each.got, **each.made} for host, each in attempt.statements.items()}
     answers = _answers(assignment, stated)
-    return tuple(
-        PlannedComparison(by, host, vnodes, stated[host], answers)
-        for (by, host), vnodes in found.items()
-    )
+    requests: Comparisons = {}
+    for vnode in assignment.copies:
+        shards: dict[str, list[int]] = {}
+        for shard in range(assignment.shards):
+            shards.setdefault(assignment.host(vnode, shard), []).append(shard)
+        for host, computed in shards.items():
+            others = [other for other in assignment.living(vnode) if other != host]
+            if not others:
+                return {}
+            request = CompareRequest(
+                repeats=assignment.repeats, host=host, stated=stated[host], answers=answers
+            )
+            request = requests.setdefault((pick(others), host), request)
+            request.parts.add(vnode=vnode, lanes=computed)
+    return requests
 
 
 def _answers(assignment: ReplicaAssignment, stated: Mapping[str, Mapping[str, bytes]]) -> int:
@@ -67,8 +51,6 @@ def _answers(assignment: ReplicaAssignment, stated: Mapping[str, Mapping[str, by
     for said in stated.values():
         for shard in range(assignment.shards):
             if result_name(shard) in said:
-                try:
+                with suppress(MalformedError):  # comparing the loss exposes that host
                     total += unpack_result(said[result_name(shard)])[2]
-                except MalformedError:  # its host is found out by the loss
-                    continue
     return total

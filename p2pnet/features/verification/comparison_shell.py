@@ -8,9 +8,10 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pnet.errors import ForgedError, MalformedError, RefusedError
+from p2pnet.errors import ForgedError, MalformedError
 from p2pnet.features.verification import comparison
 from p2pnet.graph.attestations import result_name, sum_name
+from p2pnet.hops.refusals import raise_refusal
 from p2pnet.hops.tensors import Array, decode, short_digest
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.hosting.extensions import ResultComparison
@@ -102,7 +103,7 @@ class Comparison(ResultComparison):
         async with self._fetches:
             reply, payload = await self.swarm.hop(it.host, request, None, timeout_s=FETCH_TIMEOUT_S)
         if reply.HasField("refusal"):
-            raise RefusedError(reply.refusal.detail, code=reply.refusal.code)
+            raise_refusal(reply.refusal)
         array = decode(reply.tensor, payload)
         if not await self._is_stated(name, array):
             raise ForgedError(f"a host shows something else as {name} than it has stated")

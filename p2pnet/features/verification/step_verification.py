@@ -40,7 +40,7 @@ from p2pnet.features.verification.attempts import (
     differ,
     proof_of,
 )
-from p2pnet.features.verification.comparison_plan import PlannedComparison, comparisons
+from p2pnet.features.verification.comparison_plan import Comparisons, plan_comparisons
 from p2pnet.graph.attestations import may_compare
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment
@@ -111,8 +111,7 @@ class Compare:
     lineup's.
     """
 
-    comparisons: tuple[PlannedComparison, ...]
-    repeats: int
+    requests: Comparisons
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,12 +237,10 @@ class StepVerification:
         if pair := attempt.contradiction():
             return self._open_dispute(point, (), pair)
         if must or self._is_due(point.step, saved, is_last, assignment):
-            stated = {it.host: {**it.got, **it.made} for it in attempt.statements.values()}
-            wanted = comparisons(assignment, stated, self.arbiter.pick)
-            if wanted:
+            if requests := plan_comparisons(attempt, self.arbiter.pick):
                 self._comparing = point.step, attempt
-                self._compared = {(each.by, each.host): False for each in wanted}
-                return Compare(wanted, assignment.repeats)
+                self._compared = dict.fromkeys(requests, False)
+                return Compare(requests)
             if must:
                 return Unverifiable()
         return self._approve(point, attempt)

@@ -132,10 +132,10 @@ class VerifiedSteps(StepVerifier):
         self._to_compare = None
         step, found = waiting
         wrong = {
-            it.host: None
-            for it in found.comparisons
+            request.host: None
+            for request in found.requests.values()
             for name, digest in fed.digests.items()
-            if it.stated.get(name, digest) != digest
+            if request.stated.get(name, digest) != digest
         }
         if wrong:  # or the feeder has lied: so they are only kept away for a while
             network.dispute(step, tuple(wrong))
@@ -148,21 +148,10 @@ class VerifiedSteps(StepVerifier):
         `answers`: how many the feeder has sent; 0: whoever computes the loss says it.
         """
         network = self._network
-        for it in found.comparisons:
-            request = vnode_pb2.CompareRequest(
-                network_id=network.network_id,
-                epoch=network.term,
-                step=step,
-                repeats=found.repeats,
-                host=it.host,
-                parts=(
-                    vnode_pb2.ComparedPart(vnode=vnode, lanes=shards)
-                    for vnode, shards in it.shards.items()
-                ),
-                stated=it.stated,
-                answers=answers or it.answers,
-            )
-            network.out.append(m.CallHost(it.by, request, COMPARE_TIMEOUT_S))
+        for (verifier, _), request in found.requests.items():
+            request.network_id, request.epoch, request.step = network.network_id, network.term, step
+            request.answers = answers or request.answers
+            network.out.append(m.CallHost(verifier, request, COMPARE_TIMEOUT_S))
 
     def compared(self, event: m.HostReplied | m.HostFailed) -> Approved | None:
         """A copy has repeated what another host has computed; returns whether the step counts."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from p2pnet.gossip.vivaldi import Coordinate
@@ -103,6 +103,20 @@ def memory_by_host(graph: CompiledGraph, placed: Iterable[tuple[str, str]]) -> C
     for vnode, host in placed:
         taken[host] += graph.memory_bytes(vnode)
     return taken
+
+
+def with_memory_freed(
+    graph: CompiledGraph, hosts: Iterable[HostView], placed: Iterable[tuple[str, str]]
+) -> list[HostView]:
+    """The hosts as if the (VNode, host) pairs in `placed` used no memory."""
+    taken = memory_by_host(graph, placed)
+    return [replace(h, memory_free_bytes=h.memory_free_bytes + taken[h.peer_id]) for h in hosts]
+
+
+def without_vnodes(hosts: Iterable[HostView], placed_on: Iterable[str]) -> list[HostView]:
+    """The hosts with one VNode fewer for each time that `placed_on` names them."""
+    counts = Counter(placed_on)
+    return [replace(host, vnodes=max(0, host.vnodes - counts[host.peer_id])) for host in hosts]
 
 
 def needs_of(graph: CompiledGraph, vnodes: Iterable[str]) -> tuple[str, ...]:
@@ -364,9 +378,7 @@ class _Step:
         self._last_on: dict[int, str] = {}  # by host
         self._after: dict[str, str] = {}  # the last VNode that each VNode waited for
         self._spent: dict[str, int] = {}  # on its host, once it waits for none of this network
-        self._arrived: dict[
-            tuple[str, int], int
-        ] = {}  # by VNode and the host that takes its output
+        self._arrived: dict[tuple[str, int], int] = {}  # by VNode and receiving host
         self._link_free_at: Counter[tuple[int, int]] = Counter()
 
     def compute(self, vnode: str) -> None:

@@ -25,6 +25,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     memory_by_host,
     reaches,
     speed_of,
+    with_memory_freed,
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError as SwarmTooSmallError
 from p2pnet.orchestrator.placement.out_of_memory import too_small
@@ -79,11 +80,7 @@ def place(
 
     search = attempt(hosts, current)
     if search.unplaced and search.kept:  # then all may move, to make room
-        taken = memory_by_host(graph, current.items())
-        freed = [
-            replace(it, memory_free_bytes=it.memory_free_bytes + taken[it.peer_id]) for it in hosts
-        ]
-        search = attempt(freed, {})
+        search = attempt(with_memory_freed(graph, hosts, current.items()), {})
     if search.unplaced:
         raise too_small(graph, hosts, search.unplaced, current)
     return {vnode: search.assigned[vnode] for vnode in graph.vnodes()}
@@ -219,9 +216,7 @@ class _Search:
             if at == begin:
                 return -1, (0, 0)
             way_ns = self.forecast.distances.edge_ns(begin, at, row.usual_bytes)
-            hops = max(
-                1, row.memory[-1] // max(1, self._free[at])
-            )  # more hosts like this, more hops
+            hops = max(1, row.memory[-1] // max(1, self._free[at]))  # if all hosts were like this
             return self._alone[at][0] + hops * way_ns // _ALIKE_NS, self._alone[at][1]
 
         return sorted(range(len(self._hosts)), key=key)

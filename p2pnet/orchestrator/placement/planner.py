@@ -13,9 +13,11 @@ from p2pnet.graph.data_parallel import Copies, others
 from p2pnet.graph.draft import ALL, AUTO, OFF
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Planned, Purpose
+from p2pnet.orchestrator.controller_state import primaries
 from p2pnet.orchestrator.placement.cost_model import (
     HostView,
     memory_by_host,
+    with_memory_freed,
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.placer import place
@@ -220,16 +222,7 @@ class PlacementPlanner:
 
     def _freed(self, request: MakePlan, hosts: Sequence[HostView]) -> list[HostView]:
         """The hosts with the memory of further copies of this network freed, which may move."""
-        taken = memory_by_host(self._graph, _each(others(request.current)))
-        return [
-            replace(host, memory_free_bytes=host.memory_free_bytes + taken[host.peer_id])
-            for host in hosts
-        ]
-
-
-def primaries(copies: Copies) -> dict[str, str]:
-    """The host of each VNode's first replica."""
-    return {vnode: peers[0] for vnode, peers in copies.items()}
+        return with_memory_freed(self._graph, hosts, _each(others(request.current)))
 
 
 def _each(copies: Copies) -> list[tuple[str, str]]:

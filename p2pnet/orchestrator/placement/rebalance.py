@@ -10,9 +10,9 @@ still there, nor while one of the hosts is suspected or missing.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from p2pnet.errors import UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -21,6 +21,8 @@ from p2pnet.orchestrator.placement.cost_model import (
     Forecast,
     HostView,
     memory_by_host,
+    with_memory_freed,
+    without_vnodes,
 )
 from p2pnet.orchestrator.placement.placer import place
 from p2pnet.orchestrator.placement.replicas import NO_LIMITS
@@ -74,7 +76,7 @@ def improve(
         return None
     on = frozenset(host.peer_id for host in now_on)
     choice = [host for host in hosts if host.peer_id in on or not host.suspect]
-    empty = _without(graph, choice, current)
+    empty = without_vnodes(with_memory_freed(graph, choice, current.items()), current.values())
     forecast = Forecast(graph, empty, batch_size=batch_size)
     before = forecast.step(current)
     rest = [host for host in choice if host.peer_id != before.slowest_host]
@@ -99,9 +101,10 @@ def improve(
             / (by_id[placed[vnode]].down_bytes_per_s or UNMEASURED_BYTES_PER_S)
             for vnode in moved
         )
-        if _pays(before.step_s, after_s, hysteresis, cost_s) and _has_room(
-            graph, by_id, placed, moved
-        ):
+        # Hosts load arriving VNodes before they drop departing ones.
+        arriving = memory_by_host(graph, ((vnode, placed[vnode]) for vnode in moved))
+        fits = all(need <= by_id[peer].memory_free_bytes for peer, need in arriving.items())
+        if fits and _pays(before.step_s, after_s, hysteresis, cost_s):
             reason = (
                 f"a step would take {after_s * 1e3:.0f} ms instead of {before.step_s * 1e3:.0f}"
             )
@@ -195,30 +198,3 @@ class Rebalancer:
                 limits=self._limits,
             )
         return self._found
-
-
-def _without(
-    graph: CompiledGraph, hosts: Sequence[HostView], current: Mapping[str, str]
-) -> list[HostView]:
-    """The hosts as they would be without this network."""
-    ours = Counter(current[vnode] for vnode in graph.vnodes())
-    kept = memory_by_host(graph, ((vnode, current[vnode]) for vnode in graph.vnodes()))
-    return [
-        replace(
-            host,
-            vnodes=max(0, host.vnodes - ours[host.peer_id]),
-            memory_free_bytes=host.memory_free_bytes + kept[host.peer_id],
-        )
-        for host in hosts
-    ]
-
-
-def _has_room(
-    graph: CompiledGraph,
-    hosts: Mapping[str, HostView],
-    placed: Mapping[str, str],
-    moved: Sequence[str],
-) -> bool:
-    """New hosts load arriving VNodes before they drop departing ones."""
-    arriving = memory_by_host(graph, ((vnode, placed[vnode]) for vnode in moved))
-    return all(need <= hosts[peer_id].memory_free_bytes for peer_id, need in arriving.items())

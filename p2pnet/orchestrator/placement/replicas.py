@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import Copies
@@ -22,6 +22,7 @@ from p2pnet.orchestrator.placement.cost_model import (
     predict,
     reaches,
     slowed,
+    without_vnodes,
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.partitioning import units_of
@@ -234,8 +235,7 @@ def shared(
     count = complete(copies)
     shards = -(-graph.lanes // count)  # of the copy that has the most
     all_rows = [{vnode: peers[at] for vnode, peers in copies.items()} for at in range(count)]
-    ours = users(current or {})  # which the hosts' counts include
-    free = [replace(it, vnodes=max(0, it.vnodes - ours[it.peer_id])) for it in hosts]
+    free = without_vnodes(hosts, users(current or {}).elements())
     rows_s = [
         predict(
             graph,
@@ -311,8 +311,8 @@ def fastest(
         if more.count < count:
             break
         found.append(more)
-    known = {it.count: (measured_s or {})[it.count] / it.step_s for it in found
-             if it.count in (measured_s or {})}  # fmt: skip
+    measured_s = measured_s or {}
+    known = {it.count: measured_s[it.count] / it.step_s for it in found if it.count in measured_s}
     usual = known.get(complete(current), 1.0)
     steps_s = [it.step_s * known.get(it.count, usual) for it in found]
     best = 0

@@ -19,6 +19,7 @@ from p2pnet.graph.data_parallel import Copies
 from p2pnet.graph.draft import CHAIN, OFF, REPLICAS_MAX
 from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.controller_events import MakePlan, Purpose
+from p2pnet.orchestrator.controller_state import primaries
 from p2pnet.orchestrator.placement.cost_model import (
     HostView,
     Prediction,
@@ -29,7 +30,7 @@ from p2pnet.orchestrator.placement.cost_model import (
 )
 from p2pnet.orchestrator.placement.out_of_memory import SwarmTooSmallError
 from p2pnet.orchestrator.placement.placer import kernel_warning, place, rejected
-from p2pnet.orchestrator.placement.planner import PlacementPlanner, host_view, primaries
+from p2pnet.orchestrator.placement.planner import PlacementPlanner, host_view
 from p2pnet.orchestrator.placement.replicas import (
     latencies_ns,
     shared,

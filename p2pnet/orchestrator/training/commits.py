@@ -73,17 +73,9 @@ class Commits:
 
     def store(self, step: int, result: Decide | None) -> None:
         """Has hosts store all VNodes as they are after a step."""
-        network = self._network
-        self._ask(
-            self._snapshots.begin(
-                network.placement,
-                network.term,
-                step,
-                result,
-                self._witnesses(),
-                network.trainer,
-            )
-        )
+        network, witnesses = self._network, self._witnesses()
+        placement, term, trainer = network.placement, network.term, network.trainer
+        self._ask(self._snapshots.begin(placement, term, step, result, witnesses, trainer))
 
     def stored(self, result: Decide, states: States, units: Sequence[common_pb2.Signed]) -> None:
         """Peers have the states after a step already, made of these units: only commit them."""

@@ -127,11 +127,7 @@ class Snapshots:
         Raises StatesDiffer: two copies have stored different states.
         """
         snapshot = self._storing
-        if (
-            snapshot is None
-            or (term, step) != (snapshot.term, snapshot.step)
-            or host not in snapshot.asked
-        ):
+        if snapshot is None or not self.is_for(term, step) or host not in snapshot.asked:
             return None
         if tuple(sorted(states)) not in snapshot.asked[host]:
             raise ValueError("it stored other VNodes than it was asked to")
@@ -149,13 +145,8 @@ class Snapshots:
         if snapshot.waiting or snapshot.witnesses:
             return None
         self._storing = None
-        self.stored = StoredSnapshot(
-            snapshot.term,
-            snapshot.step,
-            dict(sorted(snapshot.states.items())),
-            snapshot.result,
-            snapshot.feeder,
-        )
+        states = dict(sorted(snapshot.states.items()))
+        self.stored = StoredSnapshot(term, step, states, snapshot.result, snapshot.feeder)
         return self.stored
 
     def is_for(self, term: int, step: int) -> bool:

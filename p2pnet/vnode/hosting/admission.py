@@ -16,7 +16,7 @@ from p2pnet.graph.catalogue.components import needs_gateway, neighbour_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.data_parallel import Copies, ReplicaAssignment, copies_of
-from p2pnet.hops.refusals import BAD_REQUEST, NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE
+from p2pnet.hops.refusals import NO_MEMORY, NOT_GRANTED, NOT_IN_SERVICE, bad_request
 from p2pnet.log.entries import parse_entry, placement_of, standbys_of
 from p2pnet.log.history import History, manifest_grants
 from p2pnet.log.jobs import NO_TERMS, TrainingTerms, open_terms
@@ -91,24 +91,26 @@ def validate_allocation(
     """Checks an Allocate request by `caller`; raises RemoteError if it is not acceptable."""
     offer = validate_manifest(request, caller, limits, wall_ms)
     if not 0 < request.lease_s <= LEASE_S_MAX:
-        raise _bad(f"a lease of {request.lease_s} s is not allowed; use 1 to {LEASE_S_MAX} s")
+        raise bad_request(
+            f"a lease of {request.lease_s} s is not allowed; use 1 to {LEASE_S_MAX} s"
+        )
     try:
         entry = parse_entry(request.claim)
         signer = keys.verify(keys.LOG_ENTRY, request.claim)
         placed, followed = placement_of(entry.claim), standbys_of(entry.claim)
     except RemoteError as error:
-        raise _bad(f"the allocation's claim is invalid: {error}") from None
+        raise bad_request(f"the allocation's claim is invalid: {error}") from None
     if entry.WhichOneof("what") != "claim":
-        raise _bad("the allocation's log entry is not a claim")
+        raise bad_request("the allocation's log entry is not a claim")
     try:
         terms = open_terms(request.terms or _only(request), request.network_id)
     except RemoteError as error:  # perhaps newer than this host: it must not train by others
-        raise _bad(f"the allocation's terms for training are invalid: {error}") from None
+        raise bad_request(f"the allocation's terms for training are invalid: {error}") from None
     _check_claim(request, entry, signer, caller)
     if sorted(request.vnodes) != [vnode for vnode in placed if placed[vnode] == limits.me]:
-        raise _bad("the allocation and its claim name different VNodes for this peer")
+        raise bad_request("the allocation and its claim name different VNodes for this peer")
     if sorted(request.standbys) != [vnode for vnode in followed if limits.me in followed[vnode]]:
-        raise _bad("the allocation and its claim name different copies for this peer")
+        raise bad_request("the allocation and its claim name different copies for this peer")
     hosts_max = offer.opened.limits.hosts_max
     if hosts_max and len(entry.claim.hosts) > hosts_max:
         raise _no(f"the owner of {offer.opened.name} allows only {hosts_max} hosts")
@@ -141,7 +143,7 @@ def validate_manifest(
         or sha256(request.graph) != manifest.spec_digest
         or not 0 < len(wanted) == len(request.vnodes) + len(following)
     ):
-        raise _bad(_MISFIT)
+        raise bad_request(_MISFIT)
     name = manifest.name
     if not grants(manifest, caller):
         raise _no(f"the owner of {name} does not let {short(caller)} orchestrate it")
@@ -157,7 +159,7 @@ def validate_manifest(
     graph = from_json(request.graph)
     known = dict.fromkeys(graph.vnodes())
     if any(vnode not in known for vnode in wanted):
-        raise _bad(_MISFIT)
+        raise bad_request(_MISFIT)
     reached = limits.neighbours()
     for vnode in wanted:
         neighbour = neighbour_of(graph.node(vnode).type)
@@ -235,17 +237,15 @@ def _check_claim(
 ) -> None:
     """Refuses a claim that does not belong to this request by this caller."""
     if signer != caller or entry.claim.orchestrator != caller:
-        raise _bad(f"the claim was made by {short(signer)}, not by the caller")
+        raise bad_request(f"the claim was made by {short(signer)}, not by the caller")
     if entry.network_id != request.network_id:
-        raise _bad("the claim is for another network")
+        raise bad_request("the claim is for another network")
     if network_id_of(entry.claim.manifest) != request.network_id:
-        raise _bad("the claim carries another network's manifest")
+        raise bad_request("the claim carries another network's manifest")
     if entry.claim.epoch != request.epoch:
-        raise _bad(f"the claim has number {entry.claim.epoch}, the allocation {request.epoch}")
-
-
-def _bad(detail: str) -> RefusedError:
-    return RefusedError(detail, code=BAD_REQUEST)
+        raise bad_request(
+            f"the claim has number {entry.claim.epoch}, the allocation {request.epoch}"
+        )
 
 
 def _no(detail: str) -> RefusedError:

@@ -13,7 +13,7 @@ from p2pnet.errors import RefusedError
 from p2pnet.graph.compiled import CompiledGraph, GraphPart, allows
 from p2pnet.graph.draft import FORWARD, GRADIENTS, TRAIN
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, NOT_GRANTED, raise_refusal
+from p2pnet.hops.refusals import NOT_GRANTED, bad_request, raise_refusal
 from p2pnet.hops.tensors import RAW, Buffer, decode_all, encode, encode_all, packed_bytes
 from p2pnet.hops.traffic import Traffic
 from p2pnet.v1 import common_pb2, vnode_pb2
@@ -32,18 +32,6 @@ from p2pnet.vnode.training.step_shell import TrainingVNodes
 #
 # A `PartRequest` computes a part's outputs or its inputs' gradients; nothing is kept and no weight
 # changes. A `PartsRequest` trains parts in a step of the network, in which all other VNodes rest.
-
-
-def part_bytes_max(graph: CompiledGraph, request: vnode_pb2.PartRequest) -> int:
-    """The largest payload of a request; raises KeyError if the part does not exist."""
-    taken = graph.parts[request.part].taken(backward=request.backward)
-    return sum(bytes_max(graph, ref) for ref in taken)
-
-
-def parts_bytes_max(graph: CompiledGraph, request: vnode_pb2.PartsRequest) -> int:
-    """Like `part_bytes_max`, for a step of parts."""
-    taken = (ref for it in request.parts for ref in graph.parts[it.part].taken(backward=True))
-    return sum(bytes_max(graph, ref) for ref in taken)
 
 
 async def answer_part(
@@ -90,10 +78,10 @@ def parts_arrival(
     for batch in request.parts:
         part = graph.parts.get(batch.part)
         if part is None or graph.home(part.nodes[0]) not in crew.vnodes:
-            raise _bad(f"{graph.name} has no part {batch.part[:80]!r} here")
+            raise bad_request(f"{graph.name} has no part {batch.part[:80]!r} here")
         _check_part(graph, part, TRAIN, batch.tensors)
     if len({batch.part for batch in request.parts}) < len(request.parts):
-        raise _bad("a step trains each part with one batch only")
+        raise bad_request("a step trains each part with one batch only")
     tensors = iter(decode_all([it for batch in request.parts for it in batch.tensors], payload))
     found = tuple(
         (graph.parts[batch.part], [next(tensors) for _ in batch.tensors]) for batch in request.parts
@@ -130,17 +118,13 @@ def _check_part(
     refs = part.taken(backward=use != FORWARD)
     if len(tensors) != len(refs):
         wanted = f"{len(refs)} tensors ({', '.join(refs[:16])})"
-        raise _bad(f"{part.name} takes {wanted}, not {len(tensors)}")
+        raise bad_request(f"{part.name} takes {wanted}, not {len(tensors)}")
     for ref, tensor in zip(refs, tensors, strict=True):
         raise_refusal(misfit(graph, ref, part.name, tensor))
         if tensor.codec != RAW:
-            raise _bad("the tensors of a part must be sent raw")
+            raise bad_request("the tensors of a part must be sent raw")
         if tensor.shape[0] != tensors[0].shape[0]:
-            raise _bad(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
-
-
-def _bad(detail: str) -> RefusedError:
-    return RefusedError(detail, code=BAD_REQUEST)
+            raise bad_request(f"{part.name} needs as many samples of {ref} as of {refs[0]}")
 
 
 HEADER_BYTES = 64 << 10  # of a safetensors file
@@ -197,9 +181,11 @@ def payload_bytes_max(
 ) -> int:
     """The largest payload of a request; raises KeyError if it names an unknown node or part."""
     if isinstance(request, vnode_pb2.PartRequest):
-        return part_bytes_max(graph, request)
+        taken = graph.parts[request.part].taken(backward=request.backward)
+        return sum(bytes_max(graph, ref) for ref in taken)
     if isinstance(request, vnode_pb2.PartsRequest):
-        return parts_bytes_max(graph, request)
+        parts = (graph.parts[batch.part] for batch in request.parts)
+        return sum(bytes_max(graph, ref) for part in parts for ref in part.taken(backward=True))
     if isinstance(request, vnode_pb2.FollowRequest):
         return graph.node(request.vnode).state_bytes + HEADER_BYTES
     if isinstance(request, vnode_pb2.TrainRequest):

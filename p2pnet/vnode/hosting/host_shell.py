@@ -14,7 +14,14 @@ from p2pnet.base.keys import ACCEPTANCE
 from p2pnet.errors import P2PNetError, RefusedError, ResourceError
 from p2pnet.hops.hops_shell import HopsServer
 from p2pnet.hops.peers import Peers
-from p2pnet.hops.refusals import BAD_REQUEST, BUSY, FAILED, NO_MEMORY, STATE_LOST, refused
+from p2pnet.hops.refusals import (
+    BUSY,
+    FAILED,
+    NO_MEMORY,
+    STATE_LOST,
+    bad_request,
+    refused,
+)
 from p2pnet.hops.traffic import Traffic
 from p2pnet.log.entries import HOLDERS_MAX
 from p2pnet.net.rpc.server import Caller, Method, served
@@ -266,7 +273,7 @@ class Host:
         """Prefetches states for VNodes that may be placed here, and imports torch."""
         await self._hosted.ask(request, caller.peer_id)
         if not _are_blobs(request.states):
-            raise _bad("the request names an invalid state")
+            raise bad_request("the request names an invalid state")
         if self._readying >= READYING_MAX:
             raise RefusedError(
                 "this peer is prefetching states for too many callers: try again later", code=BUSY
@@ -314,7 +321,7 @@ class Host:
         """Stores the states after a decided step, here and on peers."""
         crew = self._for_orchestrator(request, caller)
         if any(vnode not in crew.vnodes for vnode in request.vnodes):
-            raise _bad("this peer does not host all of the VNodes to save")
+            raise bad_request("this peer does not host all of the VNodes to save")
         net, asked = crew.net, dict.fromkeys(request.vnodes)
         where = (net.network_id, request.copy_to, net.state_url, net.guard)
         # What never changes was stored when the network began, or by the first cut.
@@ -350,7 +357,7 @@ class Host:
         net = crew.net
         if net.graph.rounds:  # they are loaded once somebody asks
             if any(vnode not in request.states for vnode in crew.vnodes):
-                raise _bad("the request lacks states of VNodes here")
+                raise bad_request("the request lacks states of VNodes here")
             self._hosted.restart_from(net.network_id, request.step, request.states)
             return vnode_pb2.LoadReply()
         try:
@@ -367,7 +374,7 @@ class Host:
         """Repeats what another copy has computed."""
         crew = self._for_orchestrator(request, caller)
         if any(part.vnode not in crew.vnodes for part in request.parts):
-            raise _bad("this peer has no copy of all VNodes to compare")
+            raise bad_request("this peer has no copy of all VNodes to compare")
         try:
             return vnode_pb2.CompareReply(wrong=await crew.compare(request))
         except P2PNetError as error:
@@ -452,10 +459,6 @@ class Host:
                 traffic=self.traffic,
             )
         return self._engine
-
-
-def _bad(detail: str) -> RefusedError:
-    return RefusedError(detail, code=BAD_REQUEST)
 
 
 def _are_blobs(states: Mapping[str, common_pb2.BlobRef]) -> bool:
