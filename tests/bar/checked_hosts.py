@@ -2,7 +2,8 @@
 judge.
 
 What the conductor and hosts do around `StepVerification` is here in a few lines, so that a hundred
-thousand steps take a minute. `tests/client/test_checks.py` runs the shells themselves.
+thousand steps take a minute. `tests/features/verification/test_verified_steps.py` runs the shells
+themselves.
 """
 
 from __future__ import annotations
