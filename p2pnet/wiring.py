@@ -57,7 +57,7 @@ TABLE: Mapping[str, Mapping[str, str]] = {
     # How hosts' results are verified.
     "verifier": {"recompute": "p2pnet.features.verification.verifier_shell:NodeVerifier"},
     # The host's side of training in rounds, of verification, and of layers that other systems run.
-    "round worker": {"diloco": "p2pnet.features.diloco.worker:Trainer"},
+    "round worker": {"diloco": "p2pnet.features.diloco.worker:DilocoWorker"},
     "result comparison": {"tolerant": "p2pnet.features.verification.comparison_shell:Comparison"},
     "remote layer": {"hivemind": "p2pnet.features.hivemind.remote_stages:RemoteStages"},
     # Which networks a node hosts.
@@ -70,6 +70,8 @@ TABLE: Mapping[str, Mapping[str, str]] = {
         "language model": "p2pnet.features.language.client:NetworkLanguageModel",
         "host standing": "p2pnet.features.verification.client:LoggedStanding",
     },
+    # Training data that needs a tokenizer.
+    "training data": {"language": "p2pnet.features.language.training_data:TokenizedData"},
     # Subcommands of `p2pnet`.
     "command": {
         "join": "p2pnet.cli.node.join:join",

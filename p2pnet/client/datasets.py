@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ from p2pnet.base.tasks import all_of, ask_each
 from p2pnet.client.connection import raise_refusal
 from p2pnet.client.replicated_logs import ASKED_MAX
 from p2pnet.client.session import Session
+from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import NAMELESS, Names
 from p2pnet.data.shards import AssembledDataset, encode_shards, part_samples
 from p2pnet.errors import MalformedError, NotFoundError, RemoteError, UnreachableError, UsageError
@@ -47,67 +48,46 @@ async def register(
     y: Array,
     source: str,
     names: Names = NAMELESS,
-    *,
-    anew: bool = False,
 ) -> OpenDataset:
-    """Has peers keep samples and targets; `name` may be empty.
-
-    `names`: what their numbers stand for. `anew`: there may be earlier ones of that name.
+    """Signs samples and targets as a dataset, and stores it on peers. `name` may be empty.
 
     Raises:
         UsageError: the name is taken, or the data is too large.
-        UnreachableError: no peer keeps it.
+        UnreachableError: no peer can store it.
     """
-    dataset, upload = await prepare(session, owner, name, x, y, source, names, anew=anew)
-    await upload()
+    await check_name_free(session, name)
+    dataset = await sign(owner, name, samples := Samples(x, y, names), source)
+    await upload(session, dataset, samples)
     return dataset
 
 
-async def prepare(
-    session: Session,
-    owner: KeyPair,
-    name: str,
-    x: Array,
-    y: Array,
-    source: str,
-    names: Names = NAMELESS,
-    *,
-    anew: bool = False,
-) -> tuple[OpenDataset, Callable[[], Awaitable[None]]]:
-    """`register` in two parts: the signed dataset, and the function that has peers keep it."""
-    if name and not anew and await find(session, name) is not None:
+async def check_name_free(session: Session, name: str) -> None:
+    """Raises UsageError if a dataset has that name."""
+    if name and await find(session, name) is not None:
         raise UsageError(f"a dataset named {name!r} exists already: use another name")
-    in_part = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
-    digests, size_bytes = await asyncio.to_thread(_digests, x, y, in_part, names)
-    now_ms = wall_ms()
+
+
+async def sign(owner: KeyPair, name: str, samples: Samples, source: str) -> OpenDataset:
+    """Signs a dataset's description, which fixes its id. Raises UsageError if it is too large."""
+    fields, now_ms = await asyncio.to_thread(_describe, samples), wall_ms()
+    expires_at_ms = 0 if name else now_ms + NAMELESS_KEPT_MS
     try:
-        dataset = sign_dataset(
-            owner,
-            name=name,
-            samples=len(x),
-            part_samples=in_part,
-            parts=digests,
-            size_bytes=size_bytes,
-            columns=[records_pb2.Column(dtype=str(it.dtype), shape=it.shape[1:]) for it in (x, y)],
-            source=source,
-            now_ms=now_ms,
-            expires_at_ms=0 if name else now_ms + NAMELESS_KEPT_MS,
+        return sign_dataset(
+            owner, name=name, source=source, now_ms=now_ms, expires_at_ms=expires_at_ms, **fields
         )
     except MalformedError as error:
         raise UsageError(str(error)) from None
-    return dataset, partial(_upload, session, dataset, partial(encode_shards, x, y, in_part, names))
 
 
-async def _upload(
-    session: Session, dataset: OpenDataset, parts: Callable[[], Iterator[bytes]]
-) -> None:
+async def upload(session: Session, dataset: OpenDataset, samples: Samples) -> None:
+    """Stores a signed dataset on the peers nearest to its id. Raises UnreachableError."""
     candidates = nearest(dataset.dataset_id, await session.hosting())
     keepers: list[str] = []
     why: RemoteError | None = None
     for peer_id in candidates[: 2 * COPIES]:
         try:
             if not keepers:  # the others fetch it from the first
-                await _send_parts(session, peer_id, dataset, parts())
+                await _send_shards(session, peer_id, dataset, samples)
             await _ask_to_keep(session, peer_id, dataset, keepers)
             keepers.append(peer_id)
         except RemoteError as error:
@@ -119,26 +99,29 @@ async def _upload(
         raise UnreachableError(f"no peer can keep the data: {why or 'none is here that hosts'}")
 
 
-def _digests(x: Array, y: Array, in_part: int, names: Names = NAMELESS) -> tuple[list[bytes], int]:
-    digests, size_bytes = [], 0
-    for part in encode_shards(x, y, in_part, names):
-        digests.append(sha256(part))
-        size_bytes += len(part)
-    return digests, size_bytes
+def _describe(samples: Samples) -> dict[str, Any]:
+    """Returns the fields of a `Dataset` message that follow from the samples."""
+    x, y, names = samples
+    in_shard = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
+    shards = [(sha256(shard), len(shard)) for shard in encode_shards(x, y, in_shard, names)]
+    return {
+        "samples": len(x),
+        "part_samples": in_shard,
+        "parts": [digest for digest, _ in shards],
+        "size_bytes": sum(size for _, size in shards),
+        "columns": [
+            records_pb2.Column(dtype=str(side.dtype), shape=side.shape[1:]) for side in (x, y)
+        ],
+    }
 
 
-async def _send_parts(
-    session: Session, peer_id: str, dataset: OpenDataset, parts: Iterator[bytes]
+async def _send_shards(
+    session: Session, peer_id: str, dataset: OpenDataset, samples: Samples
 ) -> None:
+    shards = encode_shards(samples.x, samples.y, dataset.about.part_samples, samples.names)
+    put = partial(session.put_blob, network_id=dataset.dataset_id, timeout_s=TRANSFER_TIMEOUT_S)
     for digest in dataset.about.parts:
-        part = await asyncio.to_thread(next, parts)
-        await session.put_blob(
-            peer_id,
-            part,
-            network_id=dataset.dataset_id,
-            timeout_s=TRANSFER_TIMEOUT_S,
-            digest=digest,
-        )
+        await put(peer_id, await asyncio.to_thread(next, shards), digest=digest)
 
 
 async def _ask_to_keep(
@@ -193,7 +176,11 @@ async def existing(session: Session, name: str) -> tuple[OpenDataset, list[str]]
     """As `look_up`; raises NotFoundError if no peer keeps it."""
     dataset, holders = await look_up(session, name)
     if dataset is None:
-        raise unknown(name)
+        raise NotFoundError(
+            f"{name!r} is not training data: use digits:train, digits:test, a text (text:FILE, "
+            "python-reference:train, python-reference:test), a file such as data.npz, a URL, or a "
+            "dataset from `p2pnet data list`"
+        )
     return dataset, holders
 
 
@@ -277,15 +264,6 @@ async def download(
     return data
 
 
-def unknown(name: str) -> NotFoundError:
-    """The error for data of that name that does not exist."""
-    return NotFoundError(
-        f"{name!r} is not training data: use digits:train, digits:test, a text (text:FILE, "
-        "python-reference:train, python-reference:test), a file such as data.npz, a URL, or a "
-        "dataset from `p2pnet data list`"
-    )
-
-
 async def _part(session: Session, digest: bytes, holders: Sequence[str]) -> bytes:
     why: RemoteError | None = None
     for holder in holders:
@@ -339,39 +317,29 @@ async def drop(session: Session, owner: KeyPair, name: str) -> OpenDataset:
     return dataset
 
 
-def content_json(x: Array, y: Array, source: str, names: Names = NAMELESS) -> dict[str, Any]:
-    """Data that peers do not keep, as `dataset_json` has it."""
-    in_part = part_samples(x, y, PARTS_MAX, PART_BYTES_MAX)
-    digests, size_bytes = _digests(x, y, in_part, names)
-    columns = ({"dtype": str(it.dtype), "shape": list(it.shape[1:])} for it in (x, y))
-    return {
-        "name": "",
-        "dataset_id": "",
-        "samples": len(x),
-        "size_bytes": size_bytes,
-        "parts": len(digests),
-        **dict(zip("xy", columns, strict=True)),
-        "source": source,
-        "owner": "",
-        "keepers": [],
-        "digest": sha256(b"".join(digests)).hex(),
-    }
+def content_json(samples: Samples, source: str) -> dict[str, Any]:
+    """Describes local data with the keys of `dataset_json`."""
+    return _content_json(records_pb2.Dataset(**_describe(samples))) | {"source": source}
 
 
-def dataset_json(dataset: OpenDataset, keepers: Sequence[str]) -> dict[str, Any]:
-    """A dataset as `p2pnet data list --json` prints it. The same data have the same `digest`."""
-    about = dataset.about
+def dataset_json(dataset: OpenDataset, holders: Sequence[str]) -> dict[str, Any]:
+    """Describes a dataset as `p2pnet data list --json` does. Equal data has the same `digest`."""
+    ids = {"dataset_id": dataset.dataset_id, "owner": peer_id_of(dataset.about.owner)}
+    return _content_json(dataset.about) | ids | {"keepers": sorted(holders)}
+
+
+def _content_json(about: records_pb2.Dataset) -> dict[str, Any]:
     x, y = ({"dtype": it.dtype, "shape": list(map(int, it.shape))} for it in about.columns)
     return {
         "name": about.name,
-        "dataset_id": dataset.dataset_id,
+        "dataset_id": "",
         "samples": int(about.samples),
         "size_bytes": int(about.size_bytes),
         "parts": len(about.parts),
         "x": x,
         "y": y,
         "source": about.source,
-        "owner": peer_id_of(about.owner),
-        "keepers": sorted(keepers),
+        "owner": "",
+        "keepers": [],
         "digest": sha256(b"".join(about.parts)).hex(),
     }

@@ -15,6 +15,7 @@ from p2pnet.base.keys import KeyPair, peer_id_of
 from p2pnet.client import datasets
 from p2pnet.client.networks import access_of
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.data.arrays import Samples
 from p2pnet.data.labels import Names, numbering
 from p2pnet.errors import P2PNetError, UnreachableError, UsageError
 from p2pnet.graph.compiled import CompiledGraph
@@ -110,7 +111,10 @@ def _merged(known: Names, more: Names) -> Names:
 async def keep(session: Session, network_id: str, key: KeyPair, names: Names) -> None:
     """Has peers keep what is known of a network; raises as `kept_datasets.register`."""
     y = np.arange(max(1, len(names.classes)))
-    await datasets.register(session, key, _name(network_id), 0 * y, y, "names", names, anew=True)
+    samples = Samples(0 * y, y, names)  # not `register`: earlier datasets may have the same name
+    await datasets.upload(
+        session, await datasets.sign(key, _name(network_id), samples, "names"), samples
+    )
 
 
 async def forget(session: Session, network_id: str, key: KeyPair) -> None:

@@ -222,10 +222,6 @@ class RemoteFile(io.RawIOBase):
         """See `io.IOBase`."""
         return True
 
-    def tell(self) -> int:
-        """See `io.IOBase`."""
-        return self._at
-
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         """See `io.IOBase`."""
         start = {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: self.size_bytes}[whence]

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from p2pnet.base.backoff import Backoff
 from p2pnet.base.core import keep_latest
@@ -74,7 +74,7 @@ class HopRouter:
         self._traffic = traffic or Traffic()
         self._chooser = CodecChooser()
         self._read_also: dict[str, None] = {}  # hosts to which a tensor for several nodes goes once
-        self._under_way: dict[Edge, tuple[asyncio.Semaphore, int]] = {}  # and its users
+        self._in_transit = WeakValueDictionary[Edge, asyncio.Semaphore]()  # of the edges in use
 
     async def encode(
         self,
@@ -146,20 +146,11 @@ class HopRouter:
                     raise HopFailed(host, refusal.detail)
                 await asyncio.sleep(min(backoff.failed(), _BUSY_PAUSE_S_MAX))
 
-    @asynccontextmanager
-    async def _turn(self, edge: Edge) -> AsyncIterator[None]:
-        """Waits until fewer than UNDER_WAY_MAX messages are in transit over an edge."""
-        turns, users = self._under_way.get(edge) or (asyncio.Semaphore(UNDER_WAY_MAX), 0)
-        self._under_way[edge] = turns, users + 1
-        try:
-            async with turns:
-                yield
-        finally:
-            turns, users = self._under_way[edge]
-            if users == 1:
-                del self._under_way[edge]
-            else:
-                self._under_way[edge] = turns, users - 1
+    def _turn(self, edge: Edge) -> asyncio.Semaphore:
+        """Returns the semaphore that limits the messages in transit over an edge."""
+        if (slots := self._in_transit.get(edge)) is None:
+            slots = self._in_transit[edge] = asyncio.Semaphore(UNDER_WAY_MAX)
+        return slots
 
     async def _send(
         self, net: HostedNetwork, request: Hop, payload: Buffer | None, here: Here

@@ -18,7 +18,7 @@ from p2pnet.client.network import AsyncNetwork
 from p2pnet.client.training.jobs import epochs_json
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.diloco import worker
-from p2pnet.features.diloco.worker import Trainer
+from p2pnet.features.diloco.worker import DilocoWorker
 from p2pnet.v1.orchestrator_pb2 import StepJournal
 from p2pnet.v1.pnode_pb2 import RoundRequest
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -88,13 +88,13 @@ async def test_the_same_rounds_give_the_same_bits(tmp_path: Path) -> None:
 async def test_rounds_begin_before_the_commit_is_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fetched, start = [], Trainer._start
+    fetched, start = [], DilocoWorker._start
 
-    async def noted(self: Trainer, *given: Any) -> Any:
+    async def noted(self: DilocoWorker, *given: Any) -> Any:
         fetched.append(self)
         return await start(self, *given)
 
-    monkeypatch.setattr(Trainer, "_start", noted)
+    monkeypatch.setattr(DilocoWorker, "_start", noted)
     async with FedSwarm(tmp_path) as swarm:
         await done(swarm, await begun(swarm))
         assert len(swarm.emitted("round_over")) == 5

@@ -389,7 +389,7 @@ async def test_a_slow_consumer_slows_down_its_producer(tmp_path: Path) -> None:
         await asyncio.gather(*(router.send(net, message(), PAYLOAD, nowhere) for _ in range(40)))
         assert swarm.loop.time() - began >= 30.0
         assert under_way[1] == UNDER_WAY_MAX
-        assert not router._under_way
+        assert not router._in_transit
 
 
 async def test_auto_follows_the_line(tmp_path: Path) -> None:

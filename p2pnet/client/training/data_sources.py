@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -19,7 +19,7 @@ from p2pnet.data.arrays import Samples, as_numbers
 from p2pnet.data.column_selection import ALL, ColumnsError
 from p2pnet.data.corpora import TEXT, is_text, open_text
 from p2pnet.data.datasets import is_local, open_samples
-from p2pnet.data.downloads import URLS, downloaded, name_in
+from p2pnet.data.downloads import URLS, downloaded
 from p2pnet.data.fitting import (
     check_learnable,
     fit,
@@ -27,21 +27,33 @@ from p2pnet.data.fitting import (
     sequence_length,
     sequences,
 )
-from p2pnet.data.fitting import reads_tokens as reads_tokens
 from p2pnet.data.images import ImageFolder, has_images
 from p2pnet.data.labels import NAMELESS, Names, read_labels, remap_labels, reorder_columns
-from p2pnet.data.references import files_of, is_pattern, parse_reference, rows_of, with_choice
-from p2pnet.data.shards import AssembledDataset
+from p2pnet.data.references import parse_reference, rows_of, with_choice
 from p2pnet.errors import UsageError
-from p2pnet.features.language.import_export import tokenizer_of
-from p2pnet.features.language.text.conversations import LINES, Talks, is_talks
-from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.records.datasets import OpenDataset
+from p2pnet.wiring import Slot
 
 KEPT = "mem://"  # before a dataset's id, as a URL
-_PART = 1 << 20  # characters
+
+SampleMaker = Callable[[Session, CompiledGraph], Awaitable[Samples]]
+
+
+class LanguageData(ABC):
+    """Reads the data that needs a model's own tokenizer. The language feature implements it."""
+
+    @abstractmethod
+    def open_conversations(self, place: str) -> SampleMaker | None:
+        """Reads the conversations in a file, pattern or URL; None if it has other data."""
+
+    @abstractmethod
+    async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
+        """Converts the UTF-8 bytes of a text to the network's tokens."""
+
+
+_LANGUAGE = Slot[type[LanguageData]]("training data")
 
 
 class TrainingData:
@@ -67,7 +79,6 @@ class TrainingData:
         self.unread: ColumnsError | None = None
         self.files: tuple[str, ...] = ()
         self._given, self._needs_labels = ref, needs_labels
-        self._kept: AssembledDataset | None = None
         self._raw = None
         if samples is None and not is_text(self.ref):
             self._raw = _raw(ref, needs_labels=needs_labels)
@@ -116,7 +127,7 @@ class TrainingData:
         if self.arrays is None:
             return None
         self._check_whole()
-        return datasets.content_json(*self.arrays, self.ref, self.names)
+        return datasets.content_json(Samples(*self.arrays, self.names), self.ref)
 
     async def samples(
         self, session: Session, graph: CompiledGraph | None = None
@@ -139,8 +150,7 @@ class TrainingData:
             return x, y
         if not graph.tokenizer:
             return sequences(graph, x, y)
-        tokenizer = await tokenizer_of(session, graph)
-        tokens = await asyncio.to_thread(_tokens, np.append(x, y[-1:]), tokenizer)
+        tokens = await _LANGUAGE["language"]().tokenize(session, graph, np.append(x, y[-1:]))
         x, y = corpora.samples(tokens, sequence_length(graph))
         return self._some(x, y, rows)
 
@@ -168,9 +178,8 @@ class TrainingData:
                 rows = slice(*(None if end is None else end * length for end in ends))
         if self.arrays is None:
             name = self.ref.removeprefix(KEPT)
-            self._kept, part = await datasets.fetch_rows(session, name, rows)
-            self.arrays = self._kept.x[part], self._kept.y[part]
-            self.names = self._kept.names
+            stored, part = await datasets.fetch_rows(session, name, rows)
+            self.arrays, self.names = (stored.x[part], stored.y[part]), stored.names
         elif rows != slice(None):
             self.arrays = self._some(*self.arrays, rows)
         self._rows = later if later != slice(None) else None
@@ -186,9 +195,7 @@ class TrainingData:
         elif raw is not None:
             if graph is None:
                 raise _needs_network(self.ref)
-            length = sequence_length(graph)
-            tokenizer = await tokenizer_of(session, graph)
-            self._use(Samples(*await asyncio.to_thread(raw.samples, tokenizer, length)))
+            self._use(await raw(session, graph))
 
     def _use(self, samples: Samples) -> None:
         self.arrays, self.names, self._raw = (samples.x, samples.y), samples.names, None
@@ -235,7 +242,7 @@ class TrainingData:
             y = remap_labels(y, names.classes, known.classes, whose)
         x = reorder_columns(x, names.columns, known.columns, whose)
         again = TrainingData("", Samples(x, y, known))
-        again.ref, again._kept = self.ref, self._kept
+        again.ref = self.ref
         return again
 
     async def register(self, session: Session, owner: KeyPair, name: str) -> OpenDataset:
@@ -244,8 +251,7 @@ class TrainingData:
         if self.arrays is None:
             raise UsageError(f"{self.ref!r} is neither a file, a URL nor a text")
         self._check_whole()
-        x, y = self.arrays
-        return await datasets.register(session, owner, name, x, y, self.ref, self.names)
+        return await datasets.register(session, owner, name, *self.arrays, self.ref, self.names)
 
     async def upload(
         self, session: Session, owner: KeyPair, graph: CompiledGraph, *, held_out: bool = False
@@ -314,35 +320,18 @@ def _as_text(labels: Array) -> Array:
     return np.array(texts).reshape(labels.shape)
 
 
-def _raw(ref: str, *, needs_labels: bool) -> Talks | ImageFolder | None:
+def _raw(ref: str, *, needs_labels: bool) -> SampleMaker | ImageFolder | None:
     """What only a network says how to make samples of; None: it is something else."""
     place = parse_reference(ref).place
     if not place.startswith(URLS) and has_images(place):
         return ImageFolder(place, needs_labels=needs_labels)
-    if place.startswith(URLS) and not is_pattern(place):
-        if name_in(place).suffix.lower() not in LINES:
-            return None
-        with downloaded(place) as path:
-            return Talks([path])
-    if is_pattern(place) and Path(place).suffix.lower() in LINES:
-        if place.startswith("s3://"):
-            raise UsageError(f"{place}: name one file of conversations, or fetch them first")
-        return Talks([Path(it) for it in files_of(place, LINES)])
-    path = Path(place).expanduser()
-    return Talks([path]) if is_talks(path) else None
+    return _LANGUAGE["language"]().open_conversations(place) if "language" in _LANGUAGE else None
 
 
 def _needs_network(ref: str) -> UsageError:
     return UsageError(
         f"only a network says how to make samples of {ref}: name the file when you train with it"
     )
-
-
-def _tokens(text: Array, tokenizer: Tokenizer) -> Array:
-    """A text in the tokens of a published model, a part after another."""
-    words = text.tobytes().decode("utf-8", "replace")
-    parts = (words[begin : begin + _PART] for begin in range(0, len(words), _PART))
-    return np.concatenate([np.array(tokenizer.encode(part), np.int64) for part in parts])
 
 
 def text_samples(ref: str) -> tuple[Array, Array]:

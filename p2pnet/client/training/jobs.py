@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from typing import Any, TypedDict, Unpack
 
 from p2pnet.base.clock import wall_ms
 from p2pnet.base.keys import KeyPair, peer_id_of
@@ -71,38 +71,26 @@ class JobOptions(TrainingOptions, total=False):
     validate: Data | None
 
 
-def terms_of(
-    *,
-    epochs: int = 1,
-    batch_size: int | None = None,
-    seed: int | None = None,
-    schedule: str = CONSTANT,
-    warmup: int = 0,
-    lr: float | None = None,
-    validation: Any = None,
-    validate: Data | None = None,
-    validate_every: int | None = 0,
-    keep: str = "",
-    stop_after: int | None = 0,
-    **other: Any,
-) -> log_pb2.JobBegin:
-    """What options say, without the data; raises SpecError or UsageError, also for `other`."""
-    if other:
-        known = ", ".join(["epochs", "lr", *TrainingOptions.__annotations__])
-        raise UsageError(f"training has no option {next(iter(other))!r}: it has {known}")
-    rates = parse_schedule(schedule, warmup)
-    is_judged = validation is not None or validate is not None
+def terms_of(**options: Unpack[JobOptions]) -> log_pb2.JobBegin:
+    """Converts training options to a job's terms, without data. Raises SpecError or UsageError."""
+    for name in options:
+        if name not in JobOptions.__annotations__:
+            known = ", ".join(["epochs", "lr", *TrainingOptions.__annotations__])
+            raise UsageError(f"training has no option {name!r}: it has {known}")
+    rates = parse_schedule(options.get("schedule", CONSTANT), options.get("warmup", 0))
+    is_judged = options.get("validation") is not None or options.get("validate") is not None
+    batch_size, lr, keep = options.get("batch_size"), options.get("lr"), options.get("keep", "")
     try:
         terms = log_pb2.JobBegin(
-            epochs=epochs,
+            epochs=options.get("epochs", 1),
             batch_size=USUAL_BATCH if batch_size is None else batch_size,
-            seed=seed or 0,
-            validate_every=validate_every or 0,
-            stop_after=stop_after or 0,
+            seed=options.get("seed"),
+            validate_every=options.get("validate_every"),
+            stop_after=options.get("stop_after"),
         )
         if rates.changes:
             terms.schedule.CopyFrom(log_pb2.Schedule(**dataclasses.asdict(rates)))
-    except ValueError:  # of protobuf
+    except ValueError:  # from protobuf
         raise UsageError(
             "epochs, steps and the seed must be 0 or more, and not so large: use fewer digits"
         ) from None
@@ -120,7 +108,7 @@ def terms_of(
             f"training keeps `best`, which needs data to validate with, or last:1 to "
             f"last:{KEPT_MAX}, not {keep!r}"
         )
-    if (validate_every or stop_after) and not is_judged:
+    if (terms.validate_every or terms.stop_after) and not is_judged:
         raise UsageError("there is no data to validate with")
     return terms
 

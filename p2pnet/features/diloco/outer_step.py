@@ -167,21 +167,22 @@ def is_near(graph: CompiledGraph, states: States, mine: bytes, theirs: bytes) ->
     from p2pnet.features.verification.comparison import is_within  # torch
 
     before = {vnode: decode_state(states[vnode])[0] for vnode in trained(graph)}
-    pairs: dict[bool, list[list[Array]]] = {True: [], False: []}  # of parameters, and buffers
-    for data in (mine, theirs):
-        try:
-            update = _open_update(before, data)
-        except MalformedError:
-            return False
-        found: dict[bool, list[Array]] = {True: [], False: []}
-        for vnode, old in before.items():
-            for name, like in old.items():
-                if not name.startswith(OPTIMIZER):
-                    array, changes = update[f"{vnode}/{name}"], name.startswith(PARAM)
-                    found[changes].append(_change(array, like) if changes else array)
-        for kind, arrays in found.items():
-            pairs[kind].append(arrays)
-    return all(is_within(ours, others, APART_MAX) for ours, others in pairs.values())
+    try:
+        ours, others = _open_update(before, mine), _open_update(before, theirs)
+    except MalformedError:
+        return False
+
+    def tensors(update: _Tensors, kind: str) -> list[Array]:
+        return [
+            _change(update[f"{vnode}/{name}"], like) if kind == PARAM else update[f"{vnode}/{name}"]
+            for vnode, state in before.items()
+            for name, like in state.items()
+            if name.startswith(kind)
+        ]
+
+    return all(
+        is_within(tensors(ours, kind), tensors(others, kind), APART_MAX) for kind in (PARAM, BUFFER)
+    )
 
 
 def weights_of(samples: Mapping[str, int], norms: Mapping[str, float]) -> dict[str, float]:

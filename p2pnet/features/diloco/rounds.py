@@ -234,7 +234,7 @@ class Round:
     phase: Phase = Phase.TRAINING
     parts: dict[str, Part] = field(init=False)
     counted: tuple[str, ...] = ()  # whose updates are folded
-    _until: float | None = None
+    _until: float = math.inf
     _absent: set[str] = field(default_factory=set)
     _votes: dict[str, OuterStepDone] = field(default_factory=dict)
 
@@ -285,14 +285,14 @@ class Round:
                     self.parts[peer].why = ""
         if self.phase is Phase.TRAINING:
             return self._training(now)
-        return self._folding(now)
+        return self._tally(now)
 
     def deadline(self) -> float | None:
         """See `p2pnet.base.core.Core`."""
         if self.phase is Phase.OVER:
             return None
         times = [part.heard_at + STALL_S for part in self._working() if not part.unsure]
-        if self._until is not None:
+        if self._until < math.inf:
             times.append(self._until)
         return min(times, default=None)
 
@@ -322,8 +322,7 @@ class Round:
             if now >= part.heard_at + STALL_S and not part.unsure:
                 part.why = "stands still"
         done = {it: part for it, part in self.parts.items() if part.update and not part.unsure}
-        is_late = self._until is not None and now >= self._until
-        if self._working() and not is_late:
+        if self._working() and now < self._until:
             return []
         if not done:
             why = next((part.why for part in self.parts.values() if part.why), "nobody is here")
@@ -344,29 +343,36 @@ class Round:
         left = tuple(peer for peer in self.counted if peer not in without)
         return self._fold(left, now) if left else []
 
-    def _folding(self, now: float) -> list[Effect]:
+    def _tally(self, now: float) -> list[Effect]:
+        """Counts the results of the outer step: commits, repeats it, gives up, or waits."""
         present = [peer for peer in self.peers if peer not in self._absent]
         votes = {peer: self._votes[peer] for peer in present if peer in self._votes}
         has_own = self.me in votes and bool(votes[self.me].digest)
         voters = [self.me] if has_own or (self.verified and self.me in present) else present
         cast = [votes[peer] for peer in voters if peer in votes]
-        assert self._until is not None
         for digest, count in Counter(vote.digest for vote in cast).items():
             if digest and 2 * count > len(voters):
-                # The trainers get a moment to finish, or they would have to download the result.
-                rest = sum(peer in present and peer not in votes for peer in self.counted)
-                wait_s = (now - self.began) * rest / len(self.counted) * PATIENCE + GRACE_S
-                if sum(vote.digest == digest for vote in votes.values()) > 1:
-                    self._until = min(self._until, now + wait_s)
-                return [] if rest and now < self._until else self._commit(digest, votes)
+                return self._commit_or_wait(digest, votes, now)
         is_final = len(cast) == len(voters) or now >= self._until
-        lacking = {peer: sum(peer in vote.missing for vote in cast) for peer in self.counted}
         needed = len(cast) / 2 if is_final else (len(voters) + 1) / 2
-        if unusable := [peer for peer, count in lacking.items() if count and count >= needed]:
+        if unusable := self._missed_by(needed, cast):
             return self._drop(unusable, cast, now)
-        if not is_final:
-            return []
-        return self._give_up(NO_MAJORITY if cast else "nobody is left")
+        return self._give_up(NO_MAJORITY if cast else "nobody is left") if is_final else []
+
+    def _commit_or_wait(
+        self, digest: bytes, votes: Mapping[str, OuterStepDone], now: float
+    ) -> list[Effect]:
+        """Gives trainers a moment to finish the outer step, which saves them a download."""
+        pending = sum(peer not in self._absent and peer not in votes for peer in self.counted)
+        if sum(vote.digest == digest for vote in votes.values()) > 1:
+            wait_s = (now - self.began) * pending / len(self.counted) * PATIENCE + GRACE_S
+            self._until = min(self._until, now + wait_s)
+        return [] if pending and now < self._until else self._commit(digest, votes)
+
+    def _missed_by(self, needed: float, votes: Sequence[OuterStepDone]) -> list[str]:
+        """Returns the peers whose pseudo-gradients at least `needed` voters cannot use."""
+        misses = {peer: sum(peer in vote.missing for vote in votes) for peer in self.counted}
+        return [peer for peer, count in misses.items() if count and count >= needed]
 
     def _drop(
         self, unusable: Sequence[str], votes: Sequence[OuterStepDone], now: float

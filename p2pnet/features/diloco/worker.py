@@ -66,7 +66,7 @@ WAITS_S = 5.0  # for something to tell; after that the caller asks again
 LOOKUP_TIMEOUT_S = 5.0
 
 
-class Trainer(RoundWorker):
+class DilocoWorker(RoundWorker):
     """The networks that this host trains in rounds. Lives on the gRPC thread.
 
     Args:

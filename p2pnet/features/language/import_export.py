@@ -11,6 +11,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from p2pnet.base.datadir import write_whole
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.client import datasets
 from p2pnet.client.session import NetworkInfo, Session
+from p2pnet.data.arrays import Samples
 from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
@@ -184,9 +186,10 @@ async def prepare_files(
     rows = -(-len(packed) // _ROW)
     padded = np.full(rows * _ROW, ord(" "), np.uint8)
     padded[: len(packed)] = packed
-    x, y = padded.reshape(rows, _ROW), np.zeros(rows, np.uint8)
-    dataset, upload = await datasets.prepare(session, owner, name, x, y, "tokenizer")
-    return dataset.dataset_id, upload
+    samples = Samples(padded.reshape(rows, _ROW), np.zeros(rows, np.uint8))
+    await datasets.check_name_free(session, name)
+    dataset = await datasets.sign(owner, name, samples, "tokenizer")
+    return dataset.dataset_id, partial(datasets.upload, session, dataset, samples)
 
 
 async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:

@@ -54,8 +54,6 @@ class Replay:
             why = "the weights that a step uses depend on when training last began (staleness)"
         elif graph.experts == TRAIN:
             why = "callers train it (experts: train)"
-        elif graph.rounds:
-            why = "its peers train apart, in rounds"
         elif len(self._runner.stages) > 1:
             why = "other systems compute parts of it"
         if why:

@@ -174,7 +174,10 @@ class StageRunner(InferenceRunner):
         age = self.step - max(self._base_step, step - 1 - staleness) if staleness else 0
         for op in run.ops:
             component = self._components[op.vnode]
-            tensors = _inputs(op, outside, values)
+            tensors = [
+                values[source] if op.inner[slot] else outside[op.node, slot]
+                for slot, source in enumerate(op.sources)
+            ]
             draw = self._draw(component, op, step, micro_batch)
             key = (step, micro_batch, op.node)
             output, said = component.forward(
@@ -374,27 +377,26 @@ class StageRunner(InferenceRunner):
             raise LocalError(
                 f"{self.graph.name} has the states of step {self.step} here: cannot apply {step}"
             )
+        by_vnode = self._held.get(step, {})
         for vnode in self.vnodes:
-            held = self._held.get(step, {}).get(vnode)
-            if not self._complete(self._components[vnode], held):
+            if self._components[vnode].holds and not (
+                vnode in by_vnode and by_vnode[vnode].complete
+            ):
                 raise LocalError(f"{vnode} holds no gradients for step {step}")
         self._spoilt = True  # until all VNodes have applied it
         for vnode in self.vnodes:
-            self._apply_one(vnode, step, norm)
+            held = by_vnode.get(vnode) or HeldGradients()
+            self._components[vnode].apply(
+                held.total,
+                norm=norm,
+                clip_norm=self.graph.clip_norm,
+                buffers=held.buffers,
+                terms=self.terms,
+                step=step,
+            )
         self._spoilt = False
         self._held.pop(step, None)
         self.step = step
-
-    def _apply_one(self, vnode: str, step: int, norm: float) -> None:
-        held = self._held.get(step, {}).get(vnode) or HeldGradients()
-        self._components[vnode].apply(
-            held.total,
-            norm=norm,
-            clip_norm=self.graph.clip_norm,
-            buffers=held.buffers,
-            terms=self.terms,
-            step=step,
-        )
 
     # Single parts
 
@@ -446,9 +448,6 @@ class StageRunner(InferenceRunner):
                 len(graph.entries(vnode)), graph.micro_batches, graph.lanes, apart
             )
         return held[vnode]
-
-    def _complete(self, component: Component, held: HeldGradients | None) -> bool:
-        return not component.holds or (held is not None and held.complete)
 
     def _draw(self, component: Component, op: Operation, step: int, micro_batch: int) -> int:
         from p2pnet.vnode.layers.components import draw_seed
@@ -521,15 +520,6 @@ def make_component(
         frozen=graph.is_frozen(vnode),
         kernels=kernels,
     )
-
-
-def _inputs(
-    op: Operation, outside: Mapping[tuple[str, int], Tensor], values: Mapping[str, Tensor]
-) -> list[Tensor]:
-    return [
-        values[source] if inner else outside[op.node, slot]
-        for slot, (source, inner) in enumerate(zip(op.sources, op.inner, strict=True))
-    ]
 
 
 def _no_number(what: str, step: int) -> str:

@@ -15,7 +15,7 @@ from virtual_time import InlineCompute
 from p2pnet.features.demo.faulty_hosts import lying
 from p2pnet.features.diloco import audit, outer_step
 from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.diloco.worker import Trainer
+from p2pnet.features.diloco.worker import DilocoWorker
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1.pnode_pb2 import RoundReply
 from p2pnet.vnode.training.stage_runner import StageRunner
@@ -109,22 +109,24 @@ async def test_two_fast_peers_cannot_commit_weights_of_their_choice(
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
         colluders = {swarm[name].peer_id for name in "cd"}
-        apply_outer_step = Trainer._fold
+        apply_outer_step = DilocoWorker._fold
 
-        async def untrained(self: Trainer, trained: Any, part: Any, start: Any, asked: Any) -> None:
+        async def untrained(
+            self: DilocoWorker, trained: Any, part: Any, start: Any, asked: Any
+        ) -> None:
             await apply_outer_step(self, trained, part, start, asked)
             if self._swarm.keypair.peer_id in colluders:
                 part.folded = RoundReply(states=start.refs)
 
-        monkeypatch.setattr(Trainer, "_fold", untrained)
-        usual = getattr(Trainer, slow_at)
+        monkeypatch.setattr(DilocoWorker, "_fold", untrained)
+        usual = getattr(DilocoWorker, slow_at)
 
-        async def slow(self: Trainer, *given: Any) -> None:
+        async def slow(self: DilocoWorker, *given: Any) -> None:
             if self._swarm.keypair.peer_id not in colluders:
                 await asyncio.sleep(40)  # in virtual time
             await usual(self, *given)
 
-        monkeypatch.setattr(Trainer, slow_at, slow)
+        monkeypatch.setattr(DilocoWorker, slow_at, slow)
         network = await begun(swarm, check=check)
         before = await network.digest()
         await swarm.until(
@@ -137,9 +139,9 @@ async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with FedSwarm(tmp_path) as swarm:
-        first, begin = {swarm[name].peer_id for name in "cd"}, Trainer._begin
+        first, begin = {swarm[name].peer_id for name in "cd"}, DilocoWorker._begin
 
-        async def slow(self: Trainer, *given: Any) -> None:
+        async def slow(self: DilocoWorker, *given: Any) -> None:
             if self._swarm.keypair.peer_id not in first:
                 await asyncio.sleep(40)  # in virtual time
             await begin(self, *given)
@@ -151,7 +153,7 @@ async def test_the_first_two_to_get_ready_do_not_only_verify_each_other(
             pools.append(sorted(swarm.names(list(peers))))
             return drawn(self, made, peers)
 
-        monkeypatch.setattr(Trainer, "_begin", slow)
+        monkeypatch.setattr(DilocoWorker, "_begin", slow)
         monkeypatch.setattr(RoundVerification, "_drawn", noted)
         await begun(swarm, check="all")
         await swarm.until(lambda: bool(swarm.emitted("round_over")))

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pnet.client.inference.routing import Passes
-from p2pnet.client.training.data_sources import reads_tokens
 from p2pnet.data import corpora
+from p2pnet.data.fitting import reads_tokens
 from p2pnet.errors import SpecError, TooLongError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
 from p2pnet.features.language.generation.sessions import (
