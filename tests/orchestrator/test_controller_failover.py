@@ -16,7 +16,7 @@ from memory_swarm import MemorySwarm
 from memory_wire import Letter
 from scale import cases
 from small_network import plain, submit, train
-from test_conductor import DEATHS, kill_once
+from test_controller import DEATHS, kill_once
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 

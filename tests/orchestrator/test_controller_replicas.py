@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from memory_wire import keypair_of
 from small_network import SMALL, small_graph
-from test_conductor_core import KEYS, A, B, C, D, One, member
+from test_controller_core import KEYS, A, B, C, D, One, member
 
 from p2pnet.base.keys import ACCEPTANCE, LOG_ENTRY, MANIFEST
 from p2pnet.gossip.vivaldi import Coordinate

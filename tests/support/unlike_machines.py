@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+
+if TYPE_CHECKING:
+    from memory_swarm import MemorySwarm
 
 
 class _Coarse(torch.autograd.Function):
@@ -70,3 +73,13 @@ MACHINES: Mapping[str, Callable[[], AbstractContextManager[None]]] = {
     "no oneDNN": _without_onednn,
     "bfloat16": lambda: _linear(_coarse),
 }
+
+
+async def unlike(swarm: MemorySwarm, **machines: str) -> None:
+    """Makes the named nodes round like the given machines, and computes all fingerprints."""
+    for name, machine in machines.items():
+        swarm[name].host.compute.within = MACHINES[machine]  # type: ignore[attr-defined]
+    for node in swarm.nodes.values():
+        await node.host.compute.ensure_fingerprint()
+    kinds = {node.host.fingerprint for node in swarm.nodes.values()}
+    assert len(kinds) == 1 + len(machines)

@@ -5,11 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from small_network import SMALL
+
 import p2pnet
+from p2pnet.cli.plan import _text
 from p2pnet.features.diloco.forecast import forecast
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
+from p2pnet.hops.peers import MemberView
 from p2pnet.orchestrator.placement.cost_model import HostView
+from p2pnet.orchestrator.placement.report import plan_json
 
 DIGITS = load_spec(Path(p2pnet.__file__).parent / "data" / "digits.yaml")
 GRAPH = replace(DIGITS, rounds=30)
@@ -40,3 +45,16 @@ def test_who_has_no_room_does_not_count() -> None:
     full = replace(home(1), memory_free_bytes=1 << 20)
     assert times([home(0), full]) == 1.0
     assert forecast(GRAPH, [full], batch_size=BATCH, step_s=0, me="p0") is None
+
+
+def test_plan_reports_how_many_peers_can_train_in_rounds() -> None:
+    members = [
+        MemberView(
+            peer_id=name, alive=True, hosting=True, addrs=(), cpus=2.0, memory_bytes=1 << 30,
+            memory_used_bytes=0, gflops=20.0, vnodes=0, ip_group=name,
+        )
+        for name in ("p0", "p1")
+    ]  # fmt: skip
+    graph = load_spec({**SMALL, "cut_every": 10, "rounds": {"steps": 10}})
+    report = [*_text(plan_json(graph, members, batch_size=32))]
+    assert any(line.startswith("Peers that can train it in rounds: 2.") for line in report)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from test_jobs_in_rounds import ROUND, STEPS, begun, data, done
 from test_training_jobs import FedSwarm, ended
-from test_unlike_hosts import unlike
+from unlike_machines import unlike
 from virtual_time import InlineCompute
 
 from p2pnet.features.demo.faulty_hosts import lying

@@ -12,7 +12,7 @@ from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from scale import first
 from small_network import Trained, plain_weights, submit, train
-from unlike_machines import MACHINES
+from unlike_machines import unlike
 
 from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.weights import fetch_weights
@@ -29,16 +29,6 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 STEPS = 15
 LIES_FROM = 4
 BOTH = {"lanes": 2, "micro_batches": 2, "replicas": 2}  # both hosts compute, and check each other
-
-
-async def unlike(swarm: MemorySwarm, **machines: str) -> None:
-    """These nodes round their sums in other ways, and all nodes know how they do."""
-    for name, machine in machines.items():
-        swarm[name].host.compute.within = MACHINES[machine]  # type: ignore[attr-defined]
-    for node in swarm.nodes.values():
-        await node.host.compute.ensure_fingerprint()
-    kinds = {node.host.fingerprint for node in swarm.nodes.values()}
-    assert len(kinds) == 1 + len(machines)
 
 
 async def are_right(session: Session, network: NetworkInfo, trained: Trained) -> None:

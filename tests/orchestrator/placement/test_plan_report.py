@@ -144,16 +144,6 @@ def test_it_says_what_micro_batches_would_save_where_a_network_is_cut() -> None:
     assert found(2, half, graph=small)["pipelined"] is None
 
 
-def test_a_network_with_rounds_is_reported_by_what_peers_do_together() -> None:
-    from small_network import SMALL
-
-    from p2pnet.cli.plan import _text
-
-    graph = load_spec({**SMALL, "cut_every": 10, "rounds": {"steps": 10}})
-    report = [*_text(plan_json(graph, [member("p0"), member("p1")], batch_size=32))]
-    assert any(line.startswith("Peers that can train it in rounds: 2.") for line in report)
-
-
 def test_each_copy_of_a_network_with_lanes_has_its_own_hosts() -> None:
     from small_network import small_graph
 
