@@ -1,4 +1,4 @@
-"""A real node on loopback, strangers in processes of their own, and what an honest caller sees."""
+"""A real node on loopback, attacker processes, and measurements from an honest caller's view."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from p2pnet.v1 import kad_pb2, pnode_pb2
 HONEST = KeyPair.from_seed(b"honest".ljust(32))
 LONG_S = 30.0
 EVERY_S = 0.05
-SETTLED_S = 1.2  # longer than the pause between two heartbeats
+SETTLED_S = 1.2  # longer than the heartbeat interval
 FIND = kad_pb2.KadMessage(type=kad_pb2.KadMessage.FIND_NODE, key=b"k" * 32).SerializeToString()
 KAD = "/p2pnet/kad/1.0.0"
 _NODE = "import sys; {}\nfrom p2pnet.cli import main; main()"
@@ -32,10 +32,10 @@ _STRANGER = "import sys; sys.path[:0] = {!r}; import stranger; stranger.main()"
 
 
 class Attacked(Swarm):
-    """One node, which the strangers of a test do what they can to.
+    """One node that a test's attacker processes connect to.
 
     Args:
-        without: Python that takes a defence out of it: a mutant.
+        without: Python code that removes a defense from the node, making it a mutant.
     """
 
     def __init__(self, directory: Path, without: str = "") -> None:
@@ -43,25 +43,25 @@ class Attacked(Swarm):
         code = [sys.executable, "-c", _NODE.format(without)]
         join = ["join", "--data-dir", str(directory / "node"), "--until-eof", "--json", "--no-lan"]
         rest = ["--listen", LOOPBACK, "--device", "cpu", "--no-port-mapping"]
-        self.network_id = ""  # of one that it hosts
+        self.network_id = ""  # of the network that it hosts
         process = self.start([*code, *join, *rest], loaded())
         try:
             self.node: Node = self.up(process, directory / "node", time.monotonic())
             session = self.node.client.session
             self.contact: PeerContact = self.node.client.run(session.contact(self.node.peer_id))
         except BaseException:
-            process.end()  # as the block has not begun that would do it
+            process.end()  # `__exit__` will not run
             raise
 
     def host_digits(self) -> None:
-        """Has it host a network, and compute with it once."""
+        """Makes the node host a network and run one computation."""
         network = self.node.client.submit(DIGITS)
         assert len(list(network.infer(np.zeros((1, 64), np.float32)))) == 1
         self.network_id = network.status().network_id
         until(self._has_settled(), START_S, "a second in which it needs no more memory")
 
     def _has_settled(self) -> Callable[[], bool]:
-        """A new host loads more within its first seconds, whoever calls it."""
+        """A condition that holds once the host's lazy imports after startup are over."""
         peak, since = 0, 0.0
 
         def settled() -> bool:
@@ -73,7 +73,7 @@ class Attacked(Swarm):
         return settled
 
     def stranger(self, kind: str, count: int) -> Process:
-        """Starts one; `stranger.Stranger` has the kinds."""
+        """Starts an attacker. `kind` is a method of `stranger.Stranger`."""
         node = {
             "addr": self.node.addr,
             "grpc": self.node.ready["grpc"],
@@ -87,14 +87,14 @@ class Attacked(Swarm):
         return process
 
     def newcomer_s(self) -> float:
-        """How long an honest newcomer takes to be answered at both ports."""
+        """The time that a new honest peer needs to get an answer on both ports."""
         began = time.monotonic()
         self.calls_s(1)
         self.requests_s(1)
         return time.monotonic() - began
 
     def lets_in(self) -> bool:
-        """Whether a newcomer is answered at all."""
+        """Whether a new peer gets an answer."""
         try:
             self.newcomer_s()
         except UnreachableError:
@@ -102,7 +102,7 @@ class Attacked(Swarm):
         return True
 
     def calls_s(self, count: int, at_once: int = 1) -> list[float]:
-        """How long an honest caller's calls take: so many at a time, 20 times a second at most."""
+        """The latencies of honest gRPC calls, `at_once` at a time and at most 20 per second."""
 
         async def main() -> list[float]:
             dialer = TcpDialer(HONEST)
@@ -125,7 +125,7 @@ class Attacked(Swarm):
         return asyncio.run(main())
 
     def requests_s(self, count: int) -> list[float]:
-        """The same over libp2p."""
+        """The latencies of honest libp2p requests."""
 
         async def main() -> list[float]:
             taken = []
@@ -144,26 +144,26 @@ class Attacked(Swarm):
         return len(os.listdir(f"/proc/{self.node.process.pid}/fd"))
 
     def forget_peak(self) -> None:
-        """Has the kernel measure its peak memory anew (proc_pid_clear_refs(5))."""
+        """Resets the kernel's peak memory counter (proc_pid_clear_refs(5))."""
         Path(f"/proc/{self.node.process.pid}/clear_refs").write_text("5")
 
     def peak_bytes(self) -> int:
-        """The most memory that it had since then."""
+        """The peak memory since the last reset."""
         status = Path(f"/proc/{self.node.process.pid}/status").read_text()
         line = next(line for line in status.splitlines() if line.startswith("VmHWM:"))
         return int(line.split()[1]) * 1024
 
     def until_files_are_back(self, before: int) -> None:
-        """Until it has closed what strangers had it open."""
+        """Waits until the node has closed the attackers' connections."""
         until(lambda: self.files() <= before, START_S, f"it has {before} files open again")
 
     def assert_well(self) -> None:
-        """It runs, answers, and has nothing to complain about."""
+        """Asserts that the node is running, answers, and has logged no problems."""
         assert self.node.process.popen.poll() is None
         self.newcomer_s()
         assert not self.node.process.err, self.node.process.err
 
 
 def p99(taken: list[float]) -> float:
-    """All but a hundredth took less."""
+    """The 99th percentile."""
     return sorted(taken)[len(taken) * 99 // 100]

@@ -1,4 +1,4 @@
-"""Records that nobody may take, each made from a seed: what R17 feeds to a holder and a reader."""
+"""Seeded generators of invalid DHT records, which R17 feeds to a holder and a reader."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from p2pnet.v1 import common_pb2, records_pb2
 
 WALL_MS = 1_800_000_000_000
 TTL_S = 60
-NEWEST = (5, 1000)  # (epoch, sequence) of what the holder has, and had
+NEWEST = (5, 1000)  # (term, sequence) of the holder's current and expired records
 
 
 def keypair(n: int) -> KeyPair:
@@ -52,7 +52,7 @@ NETWORK_ID = network_id_of(GRANT)
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """A record set under a key, and the signed statement in it that must not be taken."""
+    """A record set under a key, and the signed record in it that must be rejected."""
 
     kind: str
     key: bytes
@@ -61,12 +61,12 @@ class Case:
 
 
 def key_of(vnode: str) -> bytes:
-    """Where a VNode's allocation belongs."""
+    """The DHT key of a VNode's allocation."""
     return vnode_key(NETWORK_ID, vnode)
 
 
 def in_set(*signed: common_pb2.Signed, age_ms: int = 0, version: int = 1) -> bytes:
-    """A record set as it travels."""
+    """Serializes a record set."""
     held = [records_pb2.HeldRecord(record=one, age_ms=age_ms) for one in signed]
     return records_pb2.RecordSet(version=version, records=held).SerializeToString()
 
@@ -85,7 +85,7 @@ def make(
     domain: bytes = keys.RECORD,
     more: bytes = b"",
 ) -> common_pb2.Signed:
-    """A record, good unless something is said; `more` is put behind its payload."""
+    """A record that is valid unless overridden. `more` is appended to its payload."""
     record = records_pb2.Record(
         key=key_of(vnode) if key is None else key,
         kind=kind,  # type: ignore[arg-type]
@@ -106,7 +106,7 @@ def accepted(
     more: bytes = b"",
     **fields: object,
 ) -> bytes:
-    """A host's countersignature, good unless something is said."""
+    """A host's countersignature that is valid unless overridden."""
     allocation = records_pb2.Allocation(
         network_id=NETWORK_ID, vnode=vnode, host=HOST.peer_id, addrs=["/ip4/192.0.2.1/tcp/4001"],
         epoch=1, claimant=CLAIMANT.peer_id, role="primary", lease_s=30, manifest=GRANT,
@@ -121,7 +121,7 @@ def accepted(
 
 
 def network_body(manifest: common_pb2.Signed, **fields: object) -> bytes:
-    """A network's record's body."""
+    """The body of a network record."""
     body = records_pb2.NetworkRecord(
         network_id=network_id_of(manifest), name="net", manifest=manifest, epoch=1,
         orchestrator=CLAIMANT.peer_id, vnodes=["fc1"], state_url="peers:",
@@ -132,7 +132,7 @@ def network_body(manifest: common_pb2.Signed, **fields: object) -> bytes:
 
 
 def good(rng: random.Random) -> Case:
-    """One that everybody takes: the test of the test."""
+    """A valid record, as the control case."""
     vnode = f"good{rng.randrange(1 << 60)}"
     signed = make(vnode, term=rng.randrange(9), sequence=rng.randrange(9),
                   body=None)  # fmt: skip
@@ -217,7 +217,7 @@ def hosts_word_of_another_kind(rng: random.Random) -> tuple[str, common_pb2.Sign
     return vnode, make(vnode, body=accepted(vnode, domain=keys.RECORD))
 
 
-# Not granted
+# Not authorized by the manifest
 
 
 def granted_to_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -296,7 +296,7 @@ def network_under_another_name(rng: random.Random) -> tuple[str, common_pb2.Sign
 
 
 def anothers_key(rng: random.Random) -> tuple[str, common_pb2.Signed]:
-    return _vnode(rng), make(_vnode(rng))  # good where it belongs, offered elsewhere
+    return _vnode(rng), make(_vnode(rng))  # valid, but offered under another key
 
 
 def own_key_says_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -304,7 +304,7 @@ def own_key_says_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return key.hex(), make(vnode, key=key)
 
 
-# Expired and rolled back. The holder has NEWEST of the VNode "held", and had it of "gone".
+# Expired and rolled back. The holder has NEWEST for the VNode "held", and had it for "gone".
 
 
 def rolled_back(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -320,7 +320,7 @@ def replayed_after_expiry(rng: random.Random) -> tuple[str, common_pb2.Signed]:
 
 
 def rolled_back_by_another(rng: random.Random) -> tuple[str, common_pb2.Signed]:
-    """By who orchestrated the network before: an older epoch loses, whosever it is."""
+    """Signed by the previous orchestrator: an older term loses regardless of its author."""
     return "held", _by_another("held", rng)
 
 
@@ -351,7 +351,7 @@ def expired(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
 
 
 def age_below_zero(rng: random.Random) -> tuple[str, common_pb2.Signed, int]:
-    # What -1, a NaN and an infinity look like in 64 bits, for whoever reads them as such.
+    # The 64-bit patterns of -1, NaN and infinity, in case a reader interprets them so.
     bits = [(1 << 64) - 1 - rng.randrange(10**6), 0x7FF8 << 48, 0x7FF0 << 48, 1 << 63]
     vnode = _vnode(rng)
     return vnode, make(vnode), rng.choice(bits)
@@ -396,7 +396,7 @@ def unprintable_name(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return vnode, make(vnode)
 
 
-# Not in the canonical form, though signed by whom it should be
+# Correctly signed, but not in canonical encoding
 
 
 def unknown_field(rng: random.Random) -> tuple[str, common_pb2.Signed]:
@@ -448,7 +448,7 @@ def garbage_payload(rng: random.Random) -> tuple[str, common_pb2.Signed]:
     return _vnode(rng), CLAIMANT.sign(keys.RECORD, rng.randbytes(rng.randrange(300)))
 
 
-# The set around a good record
+# A malformed set around a valid record
 
 
 def truncated_set(rng: random.Random) -> tuple[str, common_pb2.Signed, bytes]:
@@ -490,7 +490,7 @@ KINDS: tuple[Callable[[random.Random], _Made], ...] = (
 
 
 def bad(n: int, seed: int) -> Case:
-    """The n-th case of a seed: the kinds take turns."""
+    """The n-th case of a seed, cycling through the kinds."""
     make_one = KINDS[n % len(KINDS)]
     where, signed, *rest = make_one(random.Random(f"{seed} {n}"))
     value = rest[0] if rest and isinstance(rest[0], bytes) else None

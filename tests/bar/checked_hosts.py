@@ -1,9 +1,7 @@
-"""A network on hosts of which some lie: hashes for tensors, the shipped `StepVerification` as the
-judge.
+"""A network on partly faulty hosts, with hashes for tensors and the real `StepVerification`.
 
-What the conductor and hosts do around `StepVerification` is here in a few lines, so that a hundred
-thousand steps take a minute. `tests/features/verification/test_verified_steps.py` runs the shells
-themselves.
+The controller and the hosts are reduced to a few lines here, so that 100,000 steps take a minute.
+`tests/features/verification/test_verified_steps.py` runs the real shells.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ Stated = dict[str, dict[str, bytes]]  # by host and name
 
 LAYERS, SNAPSHOT_EVERY = 4, 20
 ME = "honest0"  # orchestrates the network
-SHUNNED = 50  # steps for which the hosts of a dispute get nothing
+SHUNNED = 50  # steps for which the hosts in a dispute get no work
 CONDEMNED = 10**9
 
 
@@ -54,19 +52,19 @@ def spec(check: str) -> dict[str, object]:
 
 
 def mix(*parts: object) -> bytes:
-    """The result of a computation on these."""
+    """Stands in for a computation on these inputs."""
     return blake2b(repr(parts).encode(), digest_size=16).digest()
 
 
 @dataclass
 class Behaviour:
-    """What a host does.
+    """A host's behavior.
 
     Attributes:
-        lies: whether it lies, by step.
+        lies: whether it is faulty, by step.
         what: which of its results are wrong then: "out", "back", "sum" or "state".
-        tells: the lie; colluders tell the same one.
-        rounds: how it rounds; its results agree only with those of hosts that round alike.
+        tells: the wrong value; colluders use the same one.
+        rounds: its numerics; results agree only between hosts with the same ones.
     """
 
     lies: Callable[[int], bool] = lambda step: False
@@ -75,7 +73,7 @@ class Behaviour:
     rounds: str = "a"
 
     def make(self, what: str, step: int, *parts: object) -> bytes:
-        """The result of a computation, or a lie."""
+        """The result of a computation, correct or not."""
         if what in self.what and self.lies(step):
             return mix("lie", self.tells, step, *parts)
         return mix(self.rounds, *parts)
@@ -83,22 +81,19 @@ class Behaviour:
 
 @dataclass
 class Outcome:
-    """What a run has come to."""
+    """The result of a run."""
 
     commits: int = 0
     wrong: int = 0  # commits that honest hosts would not have made
     steps: int = 0
-    computed: int = 0  # steps, repeated ones too
-    lies: dict[str, int] = field(default_factory=dict)  # steps with lies, by host, until condemned
+    computed: int = 0  # steps, including recomputed ones
+    lies: dict[str, int] = field(default_factory=dict)  # faulty steps before quarantine, by host
     condemned: dict[str, None] = field(default_factory=dict)
     comparisons: int = 0
 
 
 class CheckedNetwork:
-    """One network, trained until so many steps are committed.
-
-    `judges`: `ME`, which orchestrates it, has room for a copy.
-    """
+    """One network in training. With `judges`, the orchestrator can recompute steps."""
 
     def __init__(
         self,
@@ -116,13 +111,13 @@ class CheckedNetwork:
         self._judges = judges
         arbiter = Arbiter(self.graph.checked, Reputation(), random.Random(seed + 1).random, ME)
         self._checks = make(self.graph, arbiter)
-        self._barred: dict[str, int] = {}  # until which computed step
+        self._barred: dict[str, int] = {}  # barred until this computed step
         self._committed = 0
         self._state = {vnode: mix("new", vnode) for vnode in self.graph.vnodes()}
         self._right = dict(self._state)  # of honest hosts only
 
     def run(self, steps: int) -> Outcome:
-        """Trains until so many steps are committed."""
+        """Trains until `steps` steps are committed."""
         while self._committed < steps:
             assignment = self._place()
             self._checks.begin_term(self._committed)
@@ -131,14 +126,14 @@ class CheckedNetwork:
         return self.out
 
     def _place(self) -> ReplicaAssignment:
-        """Two rows of two hosts each that round alike, as far as there are so many."""
+        """Assigns two replicas of two hosts each with the same numerics, as far as available."""
         free = [host for host in self.hosts if self._is_free(host)]
         groups: dict[str, list[str]] = {}
         for host in free:
             groups.setdefault(self.hosts[host].rounds, []).append(host)
         alike = max(groups.values(), key=len)
         chosen = self._rng.sample(alike, min(4, len(alike)))
-        rows = [chosen[:2], chosen[2:]] if len(chosen) == 4 else [[it] for it in chosen[:2]]
+        rows = [chosen[:2], chosen[2:]] if len(chosen) == 4 else [[host] for host in chosen[:2]]
         if self._checks.disputed and self._judges:
             rows = [[host for host in chosen if host != ME][:2], [ME]]
         copies = {
@@ -199,7 +194,7 @@ class CheckedNetwork:
         self.out.commits += 1
         self.out.wrong += new != right
         self._committed += SNAPSHOT_EVERY
-        self._state, self._right = new, dict(new)  # only new lies count as wrong
+        self._state, self._right = new, dict(new)  # only new faults count as wrong
 
     def _judge(self, verdicts: Mapping[str, bool]) -> None:
         for host, has_lied in verdicts.items():
@@ -223,7 +218,7 @@ class CheckedNetwork:
     def _compute(
         self, step: int, assignment: ReplicaAssignment, states: dict[tuple[str, str], bytes]
     ) -> dict[str, bytes]:
-        """A step, about which all hosts state what they did; returns the sums of gradients."""
+        """Computes a step and records each host's digests. Returns the gradient sums."""
         sums, got, made = self._step(step, assignment, states, self.hosts)
         self.out.computed += 1
         for host in dict.fromkeys(h for on in assignment.copies.values() for h in on):
@@ -242,7 +237,7 @@ class CheckedNetwork:
         states: dict[tuple[str, str], bytes],
         hosts: dict[str, Behaviour],
     ) -> tuple[dict[str, bytes], Stated, Stated]:
-        """The sums of gradients by VNode, and what each host got and made."""
+        """The gradient sums by VNode, and each host's inputs and outputs."""
         got: Stated = {}
         made: Stated = {}
         whole = assignment.repeats > 0 and assignment.from_step == step

@@ -1,4 +1,4 @@
-"""The reliability bar: `make test` judges each row's short form, `make bar` the row as written."""
+"""Reliability tests R1 to R29: `make test` runs their short form, `make bar` the full one."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 
 @pytest.fixture
 def figure(request: pytest.FixtureRequest) -> Callable[[str], None]:
-    """Prints a figure that was measured, for docs/reliability.md (seen with -s)."""
+    """Prints a measured figure for docs/reliability.md (visible with -s)."""
 
-    def say(text: str) -> None:
+    def report(text: str) -> None:
         sys.stdout.write(f"\n[{request.node.name}] {text}\n")
 
-    return say
+    return report

@@ -1,4 +1,4 @@
-"""Many seeds of a scenario: in as many processes as there are cores, or beside others in ours."""
+"""Runs many seeds of a scenario: on one process per core, or inline in a parallel test run."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from p2pnet.features.sim.commands import sim
 def play(
     scenario: str, seeds: range, options: Sequence[str] = (), *, hash_seed: int | None = None
 ) -> list[dict[str, Any]]:
-    """The report of each seed. With a `hash_seed`, always from other processes."""
+    """Returns each seed's report. With a `hash_seed`, subprocesses are always used."""
 
     def command(some: range) -> list[str]:
         which = ["--seed", str(some.start), "--seeds", str(len(some))]
         return ["--scenario", scenario, "--json", *which, *options]
 
-    # Beside other workers one has no core to gain, and a process is a second's work by itself.
+    # Other test workers already occupy the cores, and starting a process costs a second.
     cores = 1 if "PYTEST_XDIST_WORKER" in os.environ else os.cpu_count() or 1
     if hash_seed is None and cores == 1:
         outputs = [CliRunner().invoke(sim, command(seeds), catch_exceptions=False).stdout]
@@ -54,7 +54,7 @@ def _from_processes(commands: Sequence[Sequence[str]], hash_seed: int) -> list[s
 
 
 def failed(reports: Sequence[dict[str, Any]]) -> str:
-    """What went wrong, each with the command that shows it again; empty: nothing."""
+    """All failures, each with its replay command, or ""."""
     return "\n".join(
         f"{report['replay']}: {report['failures']}" for report in reports if report["failures"]
     )

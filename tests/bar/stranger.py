@@ -1,8 +1,8 @@
-"""What strangers do at the ports of a node that a test has started on loopback: a process's work.
+"""An attacker process for a node that a test has started on loopback.
 
-`attacked.Attacked.stranger` starts it. It prints a line when it has begun, does its work `count`
-times, prints another line, and then keeps its connections until its stdin ends. What it sends has
-no address that a node could dial.
+`attacked.Attacked.stranger` starts it. It prints a line at the start, performs its attack `count`
+times, prints another line, and keeps its connections open until its stdin closes. It sends no
+address that a node could dial.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from p2pnet.net.varint import encode_varint, frame
 from p2pnet.v1 import common_pb2, gossip_pb2, kad_pb2, pnode_pb2, vnode_pb2
 
 AT_ONCE = 8
-ANSWER_S = 0.5  # what is malformed need not be answered
+ANSWER_S = 0.5  # malformed input need not be answered
 LONG_S = 60.0
 HELLO = frame(b"/multistream/1.0.0\n")
 KAD, RECORD, GOSSIP, PUSH = (
@@ -46,12 +46,12 @@ KEY = b"k" * 32
 
 
 def key(number: int) -> KeyPair:
-    """One of a stranger's identities, which cost it nothing."""
+    """One of the attacker's Sybil identities."""
     return KeyPair.from_seed(b"stranger" + number.to_bytes(24, "big"))
 
 
 def client_hello() -> bytes:
-    """With which TLS begins."""
+    """A TLS ClientHello."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
     talk = context.wrap_bio(ssl.MemoryBIO(), out, server_hostname="node")
@@ -85,7 +85,7 @@ HOP = vnode_pb2.HopFrame(id=1, forward=vnode_pb2.ForwardRequest(vnode="fc1"), si
 
 
 class Raw:
-    """Bytes in the place of a message."""
+    """Raw bytes posing as a protobuf message."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -95,7 +95,7 @@ class Raw:
 
 
 class Stranger:
-    """What it knows of the node, and how much it does."""
+    """The attacks, given the node's addresses and a repeat count."""
 
     def __init__(self, node: dict[str, Any], count: int) -> None:
         end = parse(node["addr"])
@@ -112,12 +112,12 @@ class Stranger:
     # Malformed frames
 
     def bytes_at_libp2p(self) -> None:
-        """At the port, before any handshake."""
+        """Sends garbage to the libp2p port, before any handshake."""
         noise = HELLO + frame(b"/noise\n")
         trio.run(self._send_raw, self.libp2p, [noise, noise + b"\0\x20" + KEY, b"\0" + KEY])
 
     def bytes_at_grpc(self) -> None:
-        """At the port, before any handshake."""
+        """Sends garbage to the gRPC port, before any handshake."""
         trio.run(self._send_raw, self.grpc, [client_hello(), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"])
 
     async def _send_raw(self, where: tuple[str, int], samples: list[bytes]) -> None:
@@ -144,7 +144,7 @@ class Stranger:
                 nursery.start_soon(some)
 
     def messages(self) -> None:
-        """To the handlers of libp2p's protocols, by an authenticated peer."""
+        """Sends garbage to the libp2p protocol handlers, as an authenticated peer."""
 
         async def main() -> None:
             async with open_network(key(0), listen=()) as network:
@@ -154,17 +154,17 @@ class Stranger:
                     data = mutated(rng, MESSAGES[protocol])
                     framed = frame(data) if rng.random() < 0.8 else data
                     with contextlib.suppress(P2PNetError):
-                        await self._tell(network, protocol, framed)
+                        await self._send_on_stream(network, protocol, framed)
 
                 await self._many_times(send)
 
         trio.run(main)
 
-    async def _tell(self, network: Libp2pNetwork, protocol: str, data: bytes) -> None:
+    async def _send_on_stream(self, network: Libp2pNetwork, protocol: str, data: bytes) -> None:
         """Sends bytes on a new stream, and waits for the node to end it."""
         await network.connect(self.peer_id, [parse(self.addr).where], timeout_s=LONG_S)
         connection = network._connections.best(self.peer_id)
-        if connection is None:  # hung up on, as it has offended often enough
+        if connection is None:  # disconnected after too many violations
             return
         stream = await connection.muxed.open_stream()
         try:
@@ -176,14 +176,14 @@ class Stranger:
             await stream.reset()
 
     def calls(self) -> None:
-        """To gRPC's methods, by authenticated callers."""
+        """Sends garbage to the gRPC methods, as authenticated callers."""
 
         async def some(number: int, numbers: Any) -> None:
             dialer = TcpDialer(key(number))
             for each in numbers:
                 rng = Random(each)
                 request: Any = Raw(mutated(rng, [HEARTBEAT, HOP.SerializeToString()]))
-                reply = pnode_pb2.DescribeReply  # or not: that is an error like others
+                reply = pnode_pb2.DescribeReply  # a wrong reply type is just another error
                 with contextlib.suppress(P2PNetError):
                     if rng.random() < 0.2:
                         await self._hop(dialer, request)
@@ -200,21 +200,21 @@ class Stranger:
         asyncio.run(main())
 
     async def _hop(self, dialer: TcpDialer, request: Any) -> list[vnode_pb2.HopFrame]:
-        """The answers to a frame on a stream between VNodes."""
+        """Sends a frame on a hop stream, and returns the replies."""
         kind = vnode_pb2.HopFrame
         async with dialer.stream(self.contact, "VNode/Hops", kind, timeout_s=ANSWER_S) as stream:
             await stream.write(request)
             await stream.done_writing()
             return [answer async for answer in stream]
 
-    # Too many
+    # Floods
 
     def idle_at_libp2p(self) -> None:
-        """Connections that say little, and then nothing."""
+        """Opens libp2p connections that send a few bytes and then stay idle."""
         self._idle(self.libp2p, HELLO[:5])
 
     def idle_at_grpc(self) -> None:
-        """Connections that say little, and then nothing."""
+        """Opens gRPC connections that send a few bytes and then stay idle."""
         self._idle(self.grpc, client_hello()[:5])
 
     def _idle(self, where: tuple[str, int], begin: bytes) -> None:
@@ -225,7 +225,7 @@ class Stranger:
                     self.kept[-1].sendall(begin)
 
     def flood_grpc(self) -> None:
-        """So many calls at a time, until the node is gone."""
+        """Keeps `count` calls in flight until the node is gone."""
 
         async def main() -> None:
             dialer = TcpDialer(key(0))
@@ -239,8 +239,8 @@ class Stranger:
             async def always() -> None:
                 while True:
                     await call()
-                    if next(answered) == AT_ONCE:  # the others are on their way
-                        say("flooding")
+                    if next(answered) == AT_ONCE:  # the others are in flight
+                        report("flooding")
 
             await call()
             await asyncio.gather(*(always() for _ in range(self.count)))
@@ -248,10 +248,10 @@ class Stranger:
         with contextlib.suppress(P2PNetError):
             asyncio.run(main())
 
-    # Too large
+    # Oversized input
 
     def one_gib(self) -> None:
-        """A message that is said to have 1 GiB, of which 64 MiB come."""
+        """Declares a message of 1 GiB, and sends 64 MiB of it."""
         self._oversize(
             itertools.chain([encode_varint(1 << 30)], itertools.repeat(bytes(1 << 20), 64))
         )
@@ -262,7 +262,7 @@ class Stranger:
         self._oversize([frame(kad_pb2.KadMessage(closer_peers=[peer]).SerializeToString())])
 
     def one_gib_at_grpc(self) -> None:
-        """A call that needs no session, with a message that is said to have 1 GiB."""
+        """Declares a message of 1 GiB in a call that needs no session."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.set_alpn_protocols(["h2"])
@@ -287,14 +287,15 @@ class Stranger:
             ):
                 stream.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _http2(4, 0, 0, b""))
                 stream.sendall(_http2(1, 4, 1, block) + _http2(0, 0, 1, data))
-                said = b""
-                while b"grpc-status" not in said and (more := stream.recv(4096)):
-                    said += more
-            assert b"larger than max" in said, said  # gRPC's words: it was taken for a call
+                response = b""
+                while b"grpc-status" not in response and (more := stream.recv(4096)):
+                    response += more
+            # gRPC's own error, so it was parsed as a call
+            assert b"larger than max" in response, response
 
     def huge_tensors(self) -> None:
-        """Of 4 GiB by their shape, and of 1 GiB once they are unpacked."""
-        # In 16 frames, none of which says how large it is.
+        """Sends a tensor whose shape declares 4 GiB, and one that decompresses to 1 GiB."""
+        # In 16 frames, none of which declares its size.
         packed = zstandard.ZstdCompressor(write_content_size=False).compress(bytes(1 << 26)) * 16
         huge = common_pb2.Tensor(dtype=common_pb2.DTYPE_FLOAT32, shape=[1 << 24, 64])
         bomb = common_pb2.Tensor(
@@ -349,17 +350,17 @@ def _http2(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     )
 
 
-def say(event: str) -> None:
-    """Tells the test."""
+def report(event: str) -> None:
+    """Reports an event to the test."""
     sys.stdout.write(json.dumps({"event": event}) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
-    """The arguments: what to do, how often, and the node."""
+    """Arguments: the attack, the repeat count, and the node."""
     kind, count, node = sys.argv[1:]
     stranger = Stranger(json.loads(node), int(count))
-    say("begun")
+    report("begun")
     getattr(stranger, kind)()
-    say("done")
+    report("done")
     sys.stdin.read()

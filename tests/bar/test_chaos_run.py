@@ -1,6 +1,6 @@
-"""R4 to R10 in real processes: a process is killed every 5 s for 60 s, whichever it is.
+"""R4 to R10 with real processes: a random one is killed every 5 s for 60 s.
 
-The short form is tests/cluster/training/test_chaos.py, which runs alone: it needs the machine.
+The short form is tests/cluster/training/test_chaos.py, which needs the machine to itself.
 """
 
 from __future__ import annotations

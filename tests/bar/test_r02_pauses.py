@@ -1,10 +1,9 @@
-"""R2: machines that stand still again and again get nobody healthy declared failed.
+"""R2: machines that stall repeatedly do not get healthy members declared failed.
 
-Short form: 24 nodes with 5 % loss, of which 12 pause for up to 5 s again and again with
-hardly a moment between, for 40 s. The local health rule stands alone there: one accuser
-is enough, and the accused has no time to refute. The mutant lacks the rule. As written:
-1,000 nodes, 100 that pause for up to 20 s, for 60 s, all defences in place; then, for the
-figure, without the rule, and the rule alone with and without it.
+Short form: 24 nodes with 5 % loss, of which 12 pause for up to 5 s almost continuously, for 40 s.
+Local health awareness is the only defense there: one accuser suffices, and there is no time to
+refute. The mutant lacks it. Full form: 1,000 nodes, of which 100 pause for up to 20 s, for 60 s,
+with all defenses; then, for comparison, without local health, and without the other defenses.
 """
 
 from __future__ import annotations

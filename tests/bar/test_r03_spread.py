@@ -1,8 +1,8 @@
-"""R3: one change reaches everybody soon, and costs few bytes.
+"""R3: one update reaches all members quickly and cheaply.
 
-Short form: 200 nodes with 5 % loss, watched for 5 s, within which all know; at most 4 kB
-a node a second. As written: 10,000 nodes, 20 s, 10 kB. One mutant passes no news on, the
-other compares no digests and tells everything at each exchange.
+Short form: 200 nodes with 5 % loss, within 5 s and 4 kB per node and second. Full form: 10,000
+nodes, 20 s, 10 kB. One mutant forwards no updates; the other compares no digests and sends its full
+state in each exchange.
 """
 
 from __future__ import annotations

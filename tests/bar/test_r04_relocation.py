@@ -1,7 +1,7 @@
-"""R4: 10 of 32 nodes are killed while two jobs train, 10 more 30 T later, the first 10 return.
+"""R4: 10 of 32 nodes are killed while two jobs train, 10 more 30 s later, and the first 10 return.
 
-Short form: 4 seeds. As written: 20 seeds, and 5 with the shipped membership. Whoever keeps
-a log stays in the majority, and of the five holders of a committed state one stays.
+Short form: 4 seeds. Full form: 20 seeds, and 5 with the real membership core. A majority of each
+log's replicas survives, as does one of the five holders of each committed state.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def test_r04(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
     )
 
 
-def test_r04_mutant_that_leaves_vnodes_where_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r04_mutant_that_never_relocates(monkeypatch: pytest.MonkeyPatch) -> None:
     planned = PlacementPlanner.plan
 
     def stays(planning: PlacementPlanner, request: MakePlan, hosts: Any, now: float) -> Planned:

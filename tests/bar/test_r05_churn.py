@@ -1,7 +1,7 @@
-"""R5, its lookups: while a part of all nodes comes and goes, the others are found.
+"""R5, lookups: live nodes are found under churn.
 
-Short form: 30 nodes, half of which have sessions of 40 s, for 40 s. As written: 200 nodes,
-20 % of which have sessions of 10 min, for 2 h. Both again where 70 % are at home, behind routers.
+Short form: 30 nodes, half of them with sessions of 40 s, for 40 s. Full form: 200 nodes, 20 % with
+sessions of 10 min, for 2 h. Both run again with 70 % of the nodes behind NAT.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ AS_WRITTEN = {"duration_s": 7200.0, "session_s": 600.0, "off_s": 60.0, "churning
 
 
 def lookups_found(report: Report) -> float:
-    """What R5 asks of lookups: at least 0.99."""
+    """The lookup success rate, which must be at least 0.99."""
     return float(report.figures["which found it"])
 
 
@@ -37,10 +37,10 @@ def test_r05(scale: Any, figure: Figure) -> None:
 
 
 @pytest.mark.parametrize("where", [{}, AT_HOME], ids=["public", "at home"])
-def test_r05_mutant_that_never_hears_of_new_neighbours(
+def test_r05_mutant_that_never_learns_new_neighbors(
     where: Mapping[str, float], monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
-    """Whoever believes no hints, and takes in nobody whom it meets, soon knows only the dead."""
+    """A routing table that admits no new peers soon contains only dead ones."""
     monkeypatch.setattr("p2pnet.dht.kademlia.Kademlia.wants", lambda self, peer_id: False)
     monkeypatch.setattr(Holder, "hints", lambda self, peers, now: [])
     report = SCENARIO.play(30, SEED, {**SHORT, **where})
@@ -49,7 +49,7 @@ def test_r05_mutant_that_never_hears_of_new_neighbours(
 
 
 @pytest.mark.more
-def test_r05_at_home(scale: Any, figure: Figure) -> None:
+def test_r05_behind_nat(scale: Any, figure: Figure) -> None:
     nodes, options = (200, AS_WRITTEN) if scale.as_written else (20, SHORT)
     report = SCENARIO.play(nodes, SEED, options | AT_HOME)
     figure(report.text())

@@ -1,7 +1,7 @@
-"""R5, its jobs: while a part of all nodes comes and goes, jobs are done in time.
+"""R5, jobs: training jobs finish in time under churn.
 
-Short form: 20 nodes, a quarter of which have sessions of 40 s, for 90 s. As written: 200
-nodes, 20 % of which have sessions of 10 min, for 2 h.
+Short form: 20 nodes, a quarter of them with sessions of 40 s, for 90 s. Full form: 200 nodes, 20 %
+with sessions of 10 min, for 2 h.
 """
 
 from __future__ import annotations

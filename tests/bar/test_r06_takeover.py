@@ -1,10 +1,10 @@
-"""R6: an orchestrator dies before and after each thing that it does, and is taken over.
+"""R6: leader takeover succeeds wherever the orchestrator crashes.
 
-Every effect of the conductor of an undisturbed run (claim, allocations, records, heartbeats,
-cuts, commits, words to the feeder) is a crash point, before it and after it; the machine
-dies by kill -9, at every third point silently. Short form: 2 seeds, 2 steps. As written:
-20 seeds, 4 steps, and again with the dead one coming back after 3 s. All again where 70 % of the
-nodes are at home, behind routers, so that the dead one may have been others' relay.
+There is a crash point before and after every effect of the controller in a fault-free run (claim,
+allocations, records, heartbeats, snapshots, commits, messages to the feeder). The crash is a kill
+-9, or silent at every third point. Short form: 2 seeds, 2 steps. Full form: 20 seeds, 4 steps, and
+again with a restart after 3 s. All run again with 70 % of the nodes behind NAT, so that the dead
+node may have been a relay.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def test_r06(seeds: range, scale: Any, figure: Callable[[str], None]) -> None:
 
 
 @pytest.mark.more
-def test_r06_at_home(scale: Any, figure: Callable[[str], None]) -> None:
+def test_r06_behind_nat(scale: Any, figure: Callable[[str], None]) -> None:
     if scale.as_written:
         reports = play("takeover", range(20), AT_HOME)
     else:
@@ -67,10 +67,10 @@ def test_r06_mutant_without_successors(monkeypatch: pytest.MonkeyPatch) -> None:
     assert any("not done" in failure for failure in report.failures)
 
 
-def test_r06_mutant_that_goes_on_from_the_states_that_it_has(
+def test_r06_mutant_that_does_not_roll_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """VNodes that do not go back to the committed cut apply steps that nobody committed."""
+    """VNodes that do not roll back to the committed snapshot keep uncommitted steps."""
     left: dict[tuple[str, str, str], Any] = {}
     end, make = Hosting._end, LoadedVNodes._make
 

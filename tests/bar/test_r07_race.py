@@ -1,7 +1,7 @@
-"""R7: two orchestrators race for one network, and the log decides.
+"""R7: two orchestrators race for one network, and the log picks one.
 
-Half the seeds submit it to two nodes at once, the other half kill its orchestrator while
-most take most for dead. Short form: 100 seeds. As written: 10,000.
+Half of the seeds submit it to two nodes at once; the others kill its orchestrator while most nodes
+suspect most others. Short form: 100 seeds. Full form: 10,000.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ def test_r07(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("seeds", parts(120, as_written=5_000), ids=str)
-def test_r07_keepers_that_die(seeds: range, figure: Callable[[str], None]) -> None:
-    """The same for the log alone, while its keepers die, come back and are replaced."""
+def test_r07_failing_log_replicas(seeds: range, figure: Callable[[str], None]) -> None:
+    """The log alone, while its replicas crash, restart and are replaced."""
     reports = play("log", seeds)
     assert not failed(reports), failed(reports)
     figure(
@@ -44,7 +44,7 @@ def test_r07_keepers_that_die(seeds: range, figure: Callable[[str], None]) -> No
     )
 
 
-def test_r07_mutant_keeper_that_forgets_at_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r07_mutant_replica_that_forgets_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     load = LogReplica.load.__func__  # type: ignore[attr-defined]
 
     def forgets(cls: type[LogReplica], key: Any, records: Any, *grants: Any) -> LogReplica:
@@ -60,10 +60,10 @@ def test_r07_mutant_keeper_that_forgets_at_a_restart(monkeypatch: pytest.MonkeyP
     assert "two entries were decided" in _first_failure()
 
 
-def test_r07_mutant_proposer_that_does_not_mind_what_was_accepted(
+def test_r07_mutant_proposer_that_ignores_accepted_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It proposes its own entry where it has to finish another's."""
+    """The mutant proposes its own entry where Paxos requires it to adopt another's."""
     prepared = Proposer._on_prepare
 
     def selfish(core: Proposer, log_replica: str, request: Any, reply: Any, now: float) -> Any:

@@ -1,10 +1,9 @@
-"""R8: a swarm that trains falls apart for 60 T and comes together again.
+"""R8: a training swarm is partitioned and then heals.
 
-Two halves, one alone (the orchestrator), a ring in which each hears only its neighbours,
-a half that does not hear the other, and two hosts that do not reach each other though all
-others reach both. At most one side commits, one view is there within
-30 T, and the job is done. Short form: 16 nodes, each kind once, 30 T. As written: 32 nodes,
-60 T, 20 seeds of each kind.
+The kinds are: two halves, the orchestrator alone, a ring, an asymmetric partition, and a cut
+between two hosts. At most one side commits, there is a single leader within 30 s of healing, and
+the job finishes. Short form: 16 nodes, each kind once, for 30 s. Full form: 32 nodes, 60 s, 20
+seeds per kind.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ def test_r08(kind: int, seeds: range, scale: Any, figure: Callable[[str], None])
     )
 
 
-def test_r08_mutant_for_whom_one_keeper_is_a_majority(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r08_mutant_with_a_quorum_of_one(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (proof, proposer, reader, replica):
         if hasattr(module, "majority"):
             monkeypatch.setattr(module, "majority", lambda log_replicas: 1)

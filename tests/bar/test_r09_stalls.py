@@ -1,10 +1,10 @@
-"""R9, R10, R15: machines stand still, clocks are wrong, messages come twice, late and again.
+"""R9, R10, R15: stalls, wrong clocks, and duplicated, late or replayed messages.
 
-R9: 20 % of the machines, mostly the orchestrator among them, are stopped for 10 T and
-woken; what they lost they drop within 2 T (4 T where the old orchestrator wakes with them).
-R10: wall clocks up to an hour wrong that jump, 2 % of drift, and stops that the clocks count
-(a suspended laptop). R15: half of all messages come twice, half out of order, half once more
-up to 5 s later. Short forms: 6 seeds each. As written: 50.
+R9: 20 % of the machines, usually including the orchestrator, pause for 10 s. They drop reassigned
+VNodes within 2 s of resuming (4 s if the old orchestrator resumes with them). R10: wall clocks that
+are up to an hour off and jump, 2 % drift, and pauses that the clocks count (a suspended laptop).
+R15: half of all messages are duplicated, half reordered, and half replayed up to 5 s later. Short
+forms: 6 seeds each. Full forms: 50.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ CLOCKS = ["--option", "offset_s=3600", "--option", "drift=0.02"]
 REPEATS = ["--option", "repeats=0.5", "--option", "share=0"]
 SHORT = ["--option", "steps=20"]
 SEEDS = pytest.mark.parametrize("seeds", parts(6, as_written=50), ids=str)
-# R9 asks for 2 T. Where the old orchestrator is woken in the same moment, its heartbeats
-# keep a host for as long as it takes both to hear of the new claim.
+# The target is 2 s. If the old orchestrator resumes at the same moment, its heartbeats keep a host
+# going until both learn of the new claim.
 DROPPED_S = 4.0
 
 
@@ -38,7 +38,9 @@ def _play(seeds: range, options: list[str]) -> list[dict[str, Any]]:
 
 
 @SEEDS
-def test_r09_the_woken_drop_what_they_lost(seeds: range, figure: Callable[[str], None]) -> None:
+def test_r09_resumed_hosts_drop_reassigned_vnodes(
+    seeds: range, figure: Callable[[str], None]
+) -> None:
     reports = _play(seeds, [])
     dropped_s = [
         report["figures"].get("woken and dropped after s, at most", 0) for report in reports
@@ -59,12 +61,12 @@ def test_r10_clocks(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 @SEEDS
-def test_r15_repeats(seeds: range, figure: Callable[[str], None]) -> None:
+def test_r15_duplicates_and_replays(seeds: range, figure: Callable[[str], None]) -> None:
     reports = _play(seeds, REPEATS)
     figure(f"{len(reports)} seeds, {total(reports, 'events'):,.0f} events, golden digests")
 
 
-def test_r09_mutant_log_that_takes_stale_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r09_mutant_log_that_accepts_stale_commits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "_void_commit", lambda *_: "")
     failures: list[str] = []
     for seed in range(20):
@@ -74,10 +76,10 @@ def test_r09_mutant_log_that_takes_stale_commits(monkeypatch: pytest.MonkeyPatch
     assert any("has a void entry" in failure for failure in failures)
 
 
-def test_r15_mutant_that_takes_a_repeated_report_for_the_next(
+def test_r15_mutant_that_mistakes_a_duplicate_report_for_the_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever does not look at which step a report is of decides steps that nobody did."""
+    """A ledger that ignores a report's step number decides steps that were never computed."""
     reported = StepLedger._reported
 
     def believes(ledger: StepLedger, report: Reported, now: float) -> Any:

@@ -1,16 +1,15 @@
-"""R11 for lookups: real nodes on real sockets, behind bad links.
+"""R11: DHT operations between real nodes on real sockets, over bad links.
 
-Six nodes of the shipped network and DHT, each behind a proxy of its own, meet over
-perfect links; then the links become what the profile says. A node that is connected, and
-a newcomer that has to dial everybody over the bad links, find a peer, get, and put.
+Six nodes, each behind its own proxy, connect over perfect links, which then degrade according to a
+profile. A connected node, and a newcomer that must dial over the bad links, each run find_peer, get
+and put.
 
-Short form: one round of each at 16 ms/0.1 %, at 300 ms/5 %, at 600 ms with bursts, and
-with three of six links half-open, all at once, in about 10 s of real time. As written: the
-row's whole range, five rounds each. Times are round trips; `loss` is per TCP segment.
+Short form: one round at 16 ms/0.1 %, at 300 ms/5 %, at 600 ms with bursts, and with three of six
+links half-open, concurrently in about 10 s. Full form: the whole range, five rounds each. Times are
+round trips; `loss` is per TCP segment.
 
-Up to 300 ms/5 % each operation is to succeed. Beyond, each is to succeed, or to raise
-UnreachableError or, of `find_peer`, to say that nobody knows where to reach the peer.
-Never does one take longer than its time-out and the shell's grace.
+Up to 300 ms/5 %, every operation must succeed. Beyond that it may also raise UnreachableError, or
+`find_peer` may find no address. No operation may exceed its timeout plus the shell's grace period.
 """
 
 from __future__ import annotations
@@ -39,26 +38,26 @@ pytestmark = pytest.mark.alone
 
 COUNT = 6
 HOLDERS = 3  # a quorum of them can be read
-GRACE_S = 3.0  # what the shell adds to an operation's time-out, and a busy machine
+GRACE_S = 3.0  # the shell's addition to a timeout, plus slack for a busy machine
 RIG_S = 240.0
 
 
 @dataclass(frozen=True)
 class Profile:
-    """Links of one kind. `must`: operations have to succeed, within that many seconds."""
+    """A link profile. If `must` is set, operations have to succeed within that many seconds."""
 
     name: str
     quality: Quality
     must: float = math.inf
-    cut: int = 0  # of the links, half-open
+    cut: int = 0  # the number of half-open links
     short: bool = False
-    timeout_s: float = TIMEOUT_S  # that operations are given
+    timeout_s: float = TIMEOUT_S  # per operation
 
 
 def link(
     round_trip_s: float, loss: float, *, burst_s: float = 0.0, every_s: float = math.inf
 ) -> Quality:
-    """A link by its round trip; it jitters by a fifth, and carries a megabit a second."""
+    """A link with this round-trip time, 20 % jitter and 1 Mbit/s."""
     one_way_s = round_trip_s / 2
     return Quality(one_way_s, one_way_s / 5, loss, burst_s, every_s, 125_000.0)
 
@@ -81,7 +80,7 @@ PROFILES = (
 
 @dataclass
 class Outcome:
-    """What became of one operation."""
+    """The result of one operation."""
 
     who: str
     what: str
@@ -100,9 +99,9 @@ class Rig:
     outcomes: list[Outcome] = field(default_factory=list)
 
     async def run(self, rounds: int, setting_up: trio.Lock) -> list[Outcome]:
-        """All operations, one after the other for each who asks."""
+        """Runs all operations, sequentially for each caller."""
         async with trio.open_nursery() as nursery:
-            async with setting_up:  # one rig after the other: handshakes cost time
+            async with setting_up:  # one rig at a time, since handshakes take CPU time
                 await self._set_up(nursery)
             for n, proxy in enumerate(self.proxies):
                 proxy.quality = self.profile.quality
@@ -114,7 +113,7 @@ class Rig:
         return self.outcomes
 
     async def _node(self, n: int, *, task_status: Any) -> None:
-        """A running node behind its proxy, or a client, which nobody dials."""
+        """Runs a node behind its proxy, or a client that is never dialed."""
         server = n < COUNT
         port = free_port()
         listen = [f"/ip4/127.0.0.1/tcp/{port}"] if server else []
@@ -131,7 +130,7 @@ class Rig:
             await trio.sleep_forever()
 
     async def _set_up(self, nursery: trio.Nursery) -> None:
-        """Everybody has met everybody, and a record is there."""
+        """Connects all nodes and stores a record."""
         for n in range(COUNT):
             proxy = await Proxy(nursery, Random(f"{self.seed} {n}"), PERFECT).open()
             self.proxies.append(proxy)
@@ -142,7 +141,7 @@ class Rig:
         assert await self.dhts[1].put(record("kept")) >= HOLDERS
 
     async def _newcomer(self, nursery: trio.Nursery, rounds: int) -> None:
-        """One that has met nobody yet: it starts from the first, as a client does."""
+        """Runs the operations from a new client that bootstraps from the first node."""
         dht = await nursery.start(self._node, COUNT + 92)
         first = keypair(0).peer_id, [self.proxies[0].addr]
 
@@ -163,7 +162,7 @@ class Rig:
 
         async def finds() -> bool:
             if await dht.find_peer(keypair(2).peer_id, timeout_s) is None:
-                # Others name it, but it did not answer in time.
+                # Other peers returned it, but it did not answer in time.
                 raise UnreachableError("nobody knows where it can be reached")
             return True
 
@@ -194,7 +193,7 @@ class Rig:
 
 
 def free_port() -> int:
-    """One of loopback that nobody listens on."""
+    """An unused loopback port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
 
@@ -205,23 +204,23 @@ def record(vnode: str) -> Any:
 
 
 def key_of(vnode: str) -> bytes:
-    """Where it is kept."""
+    """The record's DHT key."""
     return vnode_key(network_id_of(manifest()), vnode)
 
 
 def judge(profile: Profile, outcomes: list[Outcome]) -> None:
-    """Raises AssertionError for a failure, where there must be none, and for a hang."""
+    """Asserts that no operation hung, or failed where it must succeed."""
     for outcome in outcomes:
         seen = f"{profile.name}: {outcome}"
         allowed = ("ok",) if math.isfinite(profile.must) else ("ok", "unreachable")
         assert outcome.result in allowed, seen
-        # To join is two steps: a connection, and what the peer speaks.
+        # Joining takes two steps: connecting, and identifying the peer's protocols.
         steps = 2 if outcome.what == "joins" else 1
         assert outcome.took_s <= min(profile.must, steps * profile.timeout_s + GRACE_S), seen
 
 
 def measure(profiles: list[Profile], rounds: int, seed: int) -> dict[str, list[Outcome]]:
-    """Runs rigs side by side, in one process and real time."""
+    """Runs several rigs concurrently, in one process and in real time."""
     found: dict[str, list[Outcome]] = {}
 
     async def one(profile: Profile, setting_up: trio.Lock) -> None:
@@ -254,12 +253,12 @@ def test_r11_lookups_over_bad_links(scale: Any, figure: Any) -> None:
 
 
 def forever(*_: object) -> float:
-    """A patience without an end."""
+    """An infinite timeout."""
     return 3600.0
 
 
 def at_once(*_: object) -> float:
-    """One that fits a loopback alone."""
+    """A timeout that only suits loopback."""
     return 0.1
 
 
@@ -270,14 +269,12 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_r11_mutant_without_measured_time_outs(
-    monkeypatch: pytest.MonkeyPatch, mutant: str
-) -> None:
+def test_r11_mutant_without_adaptive_timeouts(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
     patience, name = MUTANTS[mutant]
     (profile,) = (profile for profile in PROFILES if profile.name == name)
     for method in ("patience_s", "timeout_s", "hedge_s"):
         monkeypatch.setattr(routing_table.RoundTrips, method, patience, raising=False)
-    # Whoever waits for ever has been caught by then.
+    # An infinite wait is detected by then.
     found = measure([replace(profile, timeout_s=6.0)], rounds=1, seed=1)
     with pytest.raises(AssertionError, match=profile.name):
         judge(profile, found[name])

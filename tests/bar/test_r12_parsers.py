@@ -1,11 +1,10 @@
-"""R12: malformed frames at every parser of peers' bytes: DHT, membership, net, logs, hosting.
+"""R12: fuzzes every parser of peers' bytes: DHT, membership, transport, logs and hosting.
 
-Short form and row as written: 100,000 frames, of which each parser gets its share
-(`fuzz.parsers.PARSERS`); `--as-written` sends 1,000,000. Hypothesis draws the seeds, and
-each seed expands to 200 frames: samples mutated by bytes, by protobuf fields and by values
-(then signed anew), and noise. Only the errors that a parser documents may come out of it,
-each frame within 50 ms of CPU time; what is declared beyond a limit is refused before it
-is there.
+100,000 frames are divided among `fuzz.parsers.PARSERS`, or 1,000,000 with `--as-written`.
+Hypothesis draws the seeds, and each expands to 200 frames: noise, and samples mutated by byte,
+protobuf field or value (then signed again). A parser may raise only its documented errors, and may
+use 50 ms of CPU time per frame. A declared size over a limit must be refused before the data
+arrives.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from hypothesis import strategies as st
 from scale import parts
 
 PARSERS = (*NET_PARSERS, *LOG_PARSERS, *HOP_PARSERS, *GATEWAY_PARSERS)
-FRAMES = 200  # of one seed
-SEEDS = 1 << 30  # of each part of a share: none is sent twice
-KEPT_BYTES_MAX = 48 << 20  # by all the caches behind one parser
+FRAMES = 200  # per seed
+SEEDS = 1 << 30  # seed range of each part, so that no frame repeats
+KEPT_BYTES_MAX = 48 << 20  # allowed for all caches behind one parser
 SENT: dict[str, int] = {}
 
 
 def run(parser: Parser, frames: int, part: int) -> int:
-    """Judges at least so many frames; returns how many the parser refused."""
+    """Checks at least `frames` frames, and returns how many the parser refused."""
     refused: list[int] = []
 
     @settings(
@@ -56,33 +55,33 @@ def run(parser: Parser, frames: int, part: int) -> int:
 
 
 def peak_rss_bytes() -> int:
-    """The most that this process ever had."""
+    """The peak memory of this process."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 @pytest.mark.parametrize("tenths", parts(10, as_written=100), ids=str)
 @pytest.mark.parametrize("parser", PARSERS, ids=lambda parser: parser.name.replace(" ", "-"))
-def test_r12_only_documented_errors_come_out(parser: Parser, tenths: range, figure: Any) -> None:
+def test_r12_only_documented_errors_are_raised(parser: Parser, tenths: range, figure: Any) -> None:
     before = peak_rss_bytes()
     refused = run(parser, parser.share * len(tenths) // 10, part=min(tenths.start, 1))
     assert peak_rss_bytes() - before < KEPT_BYTES_MAX
     figure(f"R12 {parser.name}: {SENT[parser.name]} frames, {refused} refused, none else")
 
 
-def test_r12_all_in_all_it_is_a_hundred_thousand_frames() -> None:
+def test_r12_shares_add_up_to_a_hundred_thousand_frames() -> None:
     assert sum(parser.share for parser in PARSERS) >= 100_000
 
 
 @pytest.mark.parametrize("name", HUGE)
-def test_r12_what_is_beyond_a_limit_is_refused_before_it_is_there(name: str) -> None:
+def test_r12_oversized_input_is_refused_before_it_is_read(name: str) -> None:
     judge_huge(name)
 
 
 class NeverRaisedError(Exception):
-    """Stands where a parser catches what its libraries raise."""
+    """Replaces the library exception that a parser catches, which disables the guard."""
 
 
-# At which target it has to show that a guard is taken out, and which.
+# The guard to remove, and the target at which that must be detected.
 MUTANTS = {
     "kad-dht message": "p2pnet.base.keys.DecodeError",
     "DHT request": "p2pnet.dht.kademlia.MalformedError",
@@ -113,7 +112,7 @@ def test_r12_mutant_without_a_guard(monkeypatch: pytest.MonkeyPatch, name: str) 
     (parser,) = (parser for parser in PARSERS if parser.name == name)
     monkeypatch.setattr(guard, NeverRaisedError, raising=False)
     with pytest.raises(AssertionError, match=f"{parser.name}: .* on frame"):
-        run(parser, parser.share, part=2)  # what caches have not seen
+        run(parser, parser.share, part=2)  # frames that no cache has seen
 
 
 LIMITS = {

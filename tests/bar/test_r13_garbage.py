@@ -1,8 +1,8 @@
-"""R13: malformed frames through real sockets, at both ports of a node, before and after handshakes.
+"""R13: malformed frames over real sockets, at both ports of a node, before and after handshakes.
 
-In short 100 of each kind, as written 10,000. Meanwhile a newcomer is answered at both ports within
-a second. Afterwards the node has the files that it had, and has written nothing in its log, which
-strangers could fill. What each parser makes of such frames is R12's.
+Short form: 100 of each kind. Full form: 10,000. Meanwhile a newcomer gets an answer on both ports
+within a second. Afterwards the node has leaked no files and logged nothing, since attackers could
+otherwise fill its log. R12 covers the individual parsers.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def judge(node: Attacked, frames: int, figure: Callable[[str], None]) -> None:
             f"{sorted(taken)[len(taken) // 2]:.3f} s (median), {max(taken):.3f} s (all), "
             f"{grown / 2**20:.1f} MiB more"
         )
-        # The median, as any one of them may have had to wait for another process of this machine.
+        # Use the median, since any one attempt may be delayed by other processes.
         assert sorted(taken)[len(taken) // 2] < ANSWERED_S
         assert grown < GROWS_BYTES_MAX
         node.assert_well()
@@ -58,7 +58,7 @@ def test_r13_garbage_at_the_ports_of_a_node(
         judge(node, AS_WRITTEN if scale.as_written else FRAMES, figure)
 
 
-def test_r13_mutant_that_takes_garbage_for_its_own_fault(
+def test_r13_mutant_that_logs_garbage_as_internal_errors(
     tmp_path: Path, figure: Callable[[str], None]
 ) -> None:
     without = "import p2pnet.base.keys as it; it.DecodeError = ZeroDivisionError"

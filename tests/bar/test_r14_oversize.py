@@ -1,8 +1,8 @@
-"""R14: what is larger than a node allows is refused before there is memory for it.
+"""R14: oversized input is refused before memory is allocated for it.
 
-Messages that are said to have 1 GiB, at both ports; 100,000 addresses; a tensor of 4 GiB by its
-shape, and one that unpacks to 1 GiB. In short each comes three times, as written a hundred times.
-How each parser takes them is in `tests/fuzz/huge.py`.
+The inputs are messages that declare 1 GiB, at both ports; 100,000 addresses; a tensor whose shape
+declares 4 GiB; and one that decompresses to 1 GiB. Each is sent 3 times, or 100 in the full form.
+`tests/fuzz/huge.py` covers the individual parsers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ENDS_S = 600.0
 
 
 def judge(node: Attacked, kind: str, times: int, figure: Callable[[str], None]) -> None:
-    """Sends one kind of what is too large."""
+    """Sends one kind of oversized input, and checks the node's memory."""
     node.newcomer_s()
     node.forget_peak()
     before = node.peak_bytes()
@@ -37,14 +37,14 @@ def judge(node: Attacked, kind: str, times: int, figure: Callable[[str], None]) 
     node.assert_well()
 
 
-def test_r14_too_much_at_once(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:
+def test_r14_oversized_input(tmp_path: Path, scale: Scale, figure: Callable[[str], None]) -> None:
     with Attacked(tmp_path) as node:
         node.host_digits()
         for kind in KINDS:
             judge(node, kind, AS_WRITTEN if scale.as_written else TIMES, figure)
 
 
-def test_r14_mutant_without_a_limit_of_messages(
+def test_r14_mutant_without_a_message_size_limit(
     tmp_path: Path, figure: Callable[[str], None]
 ) -> None:
     without = "import p2pnet.net.streams as it; it.MESSAGE_BYTES_MAX = 1 << 40"

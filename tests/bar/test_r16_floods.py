@@ -1,9 +1,9 @@
-"""R16: slow senders, idle connections and floods of calls do not keep a node from honest callers.
+"""R16: slow senders, idle connections and call floods do not starve honest callers.
 
-Strangers open 10,000 connections with each port, of which half begin to shake hands, and keep them
-all. And one of them has 100 times as many calls under way as the honest caller. Meanwhile 99 of 100
-honest calls take less than three times what they took before; below 0.1 s nothing is said, as the
-processes of this machine share its cores. In short there are fewer connections, and calls.
+Attackers hold 10,000 connections to each port, half of them in mid-handshake. One attacker keeps
+100 times as many calls in flight as the honest caller. Meanwhile the honest p99 latency must stay
+below three times its baseline; latencies under 0.1 s always pass, since the processes share this
+machine's cores. The short form has fewer connections and calls.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.alone
 
-IDLE, IDLE_AS_WRITTEN = 4500, 10_000  # gRPC itself has room for 4,096
+IDLE, IDLE_AS_WRITTEN = 4500, 10_000  # gRPC itself accepts 4,096
 CALLS, CALLS_AS_WRITTEN = 60, 2000
 AT_ONCE = 4
 FLOOD = 100 * AT_ONCE
 SLOWER_MAX = 3
 NOISE_S = 0.1
-KEPT_MAX = 300  # idle connections that a node puts up with
-SETTLES_S = 20.0  # thousands that come at the same moment have to be accepted first
+KEPT_MAX = 300  # idle connections that a node tolerates
+SETTLES_S = 20.0  # time to accept thousands of simultaneous connections
 
-# What takes a defence out, and where that has to show.
+# Code that removes a defense, and where that must be detected.
 MUTANTS = {
     "idle_at_libp2p": "import p2pnet.net.listener as it; "
     "it.surplus = lambda groups, room: [len(groups) - 1]",
@@ -47,7 +47,7 @@ def judge_idle(
     figure: Callable[[str], None],
     settles_s: float = SETTLES_S,
 ) -> None:
-    """Newcomers, while so many say nothing."""
+    """Checks that newcomers are served despite many idle connections."""
     before = [node.newcomer_s() for _ in range(10)]
     files = node.files() + KEPT_MAX
     node.stranger(kind, count).next_event("done")
@@ -67,10 +67,10 @@ def judge_idle(
 
 
 def judge_flood(node: Attacked, calls: int, figure: Callable[[str], None]) -> None:
-    """Calls, while one stranger makes many more."""
+    """Checks honest calls during one attacker's flood."""
     before = p99(node.calls_s(calls, AT_ONCE))
     node.stranger("flood_grpc", FLOOD).next_event("flooding")
-    first = max(node.calls_s(AT_ONCE))  # behind hundreds that came at the same moment
+    first = max(node.calls_s(AT_ONCE))  # these queue behind hundreds of simultaneous calls
     meanwhile = p99(node.calls_s(calls, AT_ONCE))
     figure(
         f"R16 {FLOOD} calls at a time: p99 {before:.4f} s, then {first:.4f} s for the first, "
@@ -93,13 +93,13 @@ def test_r16_a_flood_of_calls(tmp_path: Path, scale: Scale, figure: Callable[[st
 
 
 @pytest.mark.parametrize("kind", MUTANTS)
-def test_r16_mutant_that_keeps_who_came_first(
+def test_r16_mutant_that_never_evicts_idle_connections(
     tmp_path: Path, kind: str, figure: Callable[[str], None]
 ) -> None:
     with Attacked(tmp_path, MUTANTS[kind]) as node, pytest.raises(AssertionError, match="let in"):
         judge_idle(node, kind, IDLE, figure, settles_s=3.0)
 
 
-def test_r16_mutant_without_turns(tmp_path: Path, figure: Callable[[str], None]) -> None:
+def test_r16_mutant_without_fair_queuing(tmp_path: Path, figure: Callable[[str], None]) -> None:
     with Attacked(tmp_path, NO_TURNS) as node, pytest.raises(AssertionError, match="calls wait"):
         judge_flood(node, 2 * AT_ONCE, figure)

@@ -1,10 +1,9 @@
-"""R17: forged, expired, rolled-back, ungranted, non-canonical records are never taken.
+"""R17: forged, expired, rolled-back, unauthorized and non-canonical DHT records are rejected.
 
-As written: 100,000 bad records of 48 kinds, each put to a holder and each given as the
-answer to a read (rig S, the shipped core), and 4,000 over the shell (rig M): 0 accepted.
-Short form: 2,000 and 200. Among them are good ones, all of which must be accepted, so
-that what refuses everything does not pass. Each mutant lacks one check, and the same
-judge must fail it.
+Full form: 100,000 bad records of 48 kinds, each both put to a holder and returned to a reader of
+the real core, and 4,000 through the shell. Short form: 2,000 and 200. Valid records are mixed in
+and must be accepted, so that rejecting everything does not pass. Each mutant lacks one check, and
+must fail the same test.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ Taken = Counter[str]
 
 
 class Core:
-    """A holder that is also a reader: the shipped core, to whom the only other peer lies."""
+    """The real DHT core as both holder and reader, whose only peer is Byzantine."""
 
     def __init__(self) -> None:
         self.core = Kademlia(keypair(100).peer_id, random.Random(0), open_record)
@@ -71,7 +70,7 @@ class Core:
         for vnode in ("held", "gone"):
             signed = make(vnode, term=NEWEST[0], sequence=NEWEST[1])
             opened = open_record(signed, key_of(vnode), WALL_MS)
-            if vnode == "held":  # for as long as the test takes
+            if vnode == "held":  # valid for the whole test
                 opened = dataclasses.replace(opened, ttl_s=10**9)
             assert self.core.local.store.put(opened, 0.0)
         self.now = TTL_S + 1.0
@@ -80,20 +79,20 @@ class Core:
         assert self.core.local.store.get(key_of("held"), self.now) != []
 
     def handle(self, event: ev.Event) -> list[ev.Effect]:
-        """One event, a moment later."""
+        """Advances the clock slightly and handles one event."""
         self.now += 0.0001
         return list(self.core.handle(event, self.now))
 
     def put(self, case: Case) -> bool:
-        """Whether a bad record is taken when it is put."""
+        """Whether the core accepts a record that is put."""
         self._ask(Kind.PUT_VALUE, case.key, case.value)
         answer = self._ask(Kind.GET_VALUE, case.key)
         assert answer is not None
         return _has(answer.value, case)
 
     def get(self, case: Case) -> bool:
-        """Whether a bad record is given to who reads, when a holder answers with it."""
-        self._meet_the_liar()
+        """Whether a read returns a record that a holder replies with."""
+        self._meet_byzantine_peer()
         self._last_id += 1
         todo = self.handle(ev.Get(self._last_id, case.key, 10.0))
         found: list[OpenRecord] = []
@@ -108,8 +107,8 @@ class Core:
 
     def _ask(self, kind: Kind, key: bytes, value: bytes | None = None) -> Message | None:
         self._last_id += 1
-        sender = keypair(200 + self._last_id // 500).peer_id  # none too fast
-        addr = f"/dns4/{sender}/tcp/1"  # of an IP group of its own
+        sender = keypair(200 + self._last_id // 500).peer_id  # stay below the rate limit
+        addr = f"/dns4/{sender}/tcp/1"  # in its own IP group
         message = Message(kind, key, value)
         request = ev.RequestArrived(self._last_id, sender, message, WALL_MS, addr)
         for effect in self.handle(request):
@@ -117,7 +116,7 @@ class Core:
                 return effect.message
         return None
 
-    def _meet_the_liar(self) -> None:
+    def _meet_byzantine_peer(self) -> None:
         if self.core.local.table.get(self.liar) is None:
             todo = self.handle(ev.PeerSeen(self.liar, ("/ip4/192.0.2.9/tcp/1",), True, True))
             for effect in todo:
@@ -147,7 +146,7 @@ def _has(value: bytes | None, case: Case) -> bool:
 
 
 def judge_core(count: int, only: tuple[str, ...] = ()) -> Taken:
-    """How many of each kind were accepted, at put or at get: none should be."""
+    """Counts the records of each kind that were accepted by put or get."""
     taken: Taken = Counter()
     by_put, by_get = Core(), Core()
     names = [kind.__name__ for kind in KINDS]
@@ -164,9 +163,7 @@ def judge_core(count: int, only: tuple[str, ...] = ()) -> Taken:
     return +taken
 
 
-def test_r17_bad_records_are_never_taken_by_the_core(
-    scale: Scale, figure: Callable[[str], None]
-) -> None:
+def test_r17_core_rejects_bad_records(scale: Scale, figure: Callable[[str], None]) -> None:
     count = AS_WRITTEN if scale.as_written else SHORT
     taken = judge_core(count)
     figure(
@@ -175,9 +172,7 @@ def test_r17_bad_records_are_never_taken_by_the_core(
     assert not taken
 
 
-def test_r17_bad_records_are_never_taken_over_the_shell(
-    scale: Scale, figure: Callable[[str], None]
-) -> None:
+def test_r17_shell_rejects_bad_records(scale: Scale, figure: Callable[[str], None]) -> None:
     count = AS_WRITTEN_M if scale.as_written else SHORT_M
     taken = judge_shell(count)
     figure(f"M: {count} bad records, at put and at get: accepted {dict(taken)}")
@@ -185,7 +180,7 @@ def test_r17_bad_records_are_never_taken_over_the_shell(
 
 
 def judge_shell(count: int) -> Taken:
-    """As `judge_core`, through shells and messages: a liar puts, and answers what is read."""
+    """Like `judge_core`, but through the shell and serialized messages."""
     taken: Taken = Counter()
 
     async def main() -> None:
@@ -237,10 +232,10 @@ def judge_shell(count: int) -> Taken:
             await nursery.start(dht.run)
             for n in range(count):
                 if n % 500 == 0:
-                    await trio.sleep(10)  # a flood is refused for that alone
+                    await trio.sleep(10)  # stay below the rate limit
                 case = bad(n, SEED + 1)
                 if case.kind.startswith(("rolled_back", "replayed")):
-                    continue  # this holder has had none of them: see rig S
+                    continue  # these need the history that only `Core` sets up
                 taken[f"{case.kind}, put"] += await put(case)
                 case = bad(n, SEED + 2)
                 taken[f"{case.kind}, get"] += await get(case, case.value)
@@ -255,7 +250,7 @@ def judge_shell(count: int) -> Taken:
     return +taken
 
 
-# Each lacks one check: what it lacks, how it is taken out, and what then comes through
+# Mutants: the missing check, how to remove it, and which cases then get through
 
 
 def _no_signatures(patch: pytest.MonkeyPatch) -> None:
@@ -344,9 +339,7 @@ MUTANTS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]]
 
 
 @pytest.mark.parametrize("without", list(MUTANTS))
-def test_r17_mutant_without_one_check_fails_the_same_judge(
-    without: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_r17_mutant_without_one_check_fails(without: str, monkeypatch: pytest.MonkeyPatch) -> None:
     take_out, expected = MUTANTS[without]
     take_out(monkeypatch)
     taken = judge_core(10 * len(KINDS), only=expected)
@@ -354,7 +347,7 @@ def test_r17_mutant_without_one_check_fails_the_same_judge(
         assert any(name.startswith(kind) for name in taken), (kind, taken)
 
 
-def test_r17_mutant_without_rates_lets_a_flood_through(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r17_mutant_without_rate_limits_accepts_a_flood(monkeypatch: pytest.MonkeyPatch) -> None:
     def flood() -> int:
         core = Kademlia(keypair(100).peer_id, random.Random(0), open_record)
         taken = 0
@@ -375,8 +368,8 @@ def test_r17_mutant_without_rates_lets_a_flood_through(monkeypatch: pytest.Monke
     assert flood() == 2600
 
 
-def test_r17_the_cases_are_what_they_say() -> None:
-    """The good ones are good, and each bad one has a name and a statement of its own."""
+def test_r17_generated_cases_are_well_formed() -> None:
+    """The valid cases are accepted, and each bad one has a distinct name and record."""
     fine = good(random.Random(1))
     assert open_record(fine.signed, fine.key, WALL_MS).key == fine.key
     assert in_set(fine.signed)

@@ -1,8 +1,8 @@
-"""R18: with 20 % adversaries lookups find what brute force finds, and clean ones stay cheap.
+"""R18: lookups match brute force with 20 % adversaries, and stay cheap without any.
 
-Short form: 1,000 nodes, 40 lookups each: clean, all kinds of liars, and only inventors. As
-written: 1,000 and 10,000 nodes, 500 lookups each, every kind of liar by itself too. Clean and
-mixed ones again where 70 % are at home, behind routers; there 400 nodes are the short form.
+Short form: 1,000 nodes and 40 lookups each for no adversaries, all kinds, and only those that
+invent peers. Full form: 1,000 and 10,000 nodes, 500 lookups each, and also each kind alone. The
+clean and mixed cases run again with 70 % of the nodes behind NAT (400 nodes in the short form).
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ def test_r18(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize("liars", ALONE[:2], ids=list(CLEAN)[:2])
-def test_r18_one_kind_of_liar(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
+def test_r18_one_kind_of_adversary(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(200, 30)]
     for nodes, lookups in sizes:
         assert play(nodes, lookups, liars, figure).failures == []
 
 
-def test_r18_mutant_that_believes_whoever_names_peers_that_do_not_exist(
+def test_r18_mutant_that_trusts_referrals_to_nonexistent_peers(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     monkeypatch.setattr(lookup, "_FAILED_REFERRALS_MAX", 1_000_000)
@@ -64,7 +64,7 @@ def test_r18_mutant_that_believes_whoever_names_peers_that_do_not_exist(
     assert any("were right" in failure for failure in report.failures)
 
 
-def test_r18_mutant_that_is_content_with_the_first_answers(
+def test_r18_mutant_that_stops_at_the_first_replies(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     monkeypatch.setattr("p2pnet.dht.operations.K", 3)
@@ -78,16 +78,16 @@ def test_r18_mutant_that_is_content_with_the_first_answers(
         pytest.param(MIXED, id="mixed"),
     ],
 )
-def test_r18_at_home(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
+def test_r18_behind_nat(liars: Mapping[str, float], scale: Any, figure: Figure) -> None:
     sizes = [(1000, 500), (10_000, 500)] if scale.as_written else [(400, 40)]
     for nodes, lookups in sizes:
         assert play(nodes, lookups, {**liars, **AT_HOME}, figure).failures == []
 
 
-def test_r18_mutant_whose_ip_groups_have_no_place_for_neighbours(
+def test_r18_mutant_whose_ip_group_limit_excludes_neighbors(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
-    """Peers at home share the IP group of their relay with peers that are far away."""
+    """Peers behind NAT share their relay's IP group with peers that are far from the key."""
     monkeypatch.setattr(RoutingTable, "_farther", lambda *_: "")
     report = play(400, 40, CLEAN | AT_HOME, figure)
     assert any("were right" in failure for failure in report.failures)

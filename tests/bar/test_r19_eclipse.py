@@ -1,6 +1,6 @@
-"""R19: 256 ground identities in 4 IP groups do not take a key's neighbourhood over.
+"""R19: 256 Sybil identities in 4 IP groups cannot eclipse a key.
 
-Short form: 150 honest nodes, 30 reads. As written: 1,000 honest nodes, 200 reads.
+Short form: 150 honest nodes, 30 reads. Full form: 1,000 honest nodes, 200 reads.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def test_r19(scale: Any, figure: Figure) -> None:
     assert report.failures == []
 
 
-def test_r19_mutant_whose_table_takes_any_number_of_a_group(
+def test_r19_mutant_without_a_group_limit_in_tables(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     monkeypatch.setattr(routing_table, "GROUP_TABLE_MAX", 1000)
@@ -40,7 +40,7 @@ def test_r19_mutant_whose_table_takes_any_number_of_a_group(
     assert any("honest" in failure for failure in failures)
 
 
-def test_r19_mutant_whose_lookups_count_any_number_of_a_group(
+def test_r19_mutant_without_a_group_limit_in_lookups(
     monkeypatch: pytest.MonkeyPatch, figure: Figure
 ) -> None:
     monkeypatch.setattr(lookup, "GROUP_NEAREST_MAX", 1000)

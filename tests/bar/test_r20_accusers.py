@@ -1,9 +1,8 @@
-"""R20: colluders accuse, resurrect and impersonate; nobody who is here is evicted.
+"""R20: colluders accuse, resurrect and impersonate members, but evict no live one.
 
-Short form: 40 honest nodes and 30 colluders of 5 IP groups, who stand right behind three
-victims on the ring, for 3 s (540 accusations). As written: 1,000 honest nodes, 60 s,
-from 2 groups (fewer than a quorum) and from 5 (more). The mutant leaves the convicted no
-time to refute.
+Short form: 40 honest nodes and 30 colluders from 5 IP groups, placed directly after three victims
+on the ring, for 3 s (540 accusations). Full form: 1,000 honest nodes for 60 s, with 2 groups (less
+than a quorum) and with 5. The mutant gives the accused no time to refute.
 """
 
 from __future__ import annotations

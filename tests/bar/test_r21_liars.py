@@ -1,12 +1,12 @@
-"""R21 to R23: hosts that lie are found, honest ones are never condemned.
+"""R21 to R23: faulty hosts are detected, and honest ones are never quarantined.
 
-R21, `check: all`, 3 of 16 hosts lie: nothing wrong is committed, a liar is condemned after 3 lies
-(p99), and that takes at most 120 % more computing. R22, `check: auto`, hosts that lie now and then,
-all the same: caught after 20 lies (median), at most 15 % more computing, no honest one condemned.
-R23,
-hosts that round differently: no honest one is condemned in 10,000 comparisons.
+R21, `check: all`, 3 of 16 hosts faulty: nothing wrong is committed, a faulty host is quarantined
+within 3 wrong results (p99), and the compute overhead is at most 120 %. R22, `check: auto`,
+colluding hosts with intermittent faults: they are caught within 20 wrong results (median), at an
+overhead of at most 15 %. R23, hosts with different rounding: no honest one is quarantined in 10,000
+comparisons.
 
-As written 100,000 steps, in short 3,000. The mutants lack a defence each.
+Full form: 100,000 steps. Short form: 3,000. Each mutant lacks one defense.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 HOSTS, LIARS = 16, 3
 STEPS, SHORT = 100_000, 3_000
-RUN = 1_000  # steps of one network; then there are new liars
+RUN = 1_000  # steps per network; the next one has new faulty hosts
 KINDS = (("out",), ("back",), ("sum",), ("state",), ("out", "back", "sum"))
 
 
@@ -66,7 +66,7 @@ def honest_ones(runs: list[Outcome]) -> list[str]:
 
 
 def always(rng: random.Random) -> dict[str, Behaviour]:
-    """Each lies in every step, in a way of its own."""
+    """Hosts that are faulty in every step, each in a different way."""
     return swarm(lambda n: Behaviour(lambda step: True, rng.choice(KINDS), f"{n}"))
 
 
@@ -80,30 +80,30 @@ def judge_all(runs: list[Outcome]) -> None:
     assert extra(runs) <= 1.2
 
 
-def test_nothing_wrong_is_committed_if_all_is_checked(scale: Scale) -> None:
+def test_nothing_wrong_is_committed_with_full_verification(scale: Scale) -> None:
     judge_all(played("all", STEPS if scale.as_written else SHORT, always))
 
 
 class Trusting(StepVerification):
-    """Lets every step count at once."""
+    """Approves every step without verification."""
 
     def complete(self, *args: object, **more: object) -> Approve:
         return Approve()
 
 
 class Blaming(TensorOrder):
-    """Condemns whoever made something wrong, also of what was wrong already."""
+    """Blames every host with a wrong output, even if its input was already wrong."""
 
     def lied(self, said: Statement, values: Mapping[str, bytes]) -> bool:
         return any(values.get(name, value) != value for name, value in said.made.items())
 
 
-def test_r21_mutant_without_comparing_commits_lies() -> None:
+def test_r21_mutant_without_comparison_commits_wrong_results() -> None:
     with pytest.raises(AssertionError):
         judge_all(played("all", SHORT, always, Trusting))
 
 
-def test_r21_mutant_that_does_not_ask_what_a_host_got_condemns_honest_ones(
+def test_r21_mutant_that_ignores_inputs_quarantines_honest_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(step_verification, "TensorOrder", Blaming)
@@ -111,10 +111,10 @@ def test_r21_mutant_that_does_not_ask_what_a_host_got_condemns_honest_ones(
         judge_all(played("all", SHORT, always))
 
 
-def now_and_then(rng: random.Random) -> dict[str, Behaviour]:
-    """Sleepers that lie in a tenth of the steps after the first 50, and all tell the same lie.
+def intermittent(rng: random.Random) -> dict[str, Behaviour]:
+    """Colluding sleepers that return the same wrong result in 10 % of the steps after the 50th.
 
-    None lies in the last step before a cut, in which a careless judge might look.
+    They avoid the last step before a snapshot, which a naive verifier might always pick.
     """
     seed = rng.random()
 
@@ -132,17 +132,17 @@ def judge_some(runs: list[Outcome]) -> None:
     """R22."""
     lies = [run.lies[host] for run in runs for host in run.condemned if host in run.lies]
     assert honest_ones(runs) == []
-    assert len(lies) > len(runs)  # who is seldom chosen may not have lied enough
+    assert len(lies) > len(runs)  # a rarely chosen host may not have had enough faults
     assert median(lies) <= 20
     assert extra(runs) <= 0.15
 
 
 @pytest.mark.parametrize("judges", [True, False], ids=["judges", "has no room"])
-def test_who_lies_now_and_then_is_found_soon(
+def test_intermittent_faults_are_detected_quickly(
     judges: bool, scale: Scale, figure: Callable[[str], None]
 ) -> None:
-    """The orchestrator settles disputes itself, or has no room for a copy."""
-    runs = played("auto", STEPS if scale.as_written else 2 * SHORT, now_and_then, judges=judges)
+    """The orchestrator either resolves disputes itself, or lacks the memory to do so."""
+    runs = played("auto", STEPS if scale.as_written else 2 * SHORT, intermittent, judges=judges)
     judge_some(runs)
     lies = [run.lies[host] for run in runs for host in run.condemned]
     wrong = sum(run.wrong for run in runs), sum(run.commits for run in runs)
@@ -152,26 +152,26 @@ def test_who_lies_now_and_then_is_found_soon(
     )
 
 
-def test_r22_mutant_that_believes_any_two_condemns_honest_ones(
+def test_r22_mutant_that_trusts_any_two_quarantines_honest_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(StepVerification, "_can_condemn", lambda *given: True)
-    assert honest_ones(played("auto", 2 * SHORT, now_and_then, judges=False))
+    assert honest_ones(played("auto", 2 * SHORT, intermittent, judges=False))
 
 
 class Foreseeable(Reputation):
-    """Nothing is drawn beside the step between two cuts, which is always the last."""
+    """Samples nothing but the mandatory step per snapshot interval, which is always the last."""
 
     def rate(self, host: str, *, registered: bool = False) -> float:
         return 0.0
 
 
-def test_r22_mutant_whose_checks_can_be_foreseen_finds_nobody() -> None:
+def test_r22_mutant_with_predictable_sampling_detects_nothing() -> None:
     def make(graph: CompiledGraph, arbiter: Arbiter) -> StepVerification:
         return StepVerification(graph, Arbiter(arbiter.mode, Foreseeable(), lambda: 1 - 1e-9))
 
     with pytest.raises(AssertionError):
-        judge_some(played("auto", 2 * SHORT, now_and_then, make))
+        judge_some(played("auto", 2 * SHORT, intermittent, make))
 
 
 def test_registered_hosts_cost_little() -> None:
@@ -188,11 +188,11 @@ def test_registered_hosts_cost_little() -> None:
 
 
 def unlike(rng: random.Random) -> dict[str, Behaviour]:
-    """Honest hosts that round in three ways."""
+    """Honest hosts with three different rounding behaviors."""
     return {f"honest{n}": Behaviour(rounds="abc"[n % 3]) for n in range(HOSTS)}
 
 
-def test_honest_hosts_are_never_condemned(scale: Scale) -> None:
+def test_honest_hosts_are_never_quarantined(scale: Scale) -> None:
     runs = played("all", 10_000 if scale.as_written else 2_000, unlike)
     assert honest_ones(runs) == []
     assert sum(run.comparisons for run in runs) >= (10_000 if scale.as_written else 2_000)

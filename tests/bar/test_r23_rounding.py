@@ -1,10 +1,9 @@
-"""R23: no honest host is condemned because machines round differently, and a lie of 1 % is found.
+"""R23: different rounding never gets an honest host quarantined, but an error of 1 % is detected.
 
-A host computes steps of an MLP, a ResNet and a transformer. Machines of other kinds repeat each
-VNode's part with the shipped `Comparison`: with two threads, without oneDNN, with sums in other
-orders, with products in bfloat16, and as another process, with code for older processors.
-
-As written 10,000 comparisons of honest results, and as many of lies.
+A host computes steps of an MLP, a ResNet and a transformer. Different machines then verify each
+VNode's part: with two threads, without oneDNN, with other summation orders, with bfloat16 products,
+and in another process with kernels for older CPUs. The full form has 10,000 comparisons of honest
+results, and as many of wrong ones.
 """
 
 from __future__ import annotations
@@ -35,17 +34,17 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.runs_on("asyncio", limit_s=1800)
 
 STEPS, SHORT = 40, 1
-# Environments of another process, which has two threads.
+# Environment variables for the other process, which uses two threads.
 OLDER = {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41", "MKL_CBWR": "COMPATIBLE"}
 PROCESSORS: list[dict[str, str]] = [OLDER, {}]
 
 
 def steps_of(count: int) -> list[Computed]:
-    return [it for model in ("mlp", "resnet", "transformer") for it in computed(model, count)]
+    return [step for model in ("mlp", "resnet", "transformer") for step in computed(model, count)]
 
 
 def on_machines(steps: list[Computed], scale: Scale) -> list[tuple[str, list[Computed]]]:
-    """All steps on each kind of machine; in short one step on each."""
+    """Pairs each kind of machine with all steps, or with one in the short form."""
     some = [steps if scale.as_written else [steps[n % len(steps)]] for n in range(len(MACHINES))]
     return list(zip(MACHINES, some, strict=True))
 
@@ -56,7 +55,7 @@ def machine(kind: str) -> InlineCompute:
     return compute
 
 
-async def test_honest_hosts_are_right_on_machines_of_all_kinds(
+async def test_honest_results_verify_on_all_machines(
     tmp_path: Path, scale: Scale, figure: Callable[[str], None]
 ) -> None:
     steps = steps_of(STEPS if scale.as_written else SHORT)
@@ -67,7 +66,7 @@ async def test_honest_hosts_are_right_on_machines_of_all_kinds(
         total += compared
     file = tmp_path / "steps"
     file.write_bytes(pickle.dumps(steps if scale.as_written else steps[:1]))
-    # Threads that wait must not keep others from working.
+    # Keep idle threads from spinning.
     usual = {**os.environ, "OMP_WAIT_POLICY": "PASSIVE", "PYTHONPATH": os.pathsep.join(sys.path)}
     for processor in PROCESSORS if scale.as_written else PROCESSORS[:1]:
         program = (sys.executable, unlike_steps.__file__, str(file))
@@ -82,7 +81,9 @@ def larger(array: Array) -> Array:
     return np.asarray(array * array.dtype.type(1.01)) if array.dtype.kind == "f" else array
 
 
-async def test_a_lie_of_one_percent_is_found(scale: Scale, figure: Callable[[str], None]) -> None:
+async def test_an_error_of_one_percent_is_detected(
+    scale: Scale, figure: Callable[[str], None]
+) -> None:
     steps = steps_of(STEPS if scale.as_written else SHORT)
     total = found = 0
     for kind, some in on_machines(steps, scale):
@@ -92,7 +93,7 @@ async def test_a_lie_of_one_percent_is_found(scale: Scale, figure: Callable[[str
     assert found >= 0.999 * total
 
 
-async def test_r23_mutant_by_digests_alone_finds_honest_hosts_wrong(
+async def test_r23_mutant_that_compares_digests_rejects_honest_hosts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def equal(mine: list[Array], theirs: list[Array], *more: object) -> bool:

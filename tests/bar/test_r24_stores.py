@@ -1,11 +1,11 @@
-"""R24: whatever happens to what is stored, only committed states are ever restored.
+"""R24: whatever happens to storage, only committed states are ever restored.
 
-A node dies at each write of the first commits: of a state, of a copy of it, of a log entry, before
-it is done or just after. And an object store fails in all its ways for a while, or for the whole of
-a run. Each time the network ends with the bits of plain torch. Full disks are in
+A node dies just before or after each write of the first commits (a state, its replica or a log
+entry). An object store fails in every possible way, for a while or for a whole run. Each time the
+final weights equal those of plain torch. Full disks are covered in
 `tests/cluster/training/test_storage_faults.py`.
 
-As written every write and 40 storms, in short every 53rd write and 2 storms.
+Full form: every write, and 40 fault sequences. Short form: every 53rd write, and 2.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ pytestmark = pytest.mark.runs_on("virtual asyncio")
 STEPS = 4 * SNAPSHOT_EVERY
 EVERY, STORMS = 53, 2
 WRITES: list[tuple[type[Any], str, Callable[[Any], str]]] = [
-    (BlobService, "store", lambda it: it._swarm.keypair.peer_id),
-    (BlobService, "_keep", lambda it: it._swarm.keypair.peer_id),
-    (LogReplicaService, "_persist", lambda it: it._core._me),
-    (LogOnPeers, "append", lambda it: it._swarm.keypair.peer_id),
+    (BlobService, "store", lambda service: service._swarm.keypair.peer_id),
+    (BlobService, "_keep", lambda service: service._swarm.keypair.peer_id),
+    (LogReplicaService, "_persist", lambda service: service._core._me),
+    (LogOnPeers, "append", lambda log: log._swarm.keypair.peer_id),
 ]
 
 
 class Writes:
-    """Counts the writes of all nodes, and has the writer of one of them die."""
+    """Counts the writes of all nodes, and kills the writer at one of them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, deadly: int, *, after: bool) -> None:
         self.count, self.died = 0, ""
@@ -61,13 +61,13 @@ class Writes:
     def _watched(
         self, write: Callable[..., Awaitable[Any]], who: Any, deadly: int, after: bool
     ) -> Callable[..., Awaitable[Any]]:
-        async def watched(it: Any, *args: Any) -> Any:
+        async def watched(service: Any, *args: Any) -> Any:
             self.count += self.swarm is not None
             if self.swarm is None or self.count != deadly:
-                return await write(it, *args)
+                return await write(service, *args)
             if after:
-                await write(it, *args)
-            self.died = who(it)
+                await write(service, *args)
+            self.died = who(service)
             self.swarm.kill(self.died)
             raise asyncio.CancelledError
 
@@ -83,7 +83,7 @@ async def outlived(path: Path, writes: Writes) -> str:
 
 
 @pytest.mark.parametrize("half", first([0, 1]))
-async def test_r24_a_death_at_every_write_of_a_commit(
+async def test_r24_crash_at_every_write_of_a_commit(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     half: int,
@@ -105,15 +105,17 @@ async def test_r24_a_death_at_every_write_of_a_commit(
     assert deaths > quiet.count // (2 * EVERY)
 
 
-async def test_r24_mutant_that_commits_what_nobody_has_stored(
+async def test_r24_mutant_that_commits_unstored_states(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def said(log_replica: BlobService, data: bytes, *where: Any) -> common_pb2.BlobRef:
+    async def pretend_stored(
+        log_replica: BlobService, data: bytes, *where: Any
+    ) -> common_pb2.BlobRef:
         me = log_replica._swarm.keypair.peer_id
         return common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data), holders=[me])
 
-    monkeypatch.setattr(BlobService, "store", said)
-    with pytest.raises(TimeoutError):  # it waits for the dead, who said to have them
+    monkeypatch.setattr(BlobService, "store", pretend_stored)
+    with pytest.raises(TimeoutError):  # it waits for dead peers that claimed to hold the states
         async with asyncio.timeout(200):
             await outlived(tmp_path, Writes(monkeypatch, 60, after=True))
 
@@ -121,14 +123,14 @@ async def test_r24_mutant_that_commits_what_nobody_has_stored(
 async def trained(
     swarm: MemorySwarm, s3: S3Server, fault: Fault, steps: int = STEPS
 ) -> tuple[StatusReply, str]:
-    """The status after a run in which the store fails, and the digest once it is well again."""
+    """Returns the status after a run with a failing store, and the digest after recovery."""
     session = MemorySession(swarm, "owner")
     network = await submit(session, swarm["a"].peer_id)
     s3.fault = fault
     run = TrainingRun(session, network)
     for step in range(1, steps + 1):
         x, y = batch(step)
-        await asyncio.sleep(2)  # in which commits are tried again
+        await asyncio.sleep(2)  # commits are retried in this time
         await run.step({"x": x}, y)
     status = await session.status(network)
     s3.fault = lambda method, key: ""
@@ -147,7 +149,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
 
 
 @pytest.mark.parametrize("seed", first(range(40 if SCALE.as_written else STORMS)))
-async def test_r24_a_store_that_fails_in_all_its_ways(
+async def test_r24_object_store_with_all_kinds_of_faults(
     tmp_path: Path, s3: S3Server, seed: int, figure: Callable[[str], None]
 ) -> None:
     rng, failed = random.Random(seed), 0
@@ -164,9 +166,7 @@ async def test_r24_a_store_that_fails_in_all_its_ways(
     figure(f"{failed} requests failed")
 
 
-async def test_r24_a_store_that_is_gone_for_the_whole_of_a_run(
-    tmp_path: Path, s3: S3Server
-) -> None:
+async def test_r24_object_store_down_for_a_whole_run(tmp_path: Path, s3: S3Server) -> None:
     async with MemorySwarm(tmp_path, "abcd", state_url="s3://states/net") as swarm:
         status, digest = await trained(swarm, s3, lambda method, key: "503")
     assert (status.state, status.committed_step) == ("uncommitted", 0)

@@ -1,9 +1,9 @@
-"""R26 for orchestration and stepping: the seed draws all faults, then everything is well again.
+"""R26, orchestration and training: safety under random faults, and recovery after them.
 
-Short form: 100 seeds of `p2pnet sim --scenario orchestration` (5 nodes with every role,
-5 s of faults each) and a dozen of them again under another PYTHONHASHSEED. As written: 10,000
-seeds of up to 8 nodes and 12 s, and 500 with the shipped membership. Each mutant is a core, or
-what a shell does, with one defence taken out; seeds are played until the judge has caught it.
+Short form: 100 seeds of `p2pnet sim --scenario orchestration` (5 nodes, 5 s of faults), a dozen of
+them repeated under another PYTHONHASHSEED. Full form: 10,000 seeds with up to 8 nodes and 12 s, and
+500 with the real membership core. Each mutant is a core or shell without one defense; seeds run
+until the checker catches it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from p2pnet.v1 import common_pb2
 from p2pnet.vnode.hosting.tenancy_events import ReadLog
 from p2pnet.vnode.hosting.tenancy_shell import Logs
 
-REPLAYED = 6  # of each part, at most half of it
+REPLAYED = 6  # seeds per part, but at most half of them
 SHORT = ["--nodes", "5", "--option", "storm_s=5", "--option", "steps=8"]
 MUTANT_SEEDS_MAX = 60
 
@@ -53,7 +53,7 @@ def test_r26_orchestration(seeds: range, scale: Any, figure: Callable[[str], Non
 
 
 @pytest.mark.parametrize("seeds", parts(20, as_written=200), ids=str)
-def test_r26_where_logs_forget_all_the_time(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_with_constant_log_compaction(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "ENTRIES_MAX", 4)
     options = {"storm_s": 4.0, "steps": 12.0}
     for seed in seeds:
@@ -61,7 +61,7 @@ def test_r26_where_logs_forget_all_the_time(seeds: range, monkeypatch: pytest.Mo
 
 
 def _caught(options: dict[str, float] | None = None) -> str:
-    """What the judge finds first, and all that it finds with it."""
+    """All failures of the first seed that fails."""
     for seed in range(MUTANT_SEEDS_MAX):
         report = SCENARIO.play(8, seed, {"recover_s": 60.0, **(options or {})})
         if report.failures:
@@ -69,8 +69,8 @@ def _caught(options: dict[str, float] | None = None) -> str:
     return "nothing"
 
 
-def test_r26_mutant_host_that_believes_a_claim(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It takes the caller's word that its claim is in the log."""
+def test_r26_mutant_host_that_does_not_verify_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mutant trusts the caller that its claim is in the log."""
 
     read = Logs.read
 
@@ -89,7 +89,9 @@ def test_r26_mutant_host_that_believes_a_claim(monkeypatch: pytest.MonkeyPatch) 
     assert "which the log does not have" in _caught({"villains": 1.0})
 
 
-def test_r26_mutant_ledger_that_decides_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_mutant_ledger_that_decides_with_a_report_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     advance = StepLedger._advance
 
     def hasty(ledger: StepLedger, now: float) -> Any:
@@ -103,7 +105,7 @@ def test_r26_mutant_ledger_that_decides_without_one(monkeypatch: pytest.MonkeyPa
     assert _caught() != "nothing"
 
 
-def test_r26_mutant_feed_that_hands_on_a_result_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_mutant_that_delivers_a_result_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     deliver = Results.deliver
 
     def again(results: Results, result: StepResult) -> None:

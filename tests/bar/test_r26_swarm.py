@@ -1,9 +1,9 @@
-"""R26: a small swarm to which the seed does everything: safe always, well again afterwards.
+"""R26, membership and DHT: safety under random faults, and recovery after them.
 
-Short form: 1,000 seeds of `p2pnet sim --scenario swarm`, 900 of them with 4 machines and 2 s of
-faults each, 100 with 6 to 8 machines and 3 s; a dozen of them again under another PYTHONHASHSEED.
-As written: 10,000 seeds of up to 12 machines and 4 s.
-The mutants play seeds one by one until the same judge has caught them.
+Short form: 1,000 seeds of `p2pnet sim --scenario swarm`: 900 with 4 machines and 2 s of faults, and
+100 with 6 to 8 machines and 3 s. A dozen are repeated under another PYTHONHASHSEED. Full form:
+10,000 seeds with up to 12 machines and 4 s. For each mutant, seeds run until the same checks catch
+it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SEEDS_AS_WRITTEN = range(10_000)
 SMALL, SMALL_SEEDS = ["--nodes", "4", "--option", "storm_s=2"], range(900)
 LARGER, LARGER_SEEDS = ["--nodes", "8", "--option", "storm_s=3"], range(900, 1000)
 SHARES = 20
-REPLAYED = 3  # of each kind and part
+REPLAYED = 3  # seeds per kind and part
 MUTANT_SEEDS_MAX = 60
 
 
@@ -61,7 +61,7 @@ def test_r26_swarm(shares: range, scale: Any, figure: Callable[[str], None]) -> 
 
 
 def _caught() -> str:
-    """The first failure that the judge finds."""
+    """The first failure of the first seed that fails."""
     nodes, storm = (SCENARIO.nodes, {}) if SCALE.as_written else (5, {"storm_s": 5.0})
     for seed in range(MUTANT_SEEDS_MAX):
         failures = SCENARIO.play(nodes, seed, {"recover_s": 40.0, **storm}).failures
@@ -72,7 +72,7 @@ def _caught() -> str:
 
 @pytest.fixture
 def forgetful() -> Iterator[None]:
-    """What a mutant took for verified is not, for the others."""
+    """Clears the signature caches, so that a mutant's results do not leak into other tests."""
     yield
     for cached in vars(statements).values():
         if hasattr(cached, "cache_clear"):
@@ -80,12 +80,12 @@ def forgetful() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("forgetful")
-def test_r26_mutant_believes_every_signature(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_mutant_accepts_every_signature(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "_is_valid_signature", lambda *_: True)
     assert "never signed" in _caught()
 
 
-def test_r26_mutant_takes_older_records(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_mutant_accepts_older_records(monkeypatch: pytest.MonkeyPatch) -> None:
     put = RecordStore.put
 
     def takes_all(store: RecordStore, record: OpenRecord, now: float, source: str = "") -> bool:
@@ -100,7 +100,7 @@ def test_r26_mutant_takes_older_records(monkeypatch: pytest.MonkeyPatch) -> None
     assert "older record" in _caught()
 
 
-def test_r26_mutant_believes_the_first_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r26_mutant_reads_only_one_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     one = property(lambda _: 1, lambda *_: None)
     monkeypatch.setattr(RecordSearch, "quorum", one, raising=False)
     assert "holders" in _caught()

@@ -1,7 +1,7 @@
-"""R27: all nodes are switched off, and `join` alone brings everything back.
+"""R27: after all nodes were switched off, a plain `join` brings everything back.
 
-Short form: 1, 2 and 5 nodes, 3 seeds each, off for 10 s, 3 min and 5 days; and 32 nodes once. As
-written: 20 seeds of each. `tests/cluster/features/test_full_shutdown.py` does the same with real
+Short form: 1, 2 and 5 nodes with 3 seeds each, off for 10 s, 3 min and 5 days; and 32 nodes once.
+Full form: 20 seeds each. `tests/cluster/features/test_full_shutdown.py` does the same with real
 processes.
 """
 
@@ -39,22 +39,22 @@ def _nights(nodes: int, off_s: int, seeds: range, nights: int) -> list[dict[str,
 
 
 @pytest.mark.parametrize("seeds", parts(3, as_written=20), ids=str)
-def test_r27_nights(seeds: range, figure: Callable[[str], None]) -> None:
+def test_r27_blackouts(seeds: range, figure: Callable[[str], None]) -> None:
     runs = [_nights(nodes, off_s, seeds, 2) for nodes, off_s in cases((1, 2, 5), OFF_S)]
     _judge([report for reports in runs for report in reports], figure)
 
 
 @pytest.mark.more
-def test_r27_nights_of_many(scale: Any, figure: Callable[[str], None]) -> None:
+def test_r27_blackout_of_many_nodes(scale: Any, figure: Callable[[str], None]) -> None:
     _judge(_nights(32, OFF_S[1], range(20 if scale.as_written else 1), 1), figure)
 
 
-def test_r27_mutant_that_takes_other_ports() -> None:
+def test_r27_mutant_that_changes_ports() -> None:
     failures = SCENARIO.play(5, 0, {"ports": 0.0, "nights": 1.0}).failures
     assert any("members" in failure for failure in failures)
 
 
-def test_r27_mutant_that_forgets_whom_it_knew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r27_mutant_that_forgets_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     def nobody(*_: object) -> Sequence[snapshot.Known]:
         return []
 

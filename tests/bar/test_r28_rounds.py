@@ -1,10 +1,10 @@
-"""R28: 100 homes with sessions of an hour, a quarter of them away, train in rounds.
+"""R28: 100 workers train in DiLoCo rounds, with one-hour sessions and a quarter of them offline.
 
-With `liars` a tenth of them lies, once others have found them honest: few of their updates count,
-and no honest home is condemned.
+With `liars`, a tenth of them turn faulty once verified: few of their updates are committed, and no
+honest worker is quarantined.
 
-Short form: 6 hours of 2 seeds. As written: 50 seeds. One mutant gives all homes equal shares, one
-waits for everybody, one can't do without an update that is gone, one believes everybody.
+Short form: 2 seeds of 6 hours. Full form: 50 seeds. The mutants assign equal shares, wait for every
+worker, require every update, or verify nothing.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ def test_r28(seeds: range, figure: Callable[[str], None]) -> None:
 
 
 @pytest.mark.parametrize("seeds", parts(10, as_written=50), ids=str)
-def test_r28_liars(seeds: range, figure: Callable[[str], None]) -> None:
+def test_r28_faulty_workers(seeds: range, figure: Callable[[str], None]) -> None:
     reports = [SCENARIO.play(100, seed, LIARS) for seed in seeds]
     assert [failure for report in reports for failure in report.failures] == []
     figure(reports[0].text())
 
 
-def test_r28_mutant_that_believes_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r28_mutant_that_verifies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RoundVerification, "made", lambda *unit: False)
     assert SCENARIO.play(100, 0, LIARS).failures
 
@@ -50,7 +50,7 @@ def test_r28_mutant_that_divides_a_batch_equally(monkeypatch: pytest.MonkeyPatch
     assert SCENARIO.play(100, 0).failures
 
 
-def test_r28_mutant_that_waits_for_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r28_mutant_that_waits_for_stragglers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "PATIENCE", 1e6)
     assert SCENARIO.play(100, 0).failures
 

@@ -1,12 +1,12 @@
-"""R29: governors sleep, lie and are cut off from each other, and newcomers are shown old charters.
+"""R29: charter decisions with absent, equivocating and partitioned governors.
 
-Five people govern a model. One signs whatever it is shown, on both sides of a swarm that falls
-apart during votes; another one sleeps half the time. If four must sign, all hold the same whenever
-they can talk. If only three must, the liar can make two decisions of one: then everybody who has
-seen both knows it. A newcomer to whom only old lists were shown is right after the first honest
-answer, and who has stolen too few keys decides nothing.
+Five people govern a model. One signs anything, on both sides of a partition; another is absent half
+the time. With a threshold of four, all agree whenever they can communicate. With three, the
+equivocator can cause two conflicting decisions, and everyone who sees both detects that. A newcomer
+who was shown only old lists catches up at the first honest reply, and too few stolen keys decide
+nothing.
 
-As written 1,000 seeds, in short 15, each with both thresholds.
+Full form: 1,000 seeds. Short form: 15. Each runs with both thresholds.
 """
 
 from __future__ import annotations
@@ -36,25 +36,25 @@ VOTES = 6
 
 
 class Year:
-    """Votes of a year, from a seed."""
+    """A year of votes, generated from a seed."""
 
     def __init__(self, seed: int, threshold: int) -> None:
         self.rng = random.Random(seed)
         self.charter = begun(NAMES, threshold)
-        self.people = {it: Person(it, self.charter) for it in (*NAMES, "fay", FOLLOWER)}
+        self.people = {name: Person(name, self.charter) for name in (*NAMES, "fay", FOLLOWER)}
         self.now_ms = START_MS
         self.clashes = 0
 
     def play(self) -> Iterator[str]:
-        """What went wrong."""
+        """Yields a description of each failure."""
         early = self.people[FOLLOWER].says()
         for number in range(VOTES):
             self.now_ms += 20 * DAY_MS
-            others = [it for name, it in self.people.items() if name != LIAR]
+            others = [person for name, person in self.people.items() if name != LIAR]
             self.rng.shuffle(others)
             cut = self.rng.choice([0, self.rng.randrange(len(others))])
             for side in (others[:cut], others[cut:]):
-                self.vote([it for it in side if self.is_awake(it)], number)
+                self.vote([person for person in side if self.is_awake(person)], number)
             meet(*self.people.values())
             yield from self.unnoticed()
         newcomer, honest = Person("hal", self.charter), self.people[FOLLOWER]
@@ -68,8 +68,8 @@ class Year:
         return person is not self.people[SLEEPER] or self.rng.random() < 0.5
 
     def vote(self, side: list[Person], number: int) -> None:
-        """What people decide who can talk to each other, and to the liar."""
-        governors = [it for it in side if it.key.public_key in it.holds.governors]
+        """Holds a vote on one side of a partition, which includes the equivocator."""
+        governors = [person for person in side if person.key.public_key in person.holds.governors]
         change = self.rng.choice([
             Changes(networks=(f"{self.rng.randrange(1 << 99):032x}",)),
             Changes(add=key_of("fay")), Changes(remove=key_of("fay")),
@@ -79,22 +79,25 @@ class Year:
         first, liar = governors[0], self.people[LIAR].key
         try:
             signed = first.sees.propose(first.key, change, self.now_ms, why=f"vote {number}")
-        except UsageError:  # it is so already
+        except UsageError:  # the change is already in effect
             return
-        signed = Governed(list_store.Lists(), "").sign(signed, liar, self.now_ms)  # and forgets it
+        # the equivocator keeps no record of it
+        signed = Governed(list_store.Lists(), "").sign(signed, liar, self.now_ms)
         first.lists.add(signed)
         for person in governors[1:]:
             person.lists.add(signed)
             try:
                 signed = person.sees.sign(signed, person.key, self.now_ms)
-            except UsageError:  # it is decided already
+            except UsageError:  # already decided
                 break
         first.lists.add(signed)
         meet(*side)
 
     def unnoticed(self) -> Iterator[str]:
-        """Contradictions that somebody does not see who could."""
-        held: dict[bytes, Service] = {it.holds.payload: it.holds for it in self.people.values()}
+        """Yields the conflicts that someone could have detected but did not."""
+        held: dict[bytes, Service] = {
+            person.holds.payload: person.holds for person in self.people.values()
+        }
         if len(held) > 1:
             self.clashes += 1
             for name, person in self.people.items():
@@ -102,7 +105,7 @@ class Year:
                     yield f"{name} does not see that governors contradict themselves"
 
     def stolen(self, honest: Person) -> Iterator[str]:
-        """One governor's key is stolen, and names others who sign, too."""
+        """Uses one stolen governor key to appoint further signers, which must have no effect."""
         before, thieves = honest.holds, ("ivy", "joe", "kim", "lou")
         changes = Changes(add=key_of(*thieves), remove=key_of("ann", "bob", "cleo", "dora"))
         signed = honest.sees.propose(self.people[LIAR].key, changes, self.now_ms + 1)
@@ -115,12 +118,12 @@ class Year:
 
 
 def played(seeds: range, threshold: int) -> tuple[list[str], int]:
-    """What went wrong, and how often governors contradicted themselves."""
+    """Returns the failures, and the number of conflicting decisions."""
     wrong, clashes = [], 0
     for seed in seeds:
         year = Year(seed, threshold)
         try:
-            wrong += [f"seed {seed}: {it}" for it in year.play()]
+            wrong += [f"seed {seed}: {failure}" for failure in year.play()]
         except P2PNetError as error:
             wrong.append(f"seed {seed}: {error}")
         clashes += year.clashes
@@ -136,14 +139,14 @@ def test_r29_decisions(scale: Scale, figure: Callable[[str], None]) -> None:
     figure(f"{2 * len(seeds) * VOTES} votes; {clashes} times two decisions of one, all noticed")
 
 
-def test_r29_mutant_that_forgets_what_contradicts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_r29_mutant_that_forgets_conflicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(list_store, "CLASHES_MAX", 0)
-    assert any("does not see" in it for it in played(range(15), 3)[0])
+    assert any("does not see" in failure for failure in played(range(15), 3)[0])
 
 
 def test_r29_mutant_that_asks_only_the_new_governors(monkeypatch: pytest.MonkeyPatch) -> None:
-    def new_ones(it: Service) -> Iterator[tuple[str, int, tuple[bytes, ...]]]:
-        yield "governors", it.threshold, it.governors
+    def new_ones(service: Service) -> Iterator[tuple[str, int, tuple[bytes, ...]]]:
+        yield "governors", service.threshold, service.governors
 
     monkeypatch.setattr(Service, "quorums", property(new_ones))
-    assert any("stolen" in it for it in played(range(3), 4)[0])
+    assert any("stolen" in failure for failure in played(range(3), 4)[0])

@@ -1,7 +1,7 @@
-"""Steps of the zoo's models as a host computes them, and what machines of other kinds say of them.
+"""Records training steps of the test models, and verifies them on machines with other numerics.
 
-Run as a program, it is another machine: it compares the steps in a file, with two threads and torch
-as its environment says, and prints how many comparisons it made, and of which VNodes the results
+As a program, it acts as another machine: it verifies the steps in a file, with two threads and
+torch configured by its environment, and prints the number of comparisons and the VNodes that
 differ.
 """
 
@@ -54,7 +54,7 @@ class Computed:
 
 
 class _Notes(DigestRecorder):
-    """Keeps tensors without digests."""
+    """Records tensors instead of their digests."""
 
     def __init__(self) -> None:
         self.keeps = True
@@ -85,10 +85,11 @@ def computed(model: str, steps: int) -> Iterator[Computed]:
             assert metrics is not None
             found.append(metrics)
         tensors = dict(notes.tensors)
-        answers = sum(it.samples for it in found)
-        loss = sum(it.loss * it.samples for it in found) / answers
-        result = pack_result(loss, sum(it.correct for it in found), answers)
-        for vnode in graph.vnodes():  # the same machine once more: only this gives its sums
+        answers = sum(metrics.samples for metrics in found)
+        loss = sum(metrics.loss * metrics.samples for metrics in found) / answers
+        result = pack_result(loss, sum(metrics.correct for metrics in found), answers)
+        # recompute on the same machine, the only way to get its gradient sums
+        for vnode in graph.vnodes():
             task = Task(step, vnode, (0,), answers)
             given = {name: tensors[name] for name in input_names(graph, task)}
             for span, row in do_recompute(runner, task, given).sums.items():
@@ -105,7 +106,7 @@ def _exchange(graph: CompiledGraph) -> AllReduce:
 
 
 class _Host:
-    """Shows what it has computed."""
+    """Serves the recorded tensors, like a host under verification."""
 
     def __init__(self, tensors: dict[str, Array]) -> None:
         self._tensors = tensors
@@ -118,9 +119,9 @@ class _Host:
 async def differing(
     steps: list[Computed], compute: InlineCompute, spoil: Spoil | None = None
 ) -> tuple[int, list[str]]:
-    """How many VNodes' steps a machine compares, and of which it says that they are wrong.
+    """Returns the number of VNode steps compared, and those that were found wrong.
 
-    `spoil`: the host lies about all that it has made of each VNode, but not of its inputs.
+    `spoil` corrupts all outputs of each VNode, but not its inputs.
     """
     await compute.ensure_fingerprint()
     compared, found = 0, list[str]()
@@ -139,7 +140,7 @@ async def differing(
             request = vnode_pb2.CompareRequest(
                 step=step.number,
                 parts=[vnode_pb2.ComparedPart(vnode=vnode, lanes=[0])],
-                stated={name: digest_of(it)[:DIGEST_BYTES] for name, it in tensors.items()}
+                stated={name: digest_of(tensor)[:DIGEST_BYTES] for name, tensor in tensors.items()}
                 | {result_name(0): step.result},
                 answers=step.answers,
             )

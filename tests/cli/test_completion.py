@@ -1,4 +1,4 @@
-"""Shells complete verbs and flags, as docs/resources.md sets it up."""
+"""Shell completion of commands and flags, set up as in docs/resources.md."""
 
 from __future__ import annotations
 

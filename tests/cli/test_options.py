@@ -1,4 +1,4 @@
-"""Every number and path that a verb takes: what is none ends in one sentence."""
+"""Invalid numbers and paths in any command's options are refused in one sentence."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def refusal(*arguments: str) -> str:
     return result.output.splitlines()[-1]
 
 
-def test_no_verb_takes_numbers_of_another_type() -> None:
+def test_all_numeric_options_use_our_types() -> None:
     others = [
         (path, option.name)
         for path, option in options_of(cli)
@@ -51,14 +51,14 @@ def test_no_verb_takes_numbers_of_another_type() -> None:
 
 @pytest.mark.parametrize(("path", "option"), NUMBERS)
 @pytest.mark.parametrize("value", ["", "x", "nan", "1e999", "3 4"])
-def test_what_is_no_number_is_refused(path: tuple[str, ...], option: str, value: str) -> None:
-    said = refusal(*path, f"{option}={value}")
-    assert option in said
-    assert "number" in said or "is not in the range" in said
+def test_non_numbers_are_refused(path: tuple[str, ...], option: str, value: str) -> None:
+    message = refusal(*path, f"{option}={value}")
+    assert option in message
+    assert "number" in message or "is not in the range" in message
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("train x --data digits:train --epochs 0", "0 is not in the range 1 or more."),
         ("train x --data digits:train --batch-size 5000", "5000 is not in the range 1 to 1024."),
@@ -67,10 +67,10 @@ def test_what_is_no_number_is_refused(path: tuple[str, ...], option: str, value:
         ("trace x --output {0}/no/trace.json", "{0}/no: create it first"),
     ],
 )
-def test_what_is_wrong_is_said_in_words_and_before_the_work(
-    line: str, said: str, tmp_path: Path
+def test_invalid_values_are_explained_before_any_work(
+    line: str, message: str, tmp_path: Path
 ) -> None:
-    assert refusal(*line.format(tmp_path).split()).endswith(said.format(tmp_path))
+    assert refusal(*line.format(tmp_path).split()).endswith(message.format(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -80,36 +80,36 @@ def test_what_is_wrong_is_said_in_words_and_before_the_work(
         "train x --data digits:train --epochs 99999999999999999999999 --detach",
     ],
 )
-def test_a_number_that_no_message_holds_is_no_error_of_ours(line: str) -> None:
+def test_numbers_too_large_for_protobuf_are_usage_errors(line: str) -> None:
     result = CliRunner().invoke(cli, line.split())
     assert isinstance(result.exception, UsageError), result.output
     assert "use fewer digits" in str(result.exception)
 
 
 @pytest.mark.parametrize("group", ["data", "ticket", "state"])
-def test_the_list_of_verbs_has_whole_sentences(group: str) -> None:
+def test_command_summaries_are_not_truncated(group: str) -> None:
     shown = CliRunner().invoke(cli, [*group.split(), "--help"], terminal_width=80).output
     assert "..." not in shown.partition("Commands:")[2]
     assert max(map(len, shown.splitlines())) <= 80
 
 
-@pytest.mark.parametrize("verb", ["join", "members", "train"])
-def test_an_unset_variable_is_not_the_current_directory(verb: str) -> None:
-    assert "is a variable unset?" in refusal(verb, "--data-dir=")
+@pytest.mark.parametrize("words", ["join", "members", "train"])
+def test_an_unset_variable_is_not_the_current_directory(words: str) -> None:
+    assert "is a variable unset?" in refusal(words, "--data-dir=")
 
 
-def test_no_path_of_any_verb_may_be_empty() -> None:
-    assert not [it for it in options_of(cli) if type(it[1].type) is click.Path]
+def test_empty_paths_are_refused() -> None:
+    assert not [found for found in options_of(cli) if type(found[1].type) is click.Path]
     assert "is a variable unset?" in refusal("export", "digits", "--output=")
 
 
-@pytest.mark.parametrize("verb", ["service show", "join --service", "train x --data"])
-def test_a_name_that_is_too_long_for_a_file_is_no_error_of_ours(verb: str) -> None:
-    result = CliRunner().invoke(cli, [*verb.split(), "a" * 5000])
+@pytest.mark.parametrize("words", ["service show", "join --service", "train x --data"])
+def test_overlong_file_names_are_usage_errors(words: str) -> None:
+    result = CliRunner().invoke(cli, [*words.split(), "a" * 5000])
     assert isinstance(result.exception, UsageError)
 
 
-def test_the_help_that_is_named_exists() -> None:
+def test_errors_point_to_the_right_help() -> None:
     result = CliRunner().invoke(cli, ["config", "show", "--memory", "much"])
     assert result.exit_code == 2
     assert "Try 'p2pnet join --help'" in result.output
@@ -123,11 +123,11 @@ def test_the_help_that_is_named_exists() -> None:
         (["--columns", 'x, "a,b"', "--data", "a.csv[:9]"], "a.csv#columns=x,a%2Cb[:9]"),
     ],
 )
-def test_columns_become_a_part_of_the_data(given: list[str], ref: str) -> None:
+def test_table_options_are_added_to_the_data_reference(given: list[str], ref: str) -> None:
     @click.command()
     @table_options
     @click.option("--data", callback=apply_table_options)
-    def verb(data: str) -> None:
+    def command(data: str) -> None:
         click.echo(data)
 
-    assert CliRunner().invoke(verb, given).output == f"{ref}\n"
+    assert CliRunner().invoke(command, given).output == f"{ref}\n"

@@ -1,4 +1,4 @@
-"""An option that takes one value refuses several, in every verb."""
+"""In every command, an option that takes one value refuses several."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from test_public_api import verbs
 from p2pnet.cli import cli
 from p2pnet.cli.options import refuse_repeats
 
-VERBS = dict(verbs(cli))
+COMMANDS = dict(verbs(cli))
 
 
-@pytest.mark.parametrize("words", VERBS)
+@pytest.mark.parametrize("words", COMMANDS)
 def test_two_values_are_a_usage_error_unless_repeatable(words: str) -> None:
-    verb = VERBS[words]
-    for option in verb.params:
+    command = COMMANDS[words]
+    for option in command.params:
         if not isinstance(option, click.Option) or option.is_flag:
             continue
         flag = max(option.opts, key=len)
         twice = [flag, "1", f"{flag}=2"]
         if option.multiple:
-            refuse_repeats(click.Context(verb), twice)
+            refuse_repeats(click.Context(command), twice)
             continue
-        # With --help no verb runs, even if the check is missing.
+        # --help keeps the command from running, even if the check were missing.
         result = CliRunner().invoke(cli, [*words.split(), *twice, "--help"])
         assert result.exit_code == 2, flag
         assert f"{flag} takes one value, but is given 2 times" in result.stderr
@@ -39,5 +39,5 @@ def test_two_values_are_a_usage_error_unless_repeatable(words: str) -> None:
         ["--data", "a", "--", "--data", "b"],
     ],
 )
-def test_what_drops_nothing_is_accepted(args: list[str]) -> None:
-    refuse_repeats(click.Context(VERBS["train"]), args)
+def test_harmless_repeats_are_accepted(args: list[str]) -> None:
+    refuse_repeats(click.Context(COMMANDS["train"]), args)

@@ -12,7 +12,7 @@ from p2pnet.v1.orchestrator_pb2 import StatusReply
 
 
 def lines_for(vnodes: int, moves: int = 0) -> list[str]:
-    """Of VNodes on two hosts, each with a replica on a third; every move is of ten VNodes."""
+    """The status of VNodes on two hosts, with replicas on a third. Each move is of ten VNodes."""
     shown: dict[str, Any] = status_json(StatusReply(name="big", graph=small_graph().to_json()))
     shown |= {"lr": None, "job": None, "data": None}
     shown["vnodes"] = [

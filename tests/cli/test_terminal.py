@@ -1,4 +1,4 @@
-"""What is printed where the terminal lacks characters, or is gone."""
+"""Output on terminals with a limited encoding, and on closed terminals."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ print_last("Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω")
         ("utf-8", "Leaving… “ü” → 2 × 3 ≤ 7 ☃ Ω"),
     ],
 )
-def test_what_a_terminal_lacks_is_said_plainly(encoding: str, said: str) -> None:
+def test_missing_characters_get_ascii_substitutes(encoding: str, said: str) -> None:
     env = os.environ | {"PYTHONIOENCODING": encoding}
     done = subprocess.run([sys.executable, "-c", SAY], env=env, capture_output=True, check=True)
     assert done.stdout.decode(encoding) == f"{said}\n"
 
 
-def test_a_closed_terminal_is_a_reason_to_leave_but_under_nohup() -> None:
+def test_sighup_stops_a_node_except_under_nohup() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     try:
         assert stop_signals() == (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -43,7 +43,7 @@ def test_a_closed_terminal_is_a_reason_to_leave_but_under_nohup() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_only_a_person_who_asks_twice_means_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_second_interrupt_exits_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[int] = []
     monkeypatch.setattr(os, "_exit", ended.append)
     stop = threading.Event()

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from p2pnet.base import keys
 from p2pnet.bootstrap.introduction import MAIN, make_introduction, open_introduction
 from p2pnet.errors import ForgedError, MalformedError, RefusedError
-from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Intake
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, TensorAssembler
 from p2pnet.features.hivemind.experts.remote_experts import read_schema
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
 from p2pnet.graph.draft import TensorSpec
@@ -139,11 +139,11 @@ def read_call(data: bytes) -> None:
         request = Request.FromString(data)
     except DecodeError:
         raise CallError("not a call") from None
-    intake = Intake(EXPERT, backward=True)
+    assembler = TensorAssembler(EXPERT, backward=True)
     for part in request.tensors:
-        intake.add(part)
-    taken = intake.done()
-    assert sum(len(packed.payload) for packed in taken) <= 2 * intake.size_bytes + 4096
+        assembler.add(part)
+    taken = assembler.done()
+    assert sum(len(packed.payload) for packed in taken) <= 2 * assembler.size_bytes + 4096
     assert [packed.shape[1:] for packed in taken] == [(4,), (), (2, 3)]
 
 

@@ -1,4 +1,4 @@
-"""Calls that come at the same time go together, in order, and never too many."""
+"""Concurrent calls are batched in order, within limits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def asked(
     return CallArrived(call, queue, samples, size_bytes)
 
 
-def test_a_call_goes_at_once_while_there_is_room() -> None:
+def test_a_call_is_sent_immediately_below_the_batch_limit() -> None:
     batching = Batching()
     assert batching.handle(asked(1)) == [Send(SHARD, (1,))]
     assert batching.handle(asked(2)) == [Send(SHARD, (2,))]
@@ -38,7 +38,7 @@ def test_a_call_goes_at_once_while_there_is_room() -> None:
     batching.check()
 
 
-def test_those_that_wait_go_together_in_the_order_in_which_they_came() -> None:
+def test_waiting_calls_are_batched_in_arrival_order() -> None:
     batching = Batching()
     for call in range(6):
         batching.handle(asked(call))
@@ -49,7 +49,7 @@ def test_those_that_wait_go_together_in_the_order_in_which_they_came() -> None:
     batching.check()
 
 
-def test_a_batch_has_as_many_samples_as_it_may_and_nobody_is_passed_over() -> None:
+def test_batches_respect_the_sample_limit_without_reordering() -> None:
     batching = Batching()
     for call, samples in enumerate([1, 1, 6, 4, 1, 9]):
         batching.handle(asked(call, samples))
@@ -57,17 +57,17 @@ def test_a_batch_has_as_many_samples_as_it_may_and_nobody_is_passed_over() -> No
     assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (4, 5))]
 
 
-def test_who_does_not_wait_any_more_is_left_out() -> None:
+def test_abandoned_calls_are_dropped() -> None:
     batching = Batching()
     for call in range(5):
         batching.handle(asked(call))
     assert batching.handle(CallAbandoned(3)) == []
-    assert batching.handle(CallAbandoned(0)) == []  # it has gone already
+    assert batching.handle(CallAbandoned(0)) == []  # already sent
     assert batching.handle(BatchEnded(SHARD)) == [Send(SHARD, (2, 4))]
     batching.check()
 
 
-def test_so_many_calls_wait_and_no_more() -> None:
+def test_the_number_of_waiting_calls_is_limited() -> None:
     batching = Batching()
     for call in range(CALLS_MAX + 2):
         assert not any(isinstance(one, Refuse) for one in batching.handle(asked(call)))
@@ -82,7 +82,7 @@ def test_so_many_calls_wait_and_no_more() -> None:
     assert batching.handle(asked(-2)) == []
 
 
-def test_so_many_bytes_wait_and_no_more() -> None:
+def test_the_size_of_waiting_calls_is_limited() -> None:
     batching = Batching()
     for call in range(3):
         batching.handle(asked(call, size_bytes=BYTES_MAX))
@@ -94,7 +94,7 @@ def test_so_many_bytes_wait_and_no_more() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20), ids=lambda seed: f"seed{seed}")
-def test_every_call_is_sent_once_refused_or_gone(seed: int) -> None:
+def test_every_call_is_sent_once_refused_or_abandoned(seed: int) -> None:
     rng = random.Random(seed)
     batching = Batching()
     shards = [BatchQueue("a.0", False, 8), BatchQueue("b.0", True, 3, batches_max=1)]

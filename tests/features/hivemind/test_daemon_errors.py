@@ -1,4 +1,4 @@
-"""What hivemind and its daemon say, in words for people: with what they really said (1.1.12)."""
+"""Translation of real error messages of hivemind 1.1.12 and its daemon."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ended(name: str, code: int = 1) -> daemon_errors.Problem:
 
 
 @pytest.mark.parametrize(
-    ("name", "says", "tells"),
+    ("name", "expected", "advice"),
     [
         ("taken", "another program uses 127.0.0.1:45111", "--listen"),
         ("none-of-ours", "1.2.3.4:35425 is not an address of this machine", "/ip4/0.0.0.0/tcp/0"),
@@ -35,10 +35,10 @@ def ended(name: str, code: int = 1) -> daemon_errors.Problem:
         ("bad-key", "cannot read the gateway's key in /home/a/identity", "delete the file"),
     ],
 )
-def test_what_will_never_work_is_given_up(name: str, says: str, tells: str) -> None:
+def test_permanent_errors_are_not_retried(name: str, expected: str, advice: str) -> None:
     problem = ended(name)
-    assert says in problem.text
-    assert tells in problem.text
+    assert expected in problem.text
+    assert advice in problem.text
     assert problem.tries > 0
 
 
@@ -49,13 +49,13 @@ def test_a_taken_port_is_tried_more_than_once() -> None:
 
 
 @pytest.mark.parametrize("code", [126, 127])
-def test_a_daemon_that_cannot_be_run_is_to_be_installed_again(code: int) -> None:
+def test_an_unexecutable_daemon_suggests_reinstalling(code: int) -> None:
     problem = daemon_errors.ended(["/bin/sh: 1: /v/p2pd: not found"], code, "identity")
     assert "pip install" in problem.text
     assert problem.tries == 1
 
 
-def test_what_nobody_knows_is_tried_again_and_shown() -> None:
+def test_unknown_errors_are_shown_and_retried() -> None:
     problem = daemon_errors.ended(["surprise\x1b[31m " + "x" * 1000], 1, "identity")
     assert problem.tries == 0
     assert "surprise" in problem.text
@@ -68,23 +68,23 @@ def test_a_killed_daemon_names_its_signal() -> None:
     assert "killed by signal 9" in daemon_errors.ended([], 137, "identity").text
 
 
-def test_a_daemon_that_ended_says_its_last_word() -> None:
+def test_an_exit_is_reported_with_the_last_output() -> None:
     text = daemon_errors.died(["bye"], 3).text
     assert "code 3" in text
     assert "bye" in text
 
 
 @pytest.mark.parametrize(
-    ("local", "peer", "says"),
+    ("local", "peer", "expected"),
     [
         ("1000.00000", "900.00000", "100 s ahead of"),
         ("900.00000", "1000.00000", "100 s behind"),
     ],
 )
-def test_clocks_apart(local: str, peer: str, says: str) -> None:
+def test_clock_skew(local: str, peer: str, expected: str) -> None:
     said = f"local time must be within 3 seconds  of others(local: {local}, peer: {peer})"
     text = daemon_errors.not_joined(said, ()).text
-    assert says in text
+    assert expected in text
     assert "timedatectl" in text
 
 
@@ -96,7 +96,7 @@ def test_a_machine_that_is_not_reached_from_outside() -> None:
     assert "--nat" in text
 
 
-def test_peers_that_are_no_hivemind_peers() -> None:
+def test_initial_peers_that_are_not_hivemind_peers() -> None:
     said = "DHTNode bootstrap failed: none of the initial_peers responded to a ping."
     assert "--initial-peers" in daemon_errors.not_joined(said, ()).text
 
@@ -107,7 +107,7 @@ def test_each_peer_that_was_not_reached_has_its_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    ("message", "says"),
+    ("message", "expected"),
     [
         (
             "Connect failed. msg=failed to dial Qm1: all dials failed\n  * [/ip4/127.0.0.1/tcp/9] "
@@ -124,5 +124,5 @@ def test_each_peer_that_was_not_reached_has_its_reason() -> None:
         ("Connect failed. msg=never\nheard", "never heard"),
     ],
 )
-def test_why_a_peer_is_not_reached(message: str, says: str) -> None:
-    assert says in daemon_errors.dial_problem(message)
+def test_why_a_peer_is_not_reached(message: str, expected: str) -> None:
+    assert expected in daemon_errors.dial_problem(message)

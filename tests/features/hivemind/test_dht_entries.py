@@ -1,4 +1,4 @@
-"""hivemind's DHT is told where VNodes live: at once, again and again, and no longer."""
+"""VNode locations in hivemind's DHT are published promptly, renewed, and left to expire."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def located(directory: Directory, now: float, *places: Place) -> list[Stored]:
     return directory.handle(Tick(), now)
 
 
-def test_a_vnode_is_stored_at_once_and_then_again_and_again() -> None:
+def test_a_vnode_is_published_immediately_and_renewed() -> None:
     directory = Directory()
     assert located(directory, 100, place()) == [Stored(KEY, "A", value(), 100 + VALID_S)]
     assert located(directory, 101, place()) == []
@@ -54,7 +54,7 @@ def test_nothing_outlives_the_allocation() -> None:
     assert directory.deadline() is None
 
 
-def test_a_relocation_is_told_at_once_on_both_sides() -> None:
+def test_a_relocation_updates_both_hosts_records_immediately() -> None:
     directory = Directory()
     located(directory, 100, place("A"))
     moved = located(directory, 101, place("B", 2))
@@ -62,11 +62,11 @@ def test_a_relocation_is_told_at_once_on_both_sides() -> None:
         Stored(KEY, "A", {"moved_to": "B", "epoch": 2}, 101 + VALID_S),
         Stored(KEY, "B", value(2), 101 + VALID_S),
     ]
-    # The old host is not spoken of again, the new one is.
+    # Only the new host's record is renewed.
     assert [one.subkey for one in located(directory, 110, place("B", 2))] == ["B"]
 
 
-def test_what_takes_the_place_of_another_value_expires_later_or_hivemind_drops_it() -> None:
+def test_a_replacement_expires_later_than_the_old_value() -> None:
     directory = Directory()
     (first,) = located(directory, 100, place("A"))
     (second,) = located(directory, 100, place("A", 2, expires=103))
@@ -76,7 +76,7 @@ def test_what_takes_the_place_of_another_value_expires_later_or_hivemind_drops_i
     assert next(one for one in moved if one.subkey == "A").expires_unix_s > second.expires_unix_s
 
 
-def test_a_reader_who_is_behind_does_not_move_it_back() -> None:
+def test_a_stale_lookup_does_not_undo_a_relocation() -> None:
     directory = Directory()
     located(directory, 100, place("A"))
     located(directory, 101, place("B", 2))
@@ -84,7 +84,7 @@ def test_a_reader_who_is_behind_does_not_move_it_back() -> None:
     assert [one.value for one in located(directory, 104, place("B", 2))] == [value(2)]
 
 
-def test_a_vnode_that_comes_back_is_there_again() -> None:
+def test_a_vnode_that_moves_back_is_published_again() -> None:
     directory = Directory()
     located(directory, 100, place("A"))
     located(directory, 101, place("B", 2))
@@ -95,14 +95,14 @@ def test_a_vnode_that_comes_back_is_there_again() -> None:
     }
 
 
-def test_what_was_not_found_this_time_is_kept_as_long_as_it_was_promised() -> None:
+def test_a_missing_vnode_is_kept_until_its_allocation_expires() -> None:
     directory = Directory()
     located(directory, 100, place(expires=110))
     assert located(directory, 103) == [Stored(KEY, "A", value(), 110)]
     assert located(directory, 110) == []
 
 
-def test_standbys_are_told_too_and_a_standby_that_takes_over() -> None:
+def test_standbys_and_their_takeover_are_published() -> None:
     directory = Directory()
     both = located(directory, 100, place("A"), place("B", role="standby"))
     assert [one.value["role"] for one in both] == ["primary", "standby"]
@@ -113,7 +113,7 @@ def test_standbys_are_told_too_and_a_standby_that_takes_over() -> None:
     }
 
 
-def test_all_is_stored_again_when_it_may_be_lost() -> None:
+def test_everything_is_republished_after_a_daemon_restart() -> None:
     directory = Directory()
     located(directory, 100, place())
     assert directory.handle(DaemonRestarted(), 101) == []
@@ -129,7 +129,7 @@ def test_a_network_that_is_withdrawn_is_left_to_expire() -> None:
     assert directory.deadline() is None
 
 
-def test_many_vnodes_are_stored_a_few_at_a_time_and_less_often() -> None:
+def test_publishing_is_rate_limited() -> None:
     directory = Directory()
     many = tuple(place(vnode=f"v{number}") for number in range(6000))
     directory.handle(Located("mlp", many), 0)
@@ -142,7 +142,7 @@ def test_many_vnodes_are_stored_a_few_at_a_time_and_less_often() -> None:
     assert stored[0].expires_unix_s == 10 * VALID_S
 
 
-def test_there_is_room_for_so_many_and_no_more() -> None:
+def test_the_number_of_records_is_limited() -> None:
     directory = Directory()
     many = tuple(place(vnode=f"v{number}") for number in range(ITEMS_MAX // 4))
     for number in range(5):
@@ -150,7 +150,7 @@ def test_there_is_room_for_so_many_and_no_more() -> None:
     directory.check()
 
 
-def test_the_key_of_introductions_is_left_to_them() -> None:
+def test_the_key_for_introductions_is_not_overwritten() -> None:
     directory = Directory()
     stored = located(directory, 100, place(vnode="bootstrap"), place())
     assert [item.key for item in stored] == [KEY]

@@ -1,4 +1,4 @@
-"""One gateway speaks for an expert at a time, and another takes over when it is gone."""
+"""One gateway at a time announces an expert, and another takes over when it is gone."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def offering(*uids: str) -> Claims:
 
 
 def renewed(claims: Claims, now: float, holder: str = "") -> bool:
-    """Whether the claim on UID, which is due, is stored where the DHT has that holder."""
+    """Whether the due claim on UID is stored, given that the DHT names `holder`."""
     assert claims.handle(Tick(), now) == [Lookup((UID,))]
     found = {UID: Found(holder, now + 1, {})} if holder else {}
     effects = claims.handle(LookupResult((UID,), found), now)
@@ -49,17 +49,17 @@ def renewed(claims: Claims, now: float, holder: str = "") -> bool:
     return bool(stored)
 
 
-def test_what_nobody_has_is_taken_at_once_and_kept() -> None:
+def test_an_unclaimed_expert_is_claimed_and_renewed() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
     assert claims.handle(Tick(), 101) == []
     assert claims.deadline() == 100 + REFRESH_S
     assert renewed(claims, 103, B)
-    assert renewed(claims, 106)  # lost on the way
+    assert renewed(claims, 106)  # the record was lost
 
 
 @pytest.mark.parametrize("other", [A, C], ids=["lower", "higher"])
-def test_what_another_one_has_is_left_to_it_until_it_is_gone(other: str) -> None:
+def test_another_gateways_claim_is_respected_until_it_expires(other: str) -> None:
     claims = offering(UID)
     assert not renewed(claims, 100, other)
     assert not renewed(claims, 103, other)
@@ -67,15 +67,15 @@ def test_what_another_one_has_is_left_to_it_until_it_is_gone(other: str) -> None
     assert renewed(claims, 109, B)
 
 
-def test_of_two_that_have_begun_at_once_the_lower_peer_id_keeps_it() -> None:
+def test_the_lower_peer_id_wins_a_simultaneous_claim() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
     assert renewed(claims, 103, C)
     assert not renewed(claims, 106, A)
-    assert not renewed(claims, 109, C)  # that was given up
+    assert not renewed(claims, 109, C)  # the claim was given up
 
 
-def test_standing_by_is_said_once_for_all_that_another_one_has() -> None:
+def test_standby_is_reported_once_per_holder() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {UID: Found(A, 105, {}), "x.0": Found(A, 105, {}), "y.0": Found(C, 105, {})}
     heard = LookupResult((UID, "x.0", "y.0"), found)
@@ -87,7 +87,7 @@ def test_standing_by_is_said_once_for_all_that_another_one_has() -> None:
 
 
 @pytest.mark.parametrize("garbage", [None, 7, "x", "é" * 46, ["x.0", A], b"\xff", {"a": 1}])
-def test_garbage_is_nobodys_claim_and_is_outlasted(garbage: object) -> None:
+def test_garbage_is_no_claim_and_is_overwritten(garbage: object) -> None:
     claims = offering(UID)
     claims.handle(Tick(), 100)
     (store,) = claims.handle(LookupResult((UID,), {UID: Found(garbage, 400, {})}), 100)
@@ -106,13 +106,13 @@ def test_sub_keys_under_a_uid_are_garbage_too() -> None:
 
 
 @pytest.mark.parametrize("expires", [105.0, 100 + OUTLAST_S_MAX, inf])
-def test_garbage_that_is_soon_gone_or_never_changes_nothing(expires: float) -> None:
+def test_garbage_with_a_near_or_distant_expiry_changes_nothing(expires: float) -> None:
     claims = offering(UID)
     heard = LookupResult((UID,), {UID: Found("x", expires, {})})
     assert claims.handle(heard, 100) == [Store(tuple(expert_records(UID, B, 100 + VALID_S)))]
 
 
-def test_garbage_under_one_uid_costs_no_other() -> None:
+def test_garbage_under_one_uid_does_not_affect_others() -> None:
     claims = offering(UID, "x.0", "y.0")
     found = {"x.0": Found(A, 105, {}), UID: Found("x", 400, {})}
     standing_by, store = claims.handle(LookupResult((UID, "x.0", "y.0"), found), 100)
@@ -123,7 +123,7 @@ def test_garbage_under_one_uid_costs_no_other() -> None:
 
 
 @pytest.mark.parametrize("uid", ["mlp.0", "ffn.0.3"])
-def test_beside_garbage_there_is_what_beam_search_goes_by(uid: str) -> None:
+def test_the_beam_search_record_survives_garbage(uid: str) -> None:
     _, beside, *_ = expert_records(uid, A, 7)
     assert grid_record(uid).key == beside.key
     for value in (beside.value, list(beside.value)):
@@ -135,11 +135,11 @@ def test_beside_garbage_there_is_what_beam_search_goes_by(uid: str) -> None:
     assert grid_holder(uid, Found(A, 7, {})) == ""
 
 
-def test_one_that_restarts_finds_its_own_claim() -> None:
+def test_a_restarted_gateway_resumes_its_claim() -> None:
     assert renewed(offering(UID), 100, B)
 
 
-def test_an_answer_for_what_is_not_offered_any_more_is_dropped() -> None:
+def test_a_result_for_a_withdrawn_expert_is_ignored() -> None:
     claims = offering(UID)
     claims.handle(Tick(), 100)
     claims.handle(Offered(()), 100)
@@ -147,7 +147,7 @@ def test_an_answer_for_what_is_not_offered_any_more_is_dropped() -> None:
     assert claims.deadline() is None
 
 
-def test_all_is_looked_at_again_when_it_may_be_lost() -> None:
+def test_all_claims_are_rechecked_after_a_daemon_restart() -> None:
     claims = offering(UID)
     assert renewed(claims, 100)
     assert claims.handle(DaemonRestarted(), 101) == []
@@ -161,7 +161,7 @@ def test_a_claim_is_kept_when_another_network_comes() -> None:
     assert claims.handle(Tick(), 101) == [Lookup(("x.0",))]
 
 
-def test_many_are_asked_for_a_few_at_a_time_and_less_often() -> None:
+def test_lookups_are_rate_limited() -> None:
     claims = offering(*(f"x.{number}" for number in range(UIDS_MAX + 1)))
     asked: list[str] = []
     while effects := claims.handle(Tick(), 100):
@@ -190,7 +190,7 @@ def test_many_are_asked_for_a_few_at_a_time_and_less_often() -> None:
         ),
     ],
 )
-def test_records_are_as_hiveminds(uid: str, records: dict[Any, Any]) -> None:
+def test_records_match_hiveminds(uid: str, records: dict[Any, Any]) -> None:
     stored = expert_records(uid, "P", 7)
     assert {(one.key, one.subkey): one.value for one in stored} == records
     assert all(one.expires_unix_s == 7 for one in stored)

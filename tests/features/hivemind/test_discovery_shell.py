@@ -1,4 +1,4 @@
-"""Which networks a gateway finds: those named, or all that members have VNodes of."""
+"""A gateway finds the named networks, or all that members host."""
 
 from __future__ import annotations
 
@@ -21,26 +21,23 @@ def info(network_id: str, name: str, vnodes: int = 1) -> NetworkInfo:
 
 
 @dataclass
-class Here:
-    """A session with a swarm: networks by what they are found by, and who hosts which ids."""
+class FakeSession:
+    """A fake session: networks by name or id, and the network ids that each member hosts."""
 
     networks: dict[str, NetworkInfo]
     hosts: dict[str, list[str]] = field(default_factory=dict)
     asked: list[str] = field(default_factory=list)
 
     async def hosting(self) -> list[str]:
-        """The members."""
         return list(self.hosts)
 
     async def call(self, peer_id: str, *_: Any, **__: Any) -> pnode_pb2.DescribeReply:
-        """A Describe."""
         if not self.hosts[peer_id]:
             raise UnreachableError("gone")
         rows = [pnode_pb2.HostedVNode(network_id=one, vnode="fc") for one in self.hosts[peer_id]]
         return pnode_pb2.DescribeReply(vnodes=rows)
 
     async def find(self, name: str) -> NetworkInfo:
-        """A look into the DHT."""
         self.asked.append(name)
         if name not in self.networks:
             raise NotFoundError(f"there is no network {name!r}")
@@ -52,7 +49,7 @@ async def look(finder: Finder) -> list[str]:
 
 
 async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
-    here = Here(
+    here = FakeSession(
         {"1": info("1", "one"), "2": info("2", "two")},
         {"A": ["2", "1"], "B": ["1", "3"], "C": []},
     )
@@ -63,18 +60,18 @@ async def test_all_that_members_host_are_found_and_looked_up_once() -> None:
     assert await look(finder) == ["2"]
 
 
-async def test_a_name_is_whose_it_is_now() -> None:
-    here = Here({"one": info("1", "one")})
+async def test_a_name_follows_its_current_network() -> None:
+    here = FakeSession({"one": info("1", "one")})
     finder = Finder(cast(Session, here), ("one", "two"))
     assert await look(finder) == ["1"]
-    here.networks["one"] = info("7", "one")  # cancelled, and submitted anew
+    here.networks["one"] = info("7", "one")  # cancelled and resubmitted
     assert await look(finder) == ["7"]
 
 
-async def test_of_two_of_one_name_one_is_offered_and_that_is_said_once(
+async def test_one_of_two_namesakes_is_offered_with_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    here = Here({"1": info("1", "one"), "2": info("2", "one")}, {"A": ["1", "2"]})
+    here = FakeSession({"1": info("1", "one"), "2": info("2", "one")}, {"A": ["1", "2"]})
     finder = Finder(cast(Session, here), ())
     with caplog.at_level(logging.WARNING):
         assert await look(finder) == await look(finder) == ["1"]
@@ -83,7 +80,7 @@ async def test_of_two_of_one_name_one_is_offered_and_that_is_said_once(
     ]
 
 
-async def test_networks_of_so_many_vnodes_and_no_more() -> None:
+async def test_the_number_of_offered_vnodes_is_limited() -> None:
     big = {str(n): info(str(n), f"n{n}", VNODES_MAX // 2) for n in range(3)}
-    finder = Finder(cast(Session, Here(big, {"A": list(big)})), ())
+    finder = Finder(cast(Session, FakeSession(big, {"A": list(big)})), ())
     assert await look(finder) == ["0", "1"]

@@ -1,4 +1,4 @@
-"""Names of networks and parts become uids that hivemind takes, each its own."""
+"""Names of networks and parts map to distinct, valid hivemind uids."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_name_as_a_uid(path: str, uid: str) -> None:
     assert HIVEMINDS.match(uid)
 
 
-def test_a_second_one_of_the_same_uid_gets_another_zero() -> None:
+def test_a_duplicate_uid_gets_another_zero() -> None:
     assert uids_of("mlp", ["x", "x.0", "x.0.0"]) == {
         "": "mlp.0",
         "x": "mlp/x.0",

@@ -1,4 +1,4 @@
-"""A gateway serves no expert that its networks have from hivemind's own servers."""
+"""A gateway does not offer experts that its networks use from hivemind servers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def network(name: str, *uids: str) -> CompiledGraph:
     )
 
 
-def test_what_networks_ask_of_hivemind_is_known_by_uid() -> None:
+def test_external_experts_are_listed_by_uid() -> None:
     mixed, plain = network("ffn", "ffn.0", "theirs.1.2"), network("plain")
     assert external_uids([plain, mixed]) == {"ffn.0": "ffn", "theirs.1.2": "ffn"}
     assert external_uids([plain]) == {}

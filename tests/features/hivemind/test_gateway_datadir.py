@@ -19,7 +19,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_one_at_a_time_and_the_other_is_named(tmp_path: Path) -> None:
+def test_a_second_gateway_is_refused_and_names_the_first(tmp_path: Path) -> None:
     first = Home(tmp_path)
     first.open()
     with pytest.raises(ResourceError, match=f"process {os.getpid()}"):
@@ -38,7 +38,7 @@ def test_it_is_private(tmp_path: Path) -> None:
     home.close()
 
 
-def test_sockets_of_a_dead_one_are_taken_away(tmp_path: Path) -> None:
+def test_sockets_of_a_dead_gateway_are_removed(tmp_path: Path) -> None:
     home = Home(tmp_path)
     home.open()
     left = home.new_run_dir()
@@ -63,7 +63,7 @@ def test_a_long_path_has_its_sockets_elsewhere(tmp_path: Path) -> None:
     assert not run_dir.exists()
 
 
-def test_a_free_port_is_the_same_ever_after(tmp_path: Path) -> None:
+def test_a_chosen_port_is_remembered(tmp_path: Path) -> None:
     wanted = ("/ip4/0.0.0.0/tcp/0", "/ip4/0.0.0.0/udp/0/quic", "/ip4/127.0.0.1/tcp/9")
     home = Home(tmp_path)
     home.open()
@@ -81,7 +81,7 @@ def test_a_free_port_is_the_same_ever_after(tmp_path: Path) -> None:
     again.close()
 
 
-def test_ports_that_cannot_be_read_are_chosen_anew(tmp_path: Path) -> None:
+def test_unreadable_ports_are_chosen_again(tmp_path: Path) -> None:
     home = Home(tmp_path)
     home.open()
     (home.path / "ports").write_text("[1")
@@ -91,7 +91,7 @@ def test_ports_that_cannot_be_read_are_chosen_anew(tmp_path: Path) -> None:
     home.close()
 
 
-def test_a_full_disk_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

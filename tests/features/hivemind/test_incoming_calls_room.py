@@ -1,4 +1,4 @@
-"""Large calls take so much of a gateway's memory and no more, and one caller not all of it."""
+"""Admission control limits the memory of streamed calls, in total and per caller."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from p2pnet.features.hivemind.experts.incoming_calls import AdmissionControl, Re
 from p2pnet.features.hivemind.experts.uids import CallError
 
 
-def test_so_many_bytes_and_no_more() -> None:
+def test_total_bytes_are_limited() -> None:
     room = AdmissionControl(bytes_max=100)
     for caller in ("a", "b"):
         room.enter(caller).hold(50)
@@ -25,7 +25,7 @@ def test_so_many_bytes_and_no_more() -> None:
     room.check()
 
 
-def test_what_is_held_is_held_in_place_of_what_was_and_free_at_the_end() -> None:
+def test_reservation_is_replaced_then_released() -> None:
     room = AdmissionControl(bytes_max=100)
     place, other = room.enter("a"), room.enter("b")
     place.hold(50)
@@ -49,17 +49,17 @@ def test_a_caller_with_several_calls_leaves_half_to_others() -> None:
     room.check()
 
 
-def test_the_only_call_of_a_caller_may_be_as_large_as_there_is_room() -> None:
+def test_a_callers_only_call_may_use_all_memory() -> None:
     room = AdmissionControl(bytes_max=100)
     place = room.enter("a")
     place.hold(10)
     place.hold(100)
     with pytest.raises(CallError, match="call with fewer samples"):
-        place.hold(101)  # never, and not "in a moment"
+        place.hold(101)  # too large ever to fit, not merely busy
     room.check()
 
 
-def test_so_many_calls_and_no_more() -> None:
+def test_the_number_of_calls_is_limited() -> None:
     room = AdmissionControl(calls_max=4)
     places = [room.enter(caller) for caller in "abcd"]
     with pytest.raises(CallError, match=r"4 large calls are open \(0 of them yours\)"):
@@ -70,7 +70,7 @@ def test_so_many_calls_and_no_more() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20), ids=lambda seed: f"seed{seed}")
-def test_all_that_is_held_adds_up(seed: int) -> None:
+def test_reservations_add_up(seed: int) -> None:
     rng = random.Random(seed)
     room = AdmissionControl(bytes_max=100, calls_max=10)
     places: list[Reservation] = []

@@ -1,4 +1,4 @@
-"""The tensors of a call are checked before anything is made of them, and by the byte."""
+"""A call's tensors are validated, down to their exact size, before they are decoded."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ class Message:
 
 
 def x(samples: int = 2, **more: object) -> Message:
-    told = {"buffer": bytes(16 * samples), "size": (samples, 4), "dtype": "float32", **more}
-    return Message(**told)  # type: ignore[arg-type]
+    fields = {"buffer": bytes(16 * samples), "size": (samples, 4), "dtype": "float32", **more}
+    return Message(**fields)  # type: ignore[arg-type]
 
 
 def tokens(samples: int = 2) -> Message:
@@ -77,7 +77,7 @@ def test_a_backward_brings_the_gradients_of_the_outputs_too() -> None:
 
 
 @pytest.mark.parametrize(
-    ("messages", "said"),
+    ("messages", "expected"),
     [
         ([x()], "expert mlp.0 takes 2 tensors (x, tokens), not 1"),
         ([x(), tokens(), x()], "expert mlp.0 takes 2 tensors (x, tokens), not more"),
@@ -99,10 +99,12 @@ def test_a_backward_brings_the_gradients_of_the_outputs_too() -> None:
         ([x(buffer=bytes(33))], "x has too many bytes for its shape"),
     ],
 )
-def test_what_does_not_fit_is_refused_in_words(messages: list[Message], said: str) -> None:
+def test_mismatched_tensors_are_refused_with_a_reason(
+    messages: list[Message], expected: str
+) -> None:
     with pytest.raises(CallError) as refusal:
         taken(*messages)
-    assert said in str(refusal.value)
+    assert expected in str(refusal.value)
     assert repr(refusal.value) == str(refusal.value)  # hivemind shows callers either
 
 
@@ -112,7 +114,7 @@ def test_what_does_not_fit_is_refused_in_words(messages: list[Message], said: st
 )
 def test_a_compressed_tensor_has_the_bytes_of_its_codec(compression: str, size_bytes: int) -> None:
     code = COMPRESSIONS[compression]
-    book = (3).to_bytes(8, "little")  # read by those with a codebook alone
+    book = (3).to_bytes(8, "little")  # only read by codecs with a codebook
     good = (book + bytes(64))[:size_bytes]
     assert taken(x(buffer=good, compression=code), tokens())[0].payload == good
     for bad in (good[:-1], good + bytes(1)):
@@ -121,18 +123,18 @@ def test_a_compressed_tensor_has_the_bytes_of_its_codec(compression: str, size_b
 
 
 @pytest.mark.parametrize("floats", [2, 4, 257, 2**63, 2**64 - 1])
-def test_a_codebook_that_is_as_long_as_it_says(floats: int) -> None:
+def test_a_codebook_has_its_declared_length(floats: int) -> None:
     lying = floats.to_bytes(8, "little") + bytes(4 * 3 + 8)
     with pytest.raises(CallError, match="bytes"):
         taken(x(buffer=lying, compression=COMPRESSIONS["UNIFORM_8BIT"]), tokens())
 
 
-def test_what_a_call_takes_is_known_with_its_first_head() -> None:
+def test_the_first_header_determines_the_calls_size() -> None:
     assembler = TensorAssembler(EXPERT, backward=False)
     assert assembler.size_bytes == 0
     assert assembler.room_bytes >= 8 * (16 + 16)  # samples_max of both
     assembler.add(x(buffer=bytes(30)))
-    assert assembler.size_bytes == 2 * (16 + 16 + 12)  # and of what answers it
+    assert assembler.size_bytes == 2 * (16 + 16 + 12)  # including the response
     assert assembler.room_bytes == 2 + 2 * 16
     assembler.add(Message(bytes(2)))
     assembler.add(tokens())
@@ -142,7 +144,7 @@ def test_what_a_call_takes_is_known_with_its_first_head() -> None:
     assert backward.size_bytes == 2 * (16 + 16 + 12 + 16 + 16)
 
 
-def test_any_call_that_is_taken_finds_room() -> None:
+def test_any_valid_call_fits_the_memory_limit() -> None:
     for compression in COMPRESSIONS.values():
         book = (256).to_bytes(8, "little") if compression > 2 else b""
         size_bytes = {0: 32, 1: 32, 2: 16}.get(compression, 16 // 2 + 8 + 1024)
@@ -153,13 +155,13 @@ def test_any_call_that_is_taken_finds_room() -> None:
         assembler.done()
 
 
-def test_nothing_of_a_message_is_kept_but_its_bytes() -> None:
+def test_only_the_bytes_of_a_message_are_retained() -> None:
     assembler = TensorAssembler(EXPERT, backward=False)
     message = x(buffer=bytes(16))
     seen = weakref.ref(message)
     assembler.add(message)
     del message
-    assert seen() is None  # hivemind's hold the whole request, which may be much larger
+    assert seen() is None  # hivemind's messages keep the whole request alive
 
 
 # What a network offers
@@ -186,7 +188,7 @@ def offered(experts: str, **more: object) -> dict[str, str]:
     return {one.uid: one.backward for one in experts_of(graph(experts, **more))}
 
 
-def test_what_the_owner_allows_is_what_callers_can_do() -> None:
+def test_the_owners_setting_determines_the_backward_mode() -> None:
     assert offered("closed") == {}
     parts = {"two/layers.0": "forward", "two/layers.1": "forward"}
     assert offered("forward") == {"two.0": "forward", **parts}
@@ -196,13 +198,13 @@ def test_what_the_owner_allows_is_what_callers_can_do() -> None:
     assert offered("train") == {"two.0": "train", **parts}
 
 
-def test_a_part_that_is_all_of_the_network_is_trained_too() -> None:
+def test_a_part_that_covers_the_network_is_trainable() -> None:
     one = [{"id": "fc", "type": "Linear", "config": {"in_features": 4, "out_features": 4}}]
     assert offered("train", nodes=one) == {"two.0": "train", "two/fc.0": "train"}
     assert offered("gradients", nodes=one) == {"two.0": "gradients", "two/fc.0": "gradients"}
 
 
-def test_what_has_no_weights_is_not_trained_by_itself() -> None:
+def test_a_part_without_weights_is_not_trained() -> None:
     nodes = [
         {"id": "fc", "type": "Linear", "config": {"in_features": 4, "out_features": 4}},
         {"id": "act", "type": "ReLU"},
@@ -211,7 +213,7 @@ def test_what_has_no_weights_is_not_trained_by_itself() -> None:
     assert found == {"two.0": "train", "two/fc.0": "train", "two/act.0": "gradients"}
 
 
-def test_a_backward_that_is_not_allowed_says_what_is_and_what_to_do() -> None:
+def test_a_forbidden_backward_explains_the_alternatives() -> None:
     whole, *_ = experts_of(graph("forward"))
     assert "network two allows only forward calls" in whole.refusal
     assert "torch.no_grad()" in whole.refusal

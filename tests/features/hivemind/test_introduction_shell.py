@@ -1,4 +1,4 @@
-"""The introduction of a node is in the swarm, and true, for as long as node and gateway are."""
+"""The node's introduction stays published and current while node and gateway run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KEYPAIR = KeyPair.from_seed(bytes([5]) * 32)
 
 
 class Node:
-    """What of a node and its session is asked."""
+    """A fake node session."""
 
     def __init__(self) -> None:
         self.addrs = ["/ip4/10.0.0.5/tcp/4001"]
@@ -47,7 +47,7 @@ class Node:
 
 
 class Daemon:
-    """A swarm that takes what it is given, or not."""
+    """A fake swarm that accepts or rejects stores."""
 
     def __init__(self) -> None:
         self.starts = 1
@@ -68,7 +68,7 @@ class Daemon:
 
 
 class Gateway:
-    """Both, and what runs between them."""
+    """Runs the announcing task between a fake node and a fake swarm."""
 
     def __init__(self) -> None:
         self.node = Node()
@@ -86,7 +86,7 @@ class Gateway:
             await self.task
 
 
-async def test_it_is_shown_again_long_before_it_runs_out() -> None:
+async def test_introduction_is_renewed_well_before_it_expires() -> None:
     async with Gateway() as gateway:
         assert gateway.daemon.last().addrs == (f"/ip4/10.0.0.5/tcp/4001/p2p/{KEYPAIR.peer_id}",)
         await asyncio.sleep(600)
@@ -96,18 +96,18 @@ async def test_it_is_shown_again_long_before_it_runs_out() -> None:
         assert max(gaps) <= REFRESH_S + LOOK_S < VALID_S / 2
 
 
-async def test_what_changes_is_shown_at_once() -> None:
+async def test_changes_are_published_immediately() -> None:
     async with Gateway() as gateway:
         gateway.node.addrs = ["/ip4/10.0.0.6/tcp/4001", "/ip4/127.0.0.1/tcp/1"]
         await asyncio.sleep(LOOK_S)
         assert len(gateway.daemon.stored) == 2
         assert gateway.daemon.last().addrs == (f"/ip4/10.0.0.6/tcp/4001/p2p/{KEYPAIR.peer_id}",)
-        gateway.daemon.starts = 2  # in a swarm of its own it was the only one that knew
+        gateway.daemon.starts = 2  # if it was the swarm's only peer, the record is lost
         await asyncio.sleep(LOOK_S)
         assert len(gateway.daemon.stored) == 3
 
 
-async def test_what_is_not_taken_is_said_once_and_tried_again(
+async def test_a_rejection_is_logged_once_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -126,7 +126,7 @@ async def test_what_is_not_taken_is_said_once_and_tried_again(
         assert len(gateway.daemon.stored) == tries
 
 
-async def test_without_the_node_it_ends_with_the_reason() -> None:
+async def test_the_task_fails_with_the_reason_without_a_node() -> None:
     async with Gateway() as gateway:
         gateway.node.gone = True
         with pytest.raises(UsageError, match="does not answer"):

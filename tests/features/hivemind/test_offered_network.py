@@ -1,4 +1,4 @@
-"""A call that cannot be computed fails alone, whatever else was joined with it."""
+"""A call that cannot be computed fails alone, not with the rest of its batch."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from p2pnet.hops.tensors import Array
 pytestmark = pytest.mark.runs_on("asyncio")
 
 WAIT_S = 30.0
-BAD = -1.0  # what the network here cannot take, and no gateway knows
+BAD = -1.0  # an input that only the network itself refuses
 
 
 class Network:
-    """As `AsyncNetwork`: the gradient of `a` is that of the output, of `b` its negative."""
+    """A fake network: the gradient of `a` is the output's, and that of `b` its negative."""
 
     def __init__(self) -> None:
-        self.steps: list[int] = []  # of so many samples
+        self.steps: list[int] = []  # the number of samples in each step
         self.tried = 0
         self.error: Exception = BatchError("network two: -1 is not taken")
         self.begun = asyncio.Event()
-        self.first = asyncio.Event()  # the first step is taken when it is set
+        self.first = asyncio.Event()  # the first step waits for this
 
     async def backward_parts(self, batches: Mapping[str, Sequence[Array]]) -> Any:
         [(part, (b, a, gradient))] = batches.items()
@@ -55,7 +55,7 @@ class Network:
 
 
 def offered(*, grouped: bool = True) -> tuple[OfferedNetwork, Network]:
-    """A network of two inputs; the group that is all of it takes the second one first."""
+    """A network with two inputs, in one group that takes them in reverse order."""
     group = {"group": "all"} if grouped else {}
     spec = {
         "name": "two",
@@ -88,7 +88,7 @@ def call(network: OfferedNetwork, number: float, expert: int = 0) -> Awaitable[S
 async def answers(
     network: OfferedNetwork, fake: Network, calls: Sequence[Awaitable[Sequence[Array]]]
 ) -> list[Any]:
-    """Of the first by itself, and the others together; errors in their place."""
+    """Results of the first call alone and the others as a batch, with errors inline."""
     async with asyncio.timeout(WAIT_S):
         tasks = [asyncio.ensure_future(each) for each in calls]
         await fake.begun.wait()
@@ -100,7 +100,7 @@ async def answers(
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-async def test_numbers_that_are_none_are_refused_before_they_are_joined(bad: float) -> None:
+async def test_nan_and_infinity_are_refused_before_batching(bad: float) -> None:
     network, fake = offered()
     found = await answers(network, fake, [call(network, n) for n in (1, 2, bad, 4)])
     assert isinstance(found[2], CallError)
@@ -114,7 +114,7 @@ async def test_numbers_that_are_none_are_refused_before_they_are_joined(bad: flo
         await network.forward(network.experts[0], [x, x])
 
 
-async def test_large_numbers_whose_sum_is_none_are_taken() -> None:
+async def test_finite_numbers_whose_sum_overflows_are_accepted() -> None:
     network, fake = offered()
     largest = float(np.finfo(np.float32).max)
     found = await answers(network, fake, [call(network, largest)])
@@ -122,7 +122,7 @@ async def test_large_numbers_whose_sum_is_none_are_taken() -> None:
 
 
 @pytest.mark.parametrize("grouped", [True, False])
-async def test_what_the_network_does_not_take_fails_alone(grouped: bool) -> None:
+async def test_a_call_that_the_network_refuses_fails_alone(grouped: bool) -> None:
     network, fake = offered(grouped=grouped)
     found = await answers(network, fake, [call(network, n) for n in (1, 2, BAD, 4)])
     assert str(found[2]) == "network two: -1 is not taken"
@@ -131,7 +131,7 @@ async def test_what_the_network_does_not_take_fails_alone(grouped: bool) -> None
 
 
 @pytest.mark.parametrize("kind", [RefusedError, UsageError, RemoteError])
-async def test_a_step_that_may_have_been_taken_is_not_tried_again(kind: type[P2PNetError]) -> None:
+async def test_a_possibly_applied_step_is_not_retried(kind: type[P2PNetError]) -> None:
     network, fake = offered()
     fake.error = kind("its gradients are lost")
     found = await answers(network, fake, [call(network, n) for n in (1, 2, BAD, 4)])

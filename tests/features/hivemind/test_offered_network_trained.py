@@ -1,4 +1,4 @@
-"""Parts that callers train at the same time share a step, and one that is refused fails alone."""
+"""Parts that are trained concurrently share a step, and a refused one fails alone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WAIT_S = 30.0
 
 
 class Network:
-    """As `AsyncNetwork`: gives back what it is given, and refuses what is below 0."""
+    """A fake network that echoes its gradients, and refuses negative ones."""
 
     def __init__(self) -> None:
         self.steps: list[tuple[str, ...]] = []
@@ -54,7 +54,7 @@ class Network:
 async def trained(
     *wishes: tuple[str, float], size: int = 1, error: Exception | None = None
 ) -> tuple[Network, list[Any]]:
-    """What comes of wishes to train parts by a number, all made while the first is under way."""
+    """Submits (part, gradient) requests while the first is in progress, and returns the results."""
     network = Network()
     network.error = error or network.error
     trainer = Trainer(cast(Session, None), NetworkInfo("00" * 16, "net", "", (), 1, ""))
@@ -90,14 +90,14 @@ async def test_a_part_that_is_refused_fails_alone() -> None:
     assert isinstance(found[2], Exception)
 
 
-async def test_a_step_that_may_have_been_done_is_not_done_twice() -> None:
+async def test_a_possibly_applied_step_is_not_repeated() -> None:
     lost = RemoteError("its gradients are lost")
     network, found = await trained(("a", 1), ("b", 2), ("c", -3), error=lost)
     assert network.steps == [("a",), ("b", "c")]
     assert found[1] is found[2] is lost
 
 
-async def test_a_step_does_not_grow_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_size_of_a_step_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(offered_network, "PARTS_BYTES_MAX", 100)
     network, _ = await trained(("a", 1), ("b", 2), ("c", 3), ("d", 4), size=5)  # 40 bytes each
     assert network.steps == [("a",), ("b", "c"), ("d",)]

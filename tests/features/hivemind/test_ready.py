@@ -1,4 +1,4 @@
-"""What a gateway that is up tells people: its addresses, and how to join through it."""
+"""A gateway's startup message shows its addresses and how to join through it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ADDRS = ("/ip4/127.0.0.1/tcp/1/p2p/Qm", "/ip4/192.0.2.7/tcp/1/p2p/Qm")
 
 
 @pytest.mark.parametrize(("name", "ending"), [("main", ""), ("ours", "#ours")])
-def test_it_says_how_to_join_through_it(name: str, ending: str) -> None:
+def test_startup_message_has_the_join_command(name: str, ending: str) -> None:
     info: Any = SimpleNamespace(addrs=ADDRS, peer_id="Qm", node="12D3")
     said = list(_introduction(info, name))
     assert [line.strip() for line in said if line.strip() in ADDRS] == list(ADDRS)

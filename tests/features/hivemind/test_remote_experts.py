@@ -1,4 +1,4 @@
-"""What a stock server says of an expert: whether it can be a part of a network, and how."""
+"""Parsing a stock server's expert schema, and validating calls against it."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_schema() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "why"),
+    ("schema_info", "why"),
     [
         (info(takes=((Descriptor(), Descriptor()), {})), "takes 2 tensors"),
         (info(takes=((Descriptor(),), {"mask": Descriptor()})), "takes 2 tensors"),
@@ -48,13 +48,13 @@ def test_a_schema() -> None:
         (info(takes=((Descriptor(dtype="torch.int64"),), {})), "uses int64"),
     ],
 )
-def test_an_expert_of_another_kind_is_no_part_of_a_network(said: Any, why: str) -> None:
+def test_unsupported_experts_are_refused(schema_info: Any, why: str) -> None:
     with pytest.raises(MalformedError, match=why):
-        read_schema(UID, said)
+        read_schema(UID, schema_info)
 
 
 @pytest.mark.parametrize(
-    "said",
+    "schema_info",
     [
         [],
         None,
@@ -70,12 +70,12 @@ def test_an_expert_of_another_kind_is_no_part_of_a_network(said: Any, why: str) 
         info(gives="nothing"),
     ],
 )
-def test_nonsense_is_a_refusal(said: Any) -> None:
+def test_an_invalid_schema_is_refused(schema_info: Any) -> None:
     with pytest.raises(RefusedError, match="sent an invalid schema"):
-        read_schema(UID, said)
+        read_schema(UID, schema_info)
 
 
-def test_what_never_ends_is_not_followed() -> None:
+def test_unbounded_nesting_is_cut_off() -> None:
     deep: Any = Descriptor()
     for _ in range(100):
         deep = (deep,)
@@ -86,7 +86,7 @@ def test_what_never_ends_is_not_followed() -> None:
 SCHEMA = Schema(TensorFormat((8,), 0), TensorFormat((5,), 0))
 
 
-def test_what_fits_is_asked() -> None:
+def test_matching_calls_pass() -> None:
     check(UID, SCHEMA, [(4, 8)], backward=False)
     check(UID, SCHEMA, [(4, 8), (4, 5)], backward=True)
 
@@ -104,6 +104,6 @@ def test_what_fits_is_asked() -> None:
         ([], False, "needs 1 tensors, not 0"),
     ],
 )
-def test_what_does_not_fit_never_goes_there(shapes: Any, backward: bool, why: str) -> None:
+def test_mismatched_calls_are_refused_locally(shapes: Any, backward: bool, why: str) -> None:
     with pytest.raises(MalformedError, match=why):
         check(UID, SCHEMA, shapes, backward=backward)

@@ -1,4 +1,4 @@
-"""The gateway's parts are begun again, and its node is waited for; in virtual time."""
+"""The gateway restarts failed tasks and waits for its node, in virtual time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class FakeSession:
 
 
 class FakeSwarm:
-    """Up or down, as the test says."""
+    """A swarm that the test switches up or down."""
 
     def __init__(self) -> None:
         self.event = asyncio.Event()
@@ -46,7 +46,7 @@ class FakeSwarm:
 
 
 class Part:
-    """Fails with each of these in turn, then runs for ever."""
+    """A task that raises each of these errors in turn, and then runs forever."""
 
     def __init__(self, *errors: Exception) -> None:
         self._errors = list(errors)
@@ -67,7 +67,7 @@ def node_of(session: FakeSession) -> Node:
     return Node(cast(Session, session), Path("/data"), PATIENCE_S)
 
 
-async def test_a_part_that_fails_is_begun_again(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failed_task_is_restarted(caplog: pytest.LogCaptureFixture) -> None:
     node = node_of(FakeSession())
     await node.check()
     part = Part(RefusedError("not now"), ExceptionGroup("some", [RefusedError("not yet")]))
@@ -87,7 +87,7 @@ async def test_a_part_that_fails_is_begun_again(caplog: pytest.LogCaptureFixture
     ]
 
 
-async def test_a_bug_is_called_one(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_bug_is_logged_as_an_internal_error(caplog: pytest.LogCaptureFixture) -> None:
     node = node_of(FakeSession())
     await node.check()
     keeping = asyncio.create_task(keep("x", Part(KeyError("k")).run, node, FakeSwarm()))
@@ -97,7 +97,7 @@ async def test_a_bug_is_called_one(caplog: pytest.LogCaptureFixture) -> None:
     assert "internal error (KeyError: 'k')" in caplog.text
 
 
-async def test_a_part_that_fails_at_its_end_is_not_begun_again(
+async def test_a_task_that_fails_during_shutdown_is_not_restarted(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     begun = []
@@ -120,7 +120,7 @@ async def test_a_part_that_fails_at_its_end_is_not_begun_again(
     assert "x failed during shutdown: the end went wrong" in caplog.text
 
 
-async def test_while_the_swarm_is_down_nothing_is_begun_or_said(
+async def test_nothing_is_restarted_or_logged_while_the_swarm_is_down(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     node, swarm = node_of(FakeSession()), FakeSwarm()
@@ -139,7 +139,7 @@ async def test_while_the_swarm_is_down_nothing_is_begun_or_said(
     assert caplog.records == []
 
 
-async def test_while_the_node_is_gone_parts_wait_in_silence(
+async def test_tasks_wait_quietly_while_the_node_is_down(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     session = FakeSession()
@@ -165,7 +165,7 @@ async def test_while_the_node_is_gone_parts_wait_in_silence(
     ]
 
 
-async def test_a_node_that_stays_away_ends_it() -> None:
+async def test_the_gateway_stops_if_the_node_stays_down() -> None:
     session = FakeSession()
     node = node_of(session)
     await node.check()
@@ -178,7 +178,7 @@ async def test_a_node_that_stays_away_ends_it() -> None:
     assert PATIENCE_S <= now() - began <= PATIENCE_S + 5
 
 
-async def test_a_node_that_is_not_there_is_said() -> None:
+async def test_a_missing_node_is_reported() -> None:
     session = FakeSession()
     session.there = False
     with pytest.raises(UsageError, match="the node in /data does not answer: nobody listens"):

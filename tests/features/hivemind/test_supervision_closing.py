@@ -1,4 +1,4 @@
-"""Closing has an end, and what is not committed by then is said; in virtual time."""
+"""Shutdown is bounded, and uncommitted training is reported, in virtual time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from p2pnet.features.hivemind.supervision import CANCEL_S, CLOSE_S, close_all
 pytestmark = pytest.mark.runs_on("virtual asyncio")
 
 
-async def test_what_is_done_in_time_is_not_spoken_of(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_timely_close_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
     done: list[float] = []
 
     async def close(takes_s: float) -> None:
@@ -24,7 +24,7 @@ async def test_what_is_done_in_time_is_not_spoken_of(caplog: pytest.LogCaptureFi
     assert caplog.messages == []
 
 
-async def test_a_network_that_does_not_answer_is_given_up_and_said(
+async def test_an_unresponsive_network_is_abandoned_with_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cancelled: list[str] = []
@@ -50,7 +50,7 @@ async def test_a_network_that_does_not_answer_is_given_up_and_said(
     assert bad == "network bad was not closed cleanly: broken"
 
 
-async def test_one_that_takes_no_notice_is_left_behind() -> None:
+async def test_a_task_that_ignores_cancellation_is_abandoned() -> None:
     async def stubborn(until: asyncio.Event) -> None:
         while not until.is_set():
             try:

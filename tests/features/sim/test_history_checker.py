@@ -1,4 +1,4 @@
-"""The history checker: a good history passes, and each thing that cannot be is named."""
+"""The history checker accepts a valid history, and names each violated rule."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _loss(step: int) -> float:
 
 
 class _Log:
-    """Entries as their writers sign them, in a chain; nothing is checked."""
+    """Builds a chain of signed entries, without validating them."""
 
     def __init__(self) -> None:
         self.entries: list[common_pb2.Signed] = []
@@ -78,7 +78,7 @@ def _good() -> tuple[_Log, list[Observation]]:
     return log, [
         Accepted("fc", 1, ONE.peer_id, HOST.peer_id),
         Accepted("fc", 2, TWO.peer_id, OTHER.peer_id),
-        Accepted("fc", 2, TWO.peer_id, OTHER.peer_id),  # said twice
+        Accepted("fc", 2, TWO.peer_id, OTHER.peer_id),  # a duplicate
         Saved(HOST.peer_id, "fc", 2, _state(2)),
         Saved(OTHER.peer_id, "fc", 4, _state(4)),
         *(StepReported("feeder", step, _loss(step)) for step in range(1, 5)),
@@ -97,7 +97,7 @@ def test_a_good_history_passes() -> None:
     assert _rules(*_good()) == []
 
 
-def test_an_empty_one_too() -> None:
+def test_an_empty_history_passes() -> None:
     assert check(Recording(NETWORK)) == []
 
 
@@ -109,7 +109,7 @@ def test_two_entries_for_one_slot() -> None:
     assert found == ["one entry a slot"]
 
 
-def test_a_slot_that_nobody_saw() -> None:
+def test_a_gap_in_the_log() -> None:
     log, more = _good()
     del log.entries[2]
     assert "no gaps" in _rules(log, more)
@@ -145,7 +145,7 @@ def test_an_entry_that_does_not_follow_the_one_before() -> None:
         (lambda log: (log.closing(TWO), log.commit(TWO, 2, 6)), "nothing stale is kept"),
     ],
 )
-def test_entries_that_cannot_be(spoil: Callable[[_Log], object], rule: str) -> None:
+def test_invalid_entries(spoil: Callable[[_Log], object], rule: str) -> None:
     log, more = _good()
     spoil(log)
     assert rule in _rules(log, more)
@@ -162,7 +162,7 @@ def test_a_commit_that_was_acknowledged_and_is_lost() -> None:
     assert "nothing acknowledged is lost" in found
 
 
-def test_a_stale_commit_that_its_writer_takes_for_good() -> None:
+def test_an_acknowledged_stale_commit() -> None:
     log, more = _good()
     stale = log.commit(ONE, 1, 5)
     assert "no stale commit" in _rules(log, [*more, Acknowledged(ONE.peer_id, stale)])
@@ -190,7 +190,7 @@ def test_hosts_that_should_not_have_accepted(accepted: Accepted, rule: str) -> N
         ((2, 1), "every step once, in order"),
     ],
 )
-def test_results_that_come_twice_or_not_at_all(steps: tuple[int, ...], rule: str) -> None:
+def test_duplicated_or_missing_results(steps: tuple[int, ...], rule: str) -> None:
     log, _ = _good()
     assert rule in _rules(log, [StepReported("feeder", step, _loss(step)) for step in steps])
 
@@ -200,7 +200,7 @@ def test_the_result_of_another_step() -> None:
     assert "the result of that step" in _rules(log, [StepReported("feeder", 1, _loss(2))])
 
 
-def test_a_violation_says_what_shows_it() -> None:
+def test_a_violation_includes_its_evidence() -> None:
     log, more = _good()
     log.commit(TWO, 2, 4)
     recording = Recording(NETWORK, [*(Decided("a", entry) for entry in log.entries), *more])

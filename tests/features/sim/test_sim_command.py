@@ -1,4 +1,4 @@
-"""`p2pnet sim`: what it prints, and how it ends."""
+"""The output and exit codes of `p2pnet sim`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _sim(*arguments: str) -> Result:
     return CliRunner().invoke(sim, ["--scenario", "coin", *arguments])
 
 
-def test_a_report_for_people() -> None:
+def test_text_report() -> None:
     result = _sim("--seed", "3")
     assert result.exit_code == 0
     assert result.output.splitlines() == [
@@ -65,7 +65,7 @@ def test_many_seeds_show_only_what_failed() -> None:
     assert _sim("--seed", "8", "--seeds", "20").exit_code == 0
 
 
-def test_json_is_one_report_a_line() -> None:
+def test_json_has_one_report_per_line() -> None:
     result = _sim("--seeds", "2", "--json")
     reports = [json.loads(line) for line in result.output.splitlines()]
     assert [report["seed"] for report in reports] == [0, 1]
@@ -73,7 +73,7 @@ def test_json_is_one_report_a_line() -> None:
     assert reports[1]["failures"] == []
 
 
-def test_the_list_says_what_there_is() -> None:
+def test_list_shows_scenarios_and_options() -> None:
     result = CliRunner().invoke(sim, ["--list"])
     assert result.exit_code == 0
     assert re.search(r"^coin +toss it \(3 nodes\)$", result.output, re.MULTILINE)
@@ -102,14 +102,14 @@ def test_wrong_use_is_a_usage_error(arguments: list[str], says: str) -> None:
     assert says in result.output
 
 
-def test_a_picture_is_drawn(tmp_path: Path) -> None:
+def test_plot_is_written(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="the extra `plot` is not installed")
     path = tmp_path / "coin.png"
     assert _sim("--plot", str(path)).exit_code == 0
     assert path.read_bytes().startswith(b"\x89PNG")
 
 
-def test_without_matplotlib_a_picture_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plot_without_matplotlib_is_a_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     result = _sim("--plot", "x.png")
     assert result.exit_code == 2
@@ -117,5 +117,5 @@ def test_without_matplotlib_a_picture_is_a_clear_error(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("q", "value"), [(0.0, 1.0), (0.5, 2.0), (0.51, 3.0), (0.99, 4.0)])
-def test_a_quantile_is_a_value_that_was_seen(q: float, value: float) -> None:
+def test_quantile_is_an_observed_value(q: float, value: float) -> None:
     assert quantile([4.0, 1.0, 3.0, 2.0], q) == value

@@ -1,4 +1,4 @@
-"""The loop of a simulated process: its tasks run when its machine does, and end with it."""
+"""A simulated process's tasks run while its machine does, and end with it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pnet.features.sim.nodes.rpc import Server
 
 
 def counting(machine: Machine, seen: list[float], errors: list[str]) -> ProcessLoop:
-    """A process that notes the time every second, and -1 when it is cancelled."""
+    """A process that records the time every second, and -1 when it is cancelled."""
     loop = ProcessLoop(machine, errors)
 
     async def count() -> None:
@@ -28,7 +28,7 @@ def counting(machine: Machine, seen: list[float], errors: list[str]) -> ProcessL
     return loop
 
 
-def test_tasks_go_by_the_worlds_time() -> None:
+def test_tasks_use_virtual_time() -> None:
     world, seen = World(), list[float]()
     counting(world.machine(), seen, [])
     world.run_for(3.5)
@@ -47,7 +47,7 @@ def test_a_paused_process_is_late() -> None:
     assert seen == pytest.approx([1.0, 4.5, 5.5], abs=1e-4)
 
 
-def test_a_killed_process_does_nothing_more_and_the_next_begins_anew() -> None:
+def test_a_killed_process_stops_and_the_next_starts_fresh() -> None:
     world, seen = World(), list[float]()
     machine = world.machine()
     loop = counting(machine, seen, [])
@@ -62,11 +62,11 @@ def test_a_task_that_has_not_begun_ends_with_its_process() -> None:
     machine, seen = World().machine(), list[float]()
     machine.pause()
     counting(machine, seen, [])
-    machine.kill()  # and no coroutine is left that was never awaited
+    machine.kill()  # must not leave a never-awaited coroutine
     assert seen == []
 
 
-def test_what_nobody_catches_is_noted() -> None:
+def test_uncaught_exceptions_are_recorded() -> None:
     world, errors = World(), list[str]()
     loop = ProcessLoop(world.machine(), errors)
 

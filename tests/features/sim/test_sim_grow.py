@@ -1,4 +1,4 @@
-"""Swarms that grow, come back, or have been there for long."""
+"""Simulated swarms: joins, restarts, and swarms built in a converged state."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from p2pnet.records.validators import open_record
 
 
 def _joining(world: World, count: int, *, save_s: float | None = None) -> list[Peer]:
-    """Peers that join through the first one: run the world."""
+    """Creates peers that join through the first one once the world runs."""
     peers = [add_peer(world, save_s=save_s) for _ in range(count)]
     for peer in peers:
         peer.bootstrap = [peers[0].machine]
@@ -49,7 +49,7 @@ def test_peers_that_join_through_one_find_each_other() -> None:
         assert known == sorted(machine.peer_id for machine in others)
 
 
-def test_a_peer_comes_back_and_finds_its_way_without_the_bootstrap_peer() -> None:
+def test_a_restarted_peer_rejoins_without_the_bootstrap_peer() -> None:
     world = World(4)
     peers = _joining(world, 6)
     world.run_for(15.0)
@@ -77,7 +77,7 @@ def test_a_restart_with_its_disk_keeps_the_records_that_it_held() -> None:
     assert [r.author for r in found.records] == [author.peer_id]
 
 
-def test_an_old_network_has_the_tables_that_it_should() -> None:
+def test_a_converged_swarm_has_full_routing_tables() -> None:
     peers = converged_swarm(World(6), 120, gossip=False)
     positions = [peer_position(peer.peer_id) for peer in peers]
     for peer, own in zip(peers, positions, strict=True):
@@ -90,7 +90,7 @@ def test_an_old_network_has_the_tables_that_it_should() -> None:
         peer.dht.core.check()
 
 
-def test_an_old_network_sees_itself_and_looks_up_as_brute_force_does() -> None:
+def test_a_converged_swarm_agrees_on_members_and_matches_brute_force() -> None:
     world = World(7)
     peers = converged_swarm(world, 60)
     assert _all_see(peers)
@@ -105,7 +105,7 @@ def test_an_old_network_sees_itself_and_looks_up_as_brute_force_does() -> None:
     assert world.run(lambda: _all_see(survivors), 60.0, every_s=0.1) is not None
 
 
-def test_whatever_a_core_raises_is_a_failure_of_that_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_in_a_core_fails_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(core: Kademlia) -> None:
         raise AssertionError("a core contradicts itself")
 

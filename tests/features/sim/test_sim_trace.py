@@ -1,4 +1,4 @@
-"""The same seed is the same run: in one process, in several, whatever PYTHONHASHSEED."""
+"""The same seed gives the same run, across processes and values of PYTHONHASHSEED."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pnet.features.sim.scenarios import SCENARIOS
 
-# Row R26 does the same with the scenarios swarm and orchestration.
+# The R26 tests do the same for the scenarios swarm and orchestration.
 CHURN = ["--scenario", "churn", "--nodes", "12", "--seed", "5", "--option", "duration_s=10"]
 
 
@@ -38,5 +38,7 @@ def test_the_trace_depends_on_the_seed_and_not_on_what_ran_before() -> None:
 
 def test_every_scenario_is_listed_under_its_own_name() -> None:
     here = Path(sys.modules[SCENARIOS["swarm"].run.__module__].__file__ or "").parent
-    modules = {path.stem for path in here.glob("*.py")} - {"__init__"}
-    assert {name: scenario.name for name, scenario in SCENARIOS.items()} == {n: n for n in modules}
+    names = {path.stem.replace("_", "-") for path in here.glob("[a-z]*.py")}
+    assert {name: scenario.name for name, scenario in SCENARIOS.items()} == {
+        name: name for name in names
+    }

@@ -1,7 +1,7 @@
-"""One small run of each scenario, event for event as it was: a change that is none, shows here.
+"""Golden traces: one small run of each scenario, to detect unintended changes of behavior.
 
-Whoever changes what a core decides, or when, gives the traces anew:
-`python tests/features/sim/test_sim_traces.py` writes the file, and the commit says why.
+After an intended change to what a core decides, or when, regenerate them with `python
+tests/features/sim/test_sim_traces.py`, and explain why in the commit.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def test_every_scenario_has_its_trace() -> None:
     sys.version_info[:2] != (3, 11), reason="asyncio runs tasks in another order in each version"
 )
 @pytest.mark.parametrize("name", RUNS)
-def test_a_run_is_what_it_was(name: str) -> None:
+def test_trace_is_unchanged(name: str) -> None:
     assert trace(name) == json.loads(TRACES.read_text())[name]
 
 

@@ -1,4 +1,4 @@
-"""What simulated connections, machines and links do, with a program that echoes."""
+"""Simulated connections, machines and links, tested with an echo program."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from p2pnet.features.sim.environment.wire import SILENCE_S
 from p2pnet.features.sim.environment.world import Machine, World
 
 ECHO = "/echo"
-LINKS = {"near_s": 0.01, "far_s": 0.01, "jitter": 0.0}  # 10 ms each way, to everybody
+LINKS = {"near_s": 0.01, "far_s": 0.01, "jitter": 0.0}  # 10 ms each way between all machines
 TRIP_S = 0.02
 DIAL_S = 6.5 * TRIP_S
 
 
 class Echo:
-    """Answers what it is asked, but for `bad`; remembers what happened."""
+    """Echoes every request except `bad`, and records its events."""
 
     protocol = ECHO
 
@@ -52,7 +52,7 @@ class Echo:
 
 
 class Pair:
-    """Two machines; `ask` notes (when, answer, whether there was one)."""
+    """Two machines. `ask` records (time, reply, success)."""
 
     def __init__(self, **links: float) -> None:
         self.world = World(1, Links(**(LINKS | links)))
@@ -99,7 +99,7 @@ def test_a_refused_port_fails_after_one_trip_and_a_silent_one_at_the_timeout() -
     assert pair.run() == [(pytest.approx(start + 4.0, abs=0.01), None, False)]
 
 
-def test_nobody_is_there_or_somebody_else() -> None:
+def test_dialing_an_unused_address_or_the_wrong_peer_fails() -> None:
     pair = Pair()
     pair.ask(addrs=("/ip4/9.9.9.9/tcp/1",))
     assert pair.run()[0][0] == pytest.approx(4.0, abs=0.01)
@@ -114,14 +114,14 @@ def test_nobody_is_there_or_somebody_else() -> None:
     assert pair.run()[0][2], "where it was reached is remembered"
 
 
-def test_what_no_honest_peer_asks_is_refused_and_the_connection_stays() -> None:
+def test_a_refused_request_keeps_the_connection() -> None:
     pair = Pair()
     pair.ask(b"bad")
     assert pair.run() == [(pytest.approx(DIAL_S + TRIP_S), None, False)]
     assert pair.a.kinds() == ["connected"]
 
 
-def test_a_killed_process_breaks_its_connections_and_what_is_under_way() -> None:
+def test_a_kill_breaks_connections_and_pending_requests() -> None:
     pair = Pair()
     pair.ask()
     pair.run()
@@ -137,7 +137,7 @@ def test_a_killed_process_breaks_its_connections_and_what_is_under_way() -> None
     )
 
 
-def test_a_restarted_process_knows_no_connection_and_is_asked_again_over_a_new_one() -> None:
+def test_a_request_to_a_restarted_peer_is_retried_on_a_new_connection() -> None:
     pair = Pair()
     pair.ask()
     pair.run()
@@ -151,7 +151,7 @@ def test_a_restarted_process_knows_no_connection_and_is_asked_again_over_a_new_o
     assert pair.b.boots == 2
 
 
-def test_a_silent_peer_is_disconnected_in_the_end() -> None:
+def test_a_silent_peer_is_eventually_disconnected() -> None:
     pair = Pair()
     pair.ask()
     pair.run(1.0)
@@ -163,7 +163,7 @@ def test_a_silent_peer_is_disconnected_in_the_end() -> None:
     assert pair.a.seen[-1][0] >= SILENCE_S
 
 
-def test_what_comes_while_a_machine_is_paused_waits_in_order() -> None:
+def test_messages_to_a_paused_machine_are_buffered_in_order() -> None:
     pair = Pair()
     pair.ask()
     pair.run(1.0)
@@ -177,7 +177,7 @@ def test_what_comes_while_a_machine_is_paused_waits_in_order() -> None:
     assert [answer for _, answer, _ in pair.run()] == [b"1", b"2"]
 
 
-def test_a_process_that_ends_hears_nothing_of_what_it_asked() -> None:
+def test_an_ended_process_gets_no_replies() -> None:
     pair = Pair()
     pair.ask()
     pair.world.after(DIAL_S + 0.005, pair.a.machine.restart)
@@ -185,7 +185,7 @@ def test_a_process_that_ends_hears_nothing_of_what_it_asked() -> None:
 
 
 @pytest.mark.parametrize("forth", [True, False], ids=["requests are lost", "answers are lost"])
-def test_a_cut_in_one_direction_fails_at_the_timeout_and_can_be_mended(forth: bool) -> None:
+def test_a_one_way_cut_times_out_and_can_be_repaired(forth: bool) -> None:
     pair = Pair()
     pair.ask()
     pair.run(1.0)
@@ -217,13 +217,13 @@ def test_a_lost_syn_is_sent_again() -> None:
     assert pair.run() == [(pytest.approx(1.0 + DIAL_S + TRIP_S), b"hello", True)]
 
 
-def test_loss_and_duplication_are_about_as_often_as_said() -> None:
+def test_loss_and_duplication_match_their_rates() -> None:
     pair = Pair(loss=0.2, duplication=0.3)
     for _ in range(500):
         pair.ask(timeout_s=0.5)
         pair.world.run_for(1.0)
     good = sum(answered for _, _, answered in pair.answers)
-    # Of a request and its answer each comes twice in 3 cases of 10.
+    # Requests and replies are each duplicated with probability 0.3.
     through = 0.7 * 0.8 + 0.3 * (1 - 0.2**2)
     assert good / 500 == pytest.approx(through * (0.7 * 0.8 + 0.3 * 0.96), abs=0.12)
     assert pair.b.kinds().count("served") / 500 == pytest.approx(1.3 * 0.8, abs=0.1)
@@ -242,7 +242,7 @@ def test_reordering_lets_later_messages_overtake() -> None:
     assert sorted(served, key=int) == [b"%d" % n for n in range(50)] != served
 
 
-def test_a_clock_drifts_and_is_wrong() -> None:
+def test_clock_drift_and_offset() -> None:
     world = World(1)
     machine = world.machine(clock=Clock(offset_s=-60.0, drift=0.02))
     right = world.machine()

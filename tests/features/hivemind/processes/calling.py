@@ -1,4 +1,4 @@
-"""Networks that hivemind's clients call here, a client that never pauses, and a step of SGD."""
+"""Test networks for hivemind clients, a client that calls continuously, and an SGD step."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 WIDTH = 1024
 PAUSE_S = 0.05  # between calls
-# A node that lends so little hosts no VNode of these networks: a gateway beside it outlives
-# whatever is done to their hosts.
+# A node with this little memory hosts no VNode of these networks, so its gateway survives faults of
+# their hosts.
 NO_ROOM = ("--memory", "1MiB")
 
 
@@ -43,12 +43,12 @@ UID = "lin.0"
 
 
 def samples(count: int, width: int = WIDTH) -> Array:
-    """The same ones each time."""
+    """Deterministic samples."""
     return np.random.default_rng(count).standard_normal((count, width), np.float32)
 
 
 def descend(module: nn.Module, rate: float) -> None:
-    """A step of SGD. torch's own loads its compiler first: that takes seconds."""
+    """One SGD step. torch's optimizer would first spend seconds importing its compiler."""
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.data -= rate * parameter.grad
@@ -57,7 +57,7 @@ def descend(module: nn.Module, rate: float) -> None:
 
 @dataclass(frozen=True)
 class Call:
-    """One that has ended; `began` and `ended` on this process's monotonic clock."""
+    """A finished call. `began` and `ended` are on this process's monotonic clock."""
 
     began: float
     ended: float
@@ -66,7 +66,7 @@ class Call:
 
 
 class Calling:
-    """A client that calls an expert from the block's begin to its end."""
+    """A client that calls an expert continuously within a `with` block."""
 
     def __init__(self, client: Stock, uid: str, x: Array) -> None:
         self.calls: list[Call] = []
@@ -90,7 +90,7 @@ class Calling:
         self._thread.join(ASK_S)
 
     def until_answered(self, count: int = 3) -> None:
-        """Returns when so many calls that begin from now on have been answered."""
+        """Waits until `count` calls that start after now have been answered."""
         now = time.monotonic()
 
         def answered() -> bool:
@@ -100,7 +100,7 @@ class Calling:
         until(answered, ASK_S, f"{count} calls of {self._uid} are answered; {self.last()}")
 
     def until_failed(self) -> Call:
-        """The first call that ends from now on and has failed."""
+        """Waits for the next call that fails, and returns it."""
         now = time.monotonic()
 
         def found() -> list[Call]:
@@ -110,7 +110,7 @@ class Calling:
         return failed[0]
 
     def failed(self) -> list[Call]:
-        """Those that failed."""
+        """The failed calls."""
         return [call for call in self.calls if call.output is None]
 
     def pause_s(self) -> float:
@@ -119,7 +119,7 @@ class Calling:
         return max(after - before for before, after in itertools.pairwise(good))
 
     def last(self) -> str:
-        """What became of the last one."""
+        """Describes the outcome of the last call."""
         return f"the last one: {self.calls[-1]}" if self.calls else "there was none"
 
     def _run(self) -> None:

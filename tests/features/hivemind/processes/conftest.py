@@ -1,4 +1,4 @@
-"""Every test here has hivemind's own processes: where it is not installed, all are skipped."""
+"""These tests run real hivemind processes, and are skipped if hivemind is not installed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from world import World
 
 
 def _why_not() -> str:
-    """What `make` has found out, where there is no hivemind."""
+    """The reason that `make` recorded for not installing hivemind."""
     reason = Path(sys.prefix, "no-hivemind.txt")
     said = reason.read_text().strip() if reason.exists() else "it is not installed"
     return f"no hivemind here (pip install 'p2pnet[hivemind]'): {said}"
@@ -20,15 +20,15 @@ def _why_not() -> str:
 
 @pytest.fixture(autouse=True, scope="session")
 def _hivemind() -> None:
-    # Not imported: libp2p may be in this process, and the two cannot be in one.
+    # Do not import it: libp2p may be loaded, and the two cannot share a process.
     if importlib.util.find_spec("hivemind") is None:
         pytest.skip(_why_not())
 
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    """Nothing as yet; a file's tests share it. Fails if a gateway leaves processes or sockets."""
-    with World(tmp_path_factory.mktemp("w")) as started:  # a test's own folder has a long name
+    """An empty world that a file's tests share. Fails if a gateway leaks processes or sockets."""
+    with World(tmp_path_factory.mktemp("w")) as started:  # tmp_path is too long for sockets
         yield started
 
 

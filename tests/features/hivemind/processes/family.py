@@ -1,4 +1,4 @@
-"""Processes by a mark in their environment: all that came of one, whoever adopted it."""
+"""Finds all descendants of a process, even reparented ones, by a mark in their environment."""
 
 from __future__ import annotations
 
@@ -8,29 +8,29 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-MARK = "STARTED_BY_THE_TEST"  # in the environment of all that is started, and of its children
+MARK = "STARTED_BY_THE_TEST"  # the environment variable that all descendants inherit
 
 
 @dataclass(frozen=True)
 class Family:
-    """A process that was started here, and all that came of it: known by a mark.
+    """A process that a test started, and all its descendants.
 
     Args:
-        mark: begins what its environment says, which children inherit whoever adopts them.
+        mark: the prefix of the value of MARK in their environment.
     """
 
     mark: str
 
     def pids(self) -> list[int]:
-        """Its processes that run, by id."""
+        """The ids of its running processes."""
         return [pid for pid in _pids() if _mark(pid).startswith(self.mark)]
 
     def daemons(self) -> list[int]:
-        """Those of them that are hivemind's Go daemon."""
+        """The ids of its hivemind Go daemons."""
         return [pid for pid in self.pids() if command_of(pid)[0].endswith(b"/p2pd")]
 
     def sockets(self) -> list[Path]:
-        """The files of the sockets that hivemind opened in it."""
+        """The paths of the sockets that hivemind opened in these processes."""
         inodes = set()
         for pid in self.pids():
             inodes.update(_socket_inodes(pid))
@@ -42,7 +42,7 @@ class Family:
         return found
 
     def signal(self, number: signal.Signals) -> None:
-        """Signals all of it."""
+        """Sends a signal to all its processes."""
         for pid in self.pids():
             send(pid, number)
 
@@ -54,12 +54,12 @@ def _pids() -> list[int]:
 def _read(pid: int, name: str) -> bytes:
     try:
         return Path(f"/proc/{pid}/{name}").read_bytes()
-    except OSError:  # it has ended, or is somebody else's
+    except OSError:  # it has ended, or belongs to another user
         return b""
 
 
 def command_of(pid: int) -> list[bytes]:
-    """The command line of a process; [b""] of one that has ended."""
+    """The command line of a process, or [b""] if it has ended."""
     return _read(pid, "cmdline").split(b"\0")
 
 

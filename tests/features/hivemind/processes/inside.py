@@ -1,6 +1,6 @@
-"""Checks of what cannot be loaded without hivemind, and needs no other peer.
+"""Unit tests of code that imports hivemind but needs no other peer.
 
-hivemind cannot be in one process with libp2p: test_hivemind_strangers.py runs this in its own.
+hivemind cannot share a process with libp2p, so test_hivemind_strangers.py runs this as a program.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def key(number: int) -> DHTID:
     return DHTID(number)
 
 
-def check_garbage_is_refused_and_good_values_are_held() -> None:
+def check_garbage_is_refused_and_valid_values_are_stored() -> None:
     held = BoundedStorage(ROOM)
     for bad in (GARBAGE, b"", pack("x" * VALUE_BYTES_MAX), 7, None):
         assert not held.store(key(1), bad, SOON), bad
@@ -62,7 +62,7 @@ def check_garbage_is_refused_and_good_values_are_held() -> None:
     assert tuple(held.get(key(1))) == (pack("P"), SOON)
 
 
-def check_no_expiry_is_too_late_or_no_number() -> None:
+def check_distant_or_nan_expiry_is_refused() -> None:
     held = BoundedStorage(ROOM)
     for bad in (math.inf, math.nan, -math.inf, get_dht_time() + TTL_S_MAX + 60, 0.0):
         assert not held.store(key(1), pack(1), bad), bad
@@ -70,19 +70,20 @@ def check_no_expiry_is_too_late_or_no_number() -> None:
     assert held.store(key(1), pack(1), get_dht_time() + TTL_S_MAX - 60)
 
 
-def check_a_sub_key_that_is_none_is_refused() -> None:
+def check_invalid_sub_keys_are_refused() -> None:
     nested: Any = ()
     for _ in range(600):
         nested = (nested,)
     held = BoundedStorage(ROOM)
     for bad in ([], {}, ({},), nested, "k" * (SUBKEY_BYTES_MAX + 1), object()):
         assert not held.store_subkey(key(1), bad, pack(1), SOON)
-    assert held.store_subkey(key(1), b"k" * 400, pack(1), SOON)  # as with an RSA key in it
+    # the size of a sub-key with an RSA key
+    assert held.store_subkey(key(1), b"k" * 400, pack(1), SOON)
     pack(held.get(key(1)).value)
 
 
-def check_sub_keys_are_as_hiveminds() -> None:
-    """The same stores give the same, in whatever order."""
+def check_sub_keys_behave_as_in_hivemind() -> None:
+    """The same stores give the same result as hivemind's storage, in any order."""
     rng = random.Random(7)
     mine, theirs = BoundedStorage(1 << 30), DHTLocalStorage()
     for _ in range(2000):
@@ -104,7 +105,7 @@ def shown(held: Any) -> Any:
     return inner, held.value.latest_expiration_time, held.expiration_time
 
 
-def check_a_flood_finds_an_end_and_ours_has_room() -> None:
+def check_a_flood_is_bounded_and_own_values_still_fit() -> None:
     clock = Clock()
     held = BoundedStorage(ROOM, clock)
     value = pack("x" * 14)
@@ -117,7 +118,7 @@ def check_a_flood_finds_an_end_and_ours_has_room() -> None:
     assert len(held) == 102
 
 
-def check_sub_keys_and_what_is_replaced_count_too() -> None:
+def check_sub_keys_and_replaced_values_count_toward_the_limit() -> None:
     clock = Clock()
     held = BoundedStorage(ROOM, clock)
     value = pack("x" * 14)
@@ -125,25 +126,25 @@ def check_sub_keys_and_what_is_replaced_count_too() -> None:
     assert taken[:98] == [True] * 98
     assert not any(taken[100:])
     held = BoundedStorage(ROOM, clock)
-    for number in range(1000):  # one value, again and again
+    for number in range(1000):  # replace one value repeatedly
         assert held.store(key(1), value, SOON + number)
         assert len(held.expiration_heap) <= 101, "what was replaced stays"
         clock.now += COUNT_S
 
 
-def check_what_has_expired_makes_room() -> None:
+def check_expired_values_free_space() -> None:
     clock = Clock()
     held = BoundedStorage(ROOM, clock)
     while held.store(key(len(held)), pack("x" * 14), SOON - 100):
         pass
     with mock.patch("hivemind.utils.timed_storage.get_dht_time", return_value=SOON - 50):
-        assert not held.store(key(1), pack(1), SOON)  # it has just been counted
+        assert not held.store(key(1), pack(1), SOON)  # the exact count is rate-limited
         clock.now += COUNT_S
         assert held.store(key(1), pack(1), SOON)
         assert len(held) == 1
 
 
-def check_what_a_search_adds_is_not_held() -> None:
+def check_a_lookup_does_not_modify_the_storage() -> None:
     held = BoundedStorage(ROOM)
     held.store_subkey(key(1), "a", pack(1), SOON)
     held.get(key(1)).value.store("b", GARBAGE, SOON)
@@ -155,7 +156,7 @@ def check_what_a_search_adds_is_not_held() -> None:
     assert not held.store(key(3), found, SOON)
 
 
-def check_what_another_held_is_taken_over() -> None:
+def check_values_are_copied_from_another_storage() -> None:
     old = DHTLocalStorage()
     old.store(key(1), pack(1), SOON)
     old.store(key(2), GARBAGE, SOON)
@@ -165,7 +166,7 @@ def check_what_another_held_is_taken_over() -> None:
     assert [number for number in (1, 2, 3) if held.get(key(number))] == [1, 3]
 
 
-def check_garbage_is_read_as_nothing() -> None:
+def check_garbage_is_read_as_none() -> None:
     readable = Readable()
 
     def read(value: bytes) -> Any:
@@ -182,7 +183,7 @@ def check_garbage_is_read_as_nothing() -> None:
 
 
 class Node:
-    """A node that knows of nothing, for the gateway's networks."""
+    """A stub for both the session and the daemon, with an empty swarm."""
 
     peer_id, starts = f"Qm{'A' * 44}", 1
 
@@ -252,7 +253,7 @@ def check_a_gateway_ends_though_hosts_do_not_answer() -> None:
         asyncio.run(main())
 
 
-def check_what_networks_have_from_a_hivemind_server_is_not_offered() -> None:
+def check_experts_of_hivemind_servers_are_not_offered() -> None:
     async def main() -> None:
         ffn, mixed = Network("ffn"), Network("mixed", "ffn.0")
         assert list(offering(Node(), ffn)._served()) == ["ffn.0", "ffn/fc.0"]

@@ -1,9 +1,9 @@
-"""A stock hivemind program: a RemoteMixtureOfExperts over a grid, called once, and its gradient.
+"""A stock hivemind program: one forward and backward pass of a RemoteMixtureOfExperts.
 
     mixture.py ADDR PREFIX WIDTH
 
-Prints JSON: the output, what it should be by calling the experts one by one, and the norm of the
-gradient of its input.
+Prints JSON: the output, the expected output from calling the experts one by one, and the norm of
+the input's gradient.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ def main(addr: str, prefix: str, width: str) -> None:
         experts = get_experts(dht, [f"{prefix}.{i}.{j}" for i, j in uids])
         outputs = torch.stack([expert(x) for expert in experts], dim=1)
         expected = (torch.softmax(scores, dim=1)[..., None] * outputs).sum(dim=1)
-    output.sum().backward()  # which may train them
+    output.sum().backward()  # this may train the experts
     assert x.grad is not None
-    said = {
+    result = {
         "output": output.tolist(),
         "expected": expected.tolist(),
         "gradient": float(x.grad.norm()),
     }
-    print(json.dumps(said), flush=True)  # noqa: T201
+    print(json.dumps(result), flush=True)  # noqa: T201
     dht.shutdown()
 
 

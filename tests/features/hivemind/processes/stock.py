@@ -1,11 +1,10 @@
-"""A stock hivemind peer, in a process of its own: told what to do by JSON lines on stdin.
+"""A stock hivemind peer in its own process, controlled by JSON lines on stdin.
 
     stock.py '{"peers": [...], "server": {"uids": [...], "cls": "linear", ...}}'
 
-The peer is a `hivemind.DHT`, and with `server` a `hivemind.moe.Server` too. A command has a
-number and is carried out in a thread, so that several can be under way; its answer has
-the same number, and `error` where it failed. Arrays are npy, base64; {"zeros": shape} is
-one that need not be sent here.
+The peer is a `hivemind.DHT`, and with `server` also a `hivemind.moe.Server`. Each command is
+numbered and runs in a thread, so several can be in flight. Its reply has the same number, and
+`error` on failure. Arrays are base64 npy, or {"zeros": shape} to avoid sending large ones.
 """
 
 from __future__ import annotations
@@ -46,28 +45,28 @@ class Linear(torch.nn.Linear):
 
 
 class SGD:
-    """As torch's, which loads its compiler first: that takes seconds."""
+    """Plain SGD. torch's optimizer would first spend seconds importing its compiler."""
 
     def __init__(self, parameters: Iterable[torch.nn.Parameter], lr: float) -> None:
         self._parameters, self._lr = list(parameters), lr
 
     def step(self) -> None:
-        """Goes one step."""
+        """Applies one update."""
         with torch.no_grad():
             for each in self._parameters:
                 assert each.grad is not None
                 each -= self._lr * each.grad
 
     def zero_grad(self) -> None:
-        """Forgets the gradients."""
+        """Clears the gradients."""
         for each in self._parameters:
             each.grad = None
 
 
 class Peer:
-    """What a peer can be told to do: every public method is a command.
+    """The peer. Every public method is a command.
 
-    `DHT` is spoken to through one pipe, hence the lock; experts are called side by side.
+    `DHT` is reached through one pipe, hence the lock; expert calls run concurrently.
     """
 
     def __init__(self, peers: Sequence[str], server: dict[str, Any] | None = None) -> None:
@@ -95,13 +94,13 @@ class Peer:
         self._experts: dict[str, RemoteExpert] = {}
 
     def addrs(self) -> dict[str, Any]:
-        """Where it is reached."""
+        """Its multiaddrs."""
         with self._lock:
             addrs = self._dht.get_visible_maddrs()
             return {"addrs": [str(addr) for addr in addrs], "peer_id": str(self._dht.peer_id)}
 
     def get(self, key: str) -> dict[str, Any]:
-        """`found`: [value, expires in s], of each sub-key where there are some; or None."""
+        """`found`: [value, seconds to expiry], per sub-key if there are any, or None."""
         with self._lock:
             found = self._dht.get(key, latest=True)
         if found is None:
@@ -113,20 +112,20 @@ class Peer:
     def store(
         self, key: str, value: Any, for_s: float, subkey: str | None = None
     ) -> dict[str, Any]:
-        """`stored`: whether a peer took it. Bytes are {"bytes": base64}."""
+        """`stored`: whether a peer accepted it. Bytes are given as {"bytes": base64}."""
         if isinstance(value, dict) and "bytes" in value:
             value = base64.b64decode(value["bytes"])
         with self._lock:
             return {"stored": bool(self._dht.store(key, value, get_dht_time() + for_s, subkey))}
 
     def litter(self, keys: Sequence[str], for_s: float, size_bytes: int = 3) -> dict[str, Any]:
-        """`taken`: how many peers' stores now have what is no value, under any of the keys."""
+        """Stores undecodable values under the keys. `taken`: the number of accepted stores."""
         with self._lock:
-            strew = partial(_strew, keys=list(keys), for_s=for_s, size_bytes=size_bytes)
+            strew = partial(_store_garbage, keys=list(keys), for_s=for_s, size_bytes=size_bytes)
             return {"taken": self._dht.run_coroutine(strew)}
 
     def experts(self, uids: Sequence[str]) -> dict[str, Any]:
-        """`peers`: who serves each, by hivemind's get_experts, or None."""
+        """`peers`: each expert's server according to hivemind's get_experts, or None."""
         with self._lock:
             found = get_experts(self._dht, list(uids))
         for uid, expert in zip(uids, found, strict=True):
@@ -135,14 +134,14 @@ class Peer:
         return {"peers": [None if expert is None else str(expert.peer_id) for expert in found]}
 
     def beam(self, prefix: str, grid: Sequence[int], beam_size: int = 4) -> dict[str, Any]:
-        """`uids`: what hivemind's beam search finds in a grid where all scores are alike."""
+        """`uids`: the result of hivemind's beam search with uniform scores."""
         searcher = MoEBeamSearcher(self._dht, prefix, tuple(grid))
         with self._lock:
             found = searcher.find_best_experts([[0.0] * size for size in grid], beam_size)
         return {"uids": sorted(expert.uid for expert in found)}
 
     def info(self, uid: str) -> dict[str, Any]:
-        """`info`: what rpc_info says of an expert, as text."""
+        """`info`: the expert's rpc_info, as text."""
         return {"info": {key: str(value) for key, value in self._expert(uid).info.items()}}
 
     def forward(self, uid: str, inputs: Sequence[Any]) -> dict[str, Any]:
@@ -181,7 +180,9 @@ class Peer:
         return self._experts[uid]
 
 
-async def _strew(_: DHT, node: DHTNode, keys: Sequence[str], for_s: float, size_bytes: int) -> int:
+async def _store_garbage(
+    _: DHT, node: DHTNode, keys: Sequence[str], for_s: float, size_bytes: int
+) -> int:
     taken = 0
     for key in map(DHTID.generate, keys):
         nearest = await node.find_nearest_nodes([key], exclude_self=True)
@@ -215,32 +216,32 @@ def _shown(item: Any) -> list[Any]:
 
 
 def main() -> None:
-    """Obeys until whoever drives it is gone."""
+    """Runs commands until stdin closes."""
     warnings.simplefilter("ignore")
     answers = os.dup(1)
-    os.dup2(2, 1)  # what libraries print goes where their logs go
+    os.dup2(2, 1)  # send libraries' prints to stderr
     writing = threading.Lock()
 
-    def say(answer: dict[str, Any]) -> None:
+    def reply(answer: dict[str, Any]) -> None:
         data = memoryview(json.dumps(answer).encode() + b"\n")
         with writing:
             while data:
                 data = data[os.write(answers, data) :]
 
-    def obey(number: int, do: Callable[..., dict[str, Any]], arguments: dict[str, Any]) -> None:
+    def execute(number: int, do: Callable[..., dict[str, Any]], arguments: dict[str, Any]) -> None:
         try:
-            say({"number": number, **do(**arguments)})
+            reply({"number": number, **do(**arguments)})
         except Exception as error:
-            say({"number": number, "error": f"{type(error).__name__}: {error}"})
+            reply({"number": number, "error": f"{type(error).__name__}: {error}"})
 
-    torch.set_num_threads(1)  # as a p2pnet node computes
+    torch.set_num_threads(1)  # like a p2pnet node
     peer = Peer(**json.loads(sys.argv[1]))
-    say(peer.addrs())
+    reply(peer.addrs())
     with ThreadPoolExecutor(AT_ONCE_MAX) as threads:
         for line in sys.stdin:
             command = json.loads(line)
             threads.submit(
-                obey, command["number"], getattr(peer, command["do"]), command["arguments"]
+                execute, command["number"], getattr(peer, command["do"]), command["arguments"]
             )
 
 

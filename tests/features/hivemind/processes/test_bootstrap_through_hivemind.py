@@ -1,4 +1,4 @@
-"""A node finds its p2p network through a hivemind swarm, which nothing vouches for."""
+"""A node finds its p2pnet swarm through an untrusted hivemind swarm."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ KEY = key_of("main")
 
 @pytest.fixture(scope="module")
 def peer(world: World) -> Stock:
-    """A hivemind peer, which holds what it is given."""
+    """A hivemind peer, which stores any value."""
     return world.stock()
 
 
 @pytest.fixture(scope="module")
 def first(world: World) -> Node:
-    """A node that the others look for."""
+    """The node that the others look for."""
     return world.node()
 
 
 def introduction(n: int, *, name: str, kad: str = "/p2pnet/kad/1.0.0", age_s: int = 0) -> bytes:
-    """Of a node that is not there."""
+    """An introduction of a nonexistent node."""
     signed = make_introduction(
         KeyPair.from_seed(bytes([n]) * 32),
         name=name,
@@ -54,7 +54,7 @@ def introduction(n: int, *, name: str, kad: str = "/p2pnet/kad/1.0.0", age_s: in
 
 
 def spoiled(name: str) -> dict[str, object]:
-    """What strangers may store under the key of that name, by sub-key."""
+    """Invalid values that anyone could store under the name's key, by sub-key."""
     good = introduction(9, name=name)
     in_anothers_name = common_pb2.Signed.FromString(good)
     in_anothers_name.public_key = KeyPair.from_seed(bytes([8]) * 32).public_key
@@ -74,12 +74,12 @@ def spoiled(name: str) -> dict[str, object]:
 
 
 def lookup(world: World, *arguments: str) -> Result:
-    """The process that a node asks a swarm with, by hand."""
+    """Runs the lookup program that a node uses."""
     return run([*LOOKUP, *arguments], world.swarm.env, server=loaded())
 
 
-def said(done: Result, code: int) -> str:
-    """What it said when it failed."""
+def error_of(done: Result, code: int) -> str:
+    """The error message of a failed lookup."""
     assert (done.rc, done.out) == (code, ""), done
     [line] = done.err.splitlines()
     assert line.startswith("p2pnet: "), done
@@ -89,13 +89,13 @@ def said(done: Result, code: int) -> str:
 @pytest.mark.more
 def test_each_failure_has_its_own_sentence(world: World, peer: Stock, first: Node) -> None:
     other = f"/ip4/127.0.0.1/tcp/2/p2p/{KeyPair.from_seed(bytes([1]) * 32).peer_id}"
-    done = said(lookup(world, NOBODY, other), 4)
+    done = error_of(lookup(world, NOBODY, other), 4)
     assert f"{NOBODY}: connection refused; {other}: connection refused" in done
-    assert "has no introduction" in said(lookup(world, NOBODY, peer.addrs[0]), 5)
-    assert "not a multiaddr" in said(lookup(world, peer.addrs[0], "nonsense"), 2)
-    assert "/p2p/PEER_ID is missing" in said(lookup(world, "/ip4/127.0.0.1/tcp/1"), 2)
-    assert "not a valid swarm name" in said(lookup(world, "--name", "a.b", NOBODY), 2)
-    assert "does not answer as a peer of a hivemind DHT" in said(lookup(world, first.addr), 4)
+    assert "has no introduction" in error_of(lookup(world, NOBODY, peer.addrs[0]), 5)
+    assert "not a multiaddr" in error_of(lookup(world, peer.addrs[0], "nonsense"), 2)
+    assert "/p2p/PEER_ID is missing" in error_of(lookup(world, "/ip4/127.0.0.1/tcp/1"), 2)
+    assert "not a valid swarm name" in error_of(lookup(world, "--name", "a.b", NOBODY), 2)
+    assert "does not answer as a peer of a hivemind DHT" in error_of(lookup(world, first.addr), 4)
     name = "other-net"
     swarm = ("--bootstrap", f"hivemind:{peer.addrs[0]}#{name}")
     with world.fork_lookups():
@@ -120,8 +120,8 @@ def test_a_node_joins_with_nothing_but_a_hivemind_peer(
     for subkey, spoil in spoiled("main").items():
         assert peer.ask("store", key=KEY, subkey=subkey, value=spoil, for_s=3600)["stored"]
     swarm = f"hivemind:{peer.addrs[0]}"
-    # The members remembered from before are no help to one that is new.
-    second = world.swarm.join("--bootstrap", swarm)  # its lookup is not forked: as users have it
+    # A new node has no remembered members to fall back on.
+    second = world.swarm.join("--bootstrap", swarm)  # an unforked lookup, as users get it
     world.swarm.wait_until_all_see_all()
     assert second.ready["new_network"] is False
     assert second.process.err == ""
@@ -150,7 +150,7 @@ def test_a_node_starts_while_the_swarm_is_down_and_joins_when_it_is_up(
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """The address of a peer that takes connections and says nothing."""
+    """The address of a peer that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         peer_id = KeyPair.from_seed(bytes([2]) * 32).peer_id
         yield f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}/p2p/{peer_id}"
@@ -158,7 +158,7 @@ def silent() -> Iterator[str]:
 
 @pytest.mark.more
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL, signal.SIGINT])
-def test_a_lookup_that_is_ended_leaves_nothing(
+def test_a_terminated_lookup_leaves_nothing_behind(
     world: World,
     silent: str,
     number: signal.Signals,
@@ -175,7 +175,7 @@ def test_a_lookup_that_is_ended_leaves_nothing(
 
 
 @pytest.mark.more
-def test_a_node_that_goes_takes_its_lookup_along(
+def test_a_stopping_node_ends_its_lookup(
     world: World, silent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mine = Family(f"{world.swarm.env[MARK]}mine.")
@@ -188,14 +188,14 @@ def test_a_node_that_goes_takes_its_lookup_along(
 
 @pytest.fixture
 def without(tmp_path: Path) -> tuple[list[str], dict[str, str]]:
-    """A Python with everything that this one has but hivemind, and its environment."""
+    """A Python command and environment with all our packages except hivemind."""
     packages = tmp_path / "packages"
     packages.mkdir()
     for folder in (Path(entry) for entry in sys.path if entry.endswith("site-packages")):
         for entry in sorted(folder.iterdir()):
             if not entry.name.startswith("hivemind"):
                 (packages / entry.name).symlink_to(entry)
-    here = Path(__file__).parents[4]  # an editable install is no folder there
+    here = Path(__file__).parents[4]  # an editable install has no folder in site-packages
     path = os.pathsep.join([str(here), str(packages)])
     return [sys.executable, "-S"], {**os.environ, "HOME": str(tmp_path), "PYTHONPATH": path}
 
@@ -210,6 +210,6 @@ def test_without_hivemind_one_sentence_says_what_to_install(
     assert "No module named 'hivemind'" in found.stderr, "this Python lacks it, and only it"
     install = "pip install 'p2pnet[hivemind]'"
     asked = run([*python, "-P", "-m", "p2pnet.features.hivemind.swarm.lookup", NOBODY], env)
-    assert install in said(asked, 3)
+    assert install in error_of(asked, 3)
     join = [*python, "-m", "p2pnet", "join", "--data-dir", str(tmp_path / "d"), "--bootstrap"]
     assert install in run([*join, f"hivemind:{NOBODY}"], env).sentence()

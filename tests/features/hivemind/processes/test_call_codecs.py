@@ -1,4 +1,4 @@
-"""hivemind's own codecs, in a process of their own: what they send is taken, and the other way."""
+"""Round trips between our tensor encoding and hivemind's codecs, in a separate process."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ ERROR_MAX = {
 def test_every_codec_carries_a_tensor_both_ways() -> None:
     done = run([sys.executable, "-c", _TRIED], dict(os.environ), server=loaded())
     assert done.rc == 0, done.err
-    said = done.json
-    assert said.pop("flat") == 0  # without any spread: as it is
-    assert said.pop("whole") == [[0, 1, 2], [3, 4, 5]]
-    assert said.pop("lie").startswith("a tensor is not valid QUANTILE_8BIT: ")
-    assert sorted(said) == sorted(ERROR_MAX)
-    for name, (came, went) in said.items():
+    errors = done.json
+    assert errors.pop("flat") == 0  # constant tensors are sent uncompressed
+    assert errors.pop("whole") == [[0, 1, 2], [3, 4, 5]]
+    assert errors.pop("lie").startswith("a tensor is not valid QUANTILE_8BIT: ")
+    assert sorted(errors) == sorted(ERROR_MAX)
+    for name, (came, went) in errors.items():
         assert max(came, went) <= ERROR_MAX[name], (name, came, went)

@@ -1,4 +1,4 @@
-"""Stock hivemind clients call what networks here compute: it is what torch computes."""
+"""Stock hivemind clients call and train p2pnet networks, with the same results as torch."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ FFN: dict[str, Any] = {
 
 
 class Torch(nn.Module):
-    """The same network."""
+    """The same network in plain torch."""
 
     def __init__(self, weights: dict[str, Array]) -> None:
         super().__init__()
@@ -88,12 +88,12 @@ class Torch(nn.Module):
         self.load_state_dict({name: torch.from_numpy(array) for name, array in weights.items()})
 
     def block(self, x: torch.Tensor) -> torch.Tensor:
-        """The group."""
+        """The grouped block."""
         down: torch.Tensor = self.ffn["down"](nn.functional.gelu(self.ffn["up"](x)))
         return down
 
     def forward(self, a: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
-        """The whole."""
+        """The whole network."""
         total = self.narrow(self.words(tokens).flatten(1)) + a
         return self.block(total) + total
 
@@ -106,7 +106,7 @@ def given(samples: int) -> tuple[Array, Array, Array]:
 
 
 def at_once(client: Stock, do: str, uid: str, calls: Sequence[Sequence[Array]]) -> list[Any]:
-    """Calls that are all under way together: outputs, or the error."""
+    """Makes the calls concurrently, and returns each one's outputs or error."""
     begun = []
     for a, tokens, *gradients in calls:
         arguments: dict[str, Any] = {"uid": uid, "inputs": [packed(a), packed(tokens)]}
@@ -119,13 +119,13 @@ def at_once(client: Stock, do: str, uid: str, calls: Sequence[Sequence[Array]]) 
 
 def close(found: Array, expected: torch.Tensor | Array) -> None:
     wanted = expected.detach().numpy() if isinstance(expected, torch.Tensor) else expected
-    # Each CPU rounds in its own way, by a share of the largest terms in a sum.
+    # CPUs round differently, in proportion to the largest terms of a sum.
     np.testing.assert_allclose(found, wanted, rtol=1e-4, atol=1e-5 * max(1, np.abs(wanted).max()))
 
 
 @dataclass(frozen=True)
 class Served:
-    """A gateway beside one of two nodes, and a stock client."""
+    """A gateway on one of two nodes, and a stock client."""
 
     node: Node
     other: Node
@@ -141,7 +141,7 @@ def served(world: World) -> Served:
 
 
 @pytest.mark.more
-def test_callers_who_come_together_are_answered_together(served: Served) -> None:
+def test_concurrent_calls_are_batched(served: Served) -> None:
     client, uid = served.client, "busy.0"
     network = served.node.client.submit({**NETWORK, "name": "busy", "batch_max": 64})
     client.until_found(uid)
@@ -150,14 +150,14 @@ def test_callers_who_come_together_are_answered_together(served: Served) -> None
     answers = at_once(client, "forward", uid, [(a + n, tokens) for n in range(24)])
     for n, outputs in enumerate(answers):
         close(outputs[0], client.forward(uid, a + n, tokens)[0])
-    # One whose tokens are none costs nobody else his answer.
+    # A call with invalid tokens does not fail the others.
     calls = [(a, tokens + 100 * (n == 7)) for n in range(16)]
     answers = at_once(client, "forward", uid, calls)
     assert [n for n, one in enumerate(answers) if isinstance(one, StockError)] == [7]
     assert "100 to 10" in str(answers[7])
     close(answers[8][0], alone)
-    # So do those who train, in steps of what has come together.
-    # Neither numbers that are none spoil such a step, nor those that become none in it.
+    # Concurrent training calls share steps too.
+    # NaN, whether given or arising in the step, does not corrupt a shared step.
     gradients = [gradient / 1000] * 16
     gradients[3], gradients[5] = gradient * np.float32(np.nan), np.full_like(gradient, 3e38)
     steps = at_once(client, "backward", uid, [(a, tokens, each) for each in gradients])
@@ -201,13 +201,13 @@ def test_a_mixture_trains_the_nodes_of_a_network_that_are_named_as_a_grid(
     before = network.weights()
     mix(world, served, "moe/ffn")
     until_heard(lambda: network.status().committed_step, START_S, "what was trained is committed")
-    assert 1 <= network.status().step <= len(GRID)  # those that come together share a step
+    assert 1 <= network.status().step <= len(GRID)  # concurrent calls share a step
     after = network.weights()
     assert not [name for name, weight in after.items() if np.array_equal(weight, before[name])]
 
 
 def mix(world: World, served: Served, prefix: str) -> None:
-    """Has a stock program call a grid of experts and go back through them."""
+    """Runs a stock program's forward and backward pass through a grid of experts."""
     served.client.until_found(*(uid.replace("ffn", prefix) for uid in GRID))
     script = Path(__file__).with_name("mixture.py")
     command = [sys.executable, str(script), served.gateway.addrs[0], prefix, "6"]
@@ -221,7 +221,7 @@ def mix(world: World, served: Served, prefix: str) -> None:
 
 
 @pytest.mark.more
-def test_experts_as_large_as_hiveminds_own_are_torchs(served: Served) -> None:
+def test_hiveminds_ffn_expert_matches_torch(served: Served) -> None:
     node, client = served.node, served.client
     linear = node.client.submit({**LINEAR, "experts": "gradients"}).weights()
     ffn = node.client.submit(FFN).weights()
@@ -252,13 +252,13 @@ def test_experts_as_large_as_hiveminds_own_are_torchs(served: Served) -> None:
             np.testing.assert_allclose(back, x.grad.numpy(), rtol=1e-5, atol=1e-5)
 
 
-def test_outputs_gradients_and_training_are_torchs(served: Served) -> None:
+def test_outputs_gradients_and_training_match_torch(served: Served) -> None:
     client = served.client
     network = served.node.client.submit(NETWORK)
     client.until_found("net.0", "net/words.0", "net/ffn.0", "net/ffn/up.0")
     model = Torch(network.weights())
 
-    # A part's backward is a step of its own optimizer, and of nobody else's.
+    # A part's backward call steps only that part's optimizer.
     for count in (1, 32):
         a, tokens, gradient = given(count)
         x = torch.from_numpy(a).requires_grad_()
@@ -276,7 +276,7 @@ def test_outputs_gradients_and_training_are_torchs(served: Served) -> None:
         assert none is None
         descend(model, RATE)
 
-    # The whole network's is one of all.
+    # The whole network's backward call steps all of them.
     for count in (1, 32, 32):
         a, tokens, gradient = given(count)
         x = torch.from_numpy(a).requires_grad_()

@@ -1,4 +1,4 @@
-"""A gateway that is killed, or whose Go daemon is, while a stock client calls through it."""
+"""The gateway or its Go daemon is killed while a stock client calls through it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from world import Gateway, Stock, World
 
 pytestmark = pytest.mark.more
 
-AT_ONCE_S = 10.0  # a call that cannot be answered fails within
+AT_ONCE_S = 10.0  # a call that cannot be answered must fail within this time
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,7 @@ def test_a_killed_go_daemon_is_started_again(
     client.until_got("p2pnet.lin.fc")
 
 
-def test_a_killed_gateway_comes_back_as_itself(
+def test_a_killed_gateway_restarts_with_the_same_identity(
     world: World, gateway: Gateway, client: Stock, figure: Figure
 ) -> None:
     node = gateway.node
@@ -57,7 +57,7 @@ def test_a_killed_gateway_comes_back_as_itself(
         failure = calling.until_failed()
         again = world.gateway(node)
         assert (again.peer_id, again.addrs) == (gateway.peer_id, gateway.addrs)
-        calling.until_answered()  # by the same RemoteExpert: nobody looked for it again
+        calling.until_answered()  # the same RemoteExpert, without a new lookup
     figure(f"gateway killed: {calling.pause_s():.1f} s without an answer: {failure.error[:100]}")
     assert_alike(calling)
     later = world.stock(again.addrs)
@@ -69,7 +69,7 @@ def test_a_killed_gateway_comes_back_as_itself(
 
 
 def assert_alike(calling: Calling) -> None:
-    """Each answer is the same."""
+    """Asserts that all outputs are equal."""
     for call in calling.calls:
         if call.output is not None:
             np.testing.assert_array_equal(call.output, calling.calls[0].output)

@@ -1,4 +1,4 @@
-"""The gateway's process: how it starts, what it says when it cannot, and how it ends."""
+"""The gateway process: startup, error messages and shutdown."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from world import Gateway, World, loaded
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")
 NOBODY = "12D3KooWGDcJAbCAS4oip9F2NJact6PT4J5TNG6W2TP4ktajKrHE"
-# A hivemind peer whose clock is off. The wall clock of a machine is not ours to set.
+# A hivemind peer with a skewed clock, since a test cannot set the machine's.
 LATE_PEER = """
 import sys, time
 import hivemind.dht.protocol as protocol
@@ -44,27 +44,27 @@ def node(world: World) -> Node:
 
 @pytest.fixture(scope="module")
 def others(world: World, node: Node) -> list[Node]:
-    """Two more."""
+    """Two more nodes."""
     return world.nodes(2)
 
 
 @pytest.fixture(autouse=True)
 def _alone(request: pytest.FixtureRequest, world: World) -> None:
-    """Ends what tests before have started, but for the nodes, and fails if any of it is left."""
+    """Ends earlier tests' processes, except nodes, and fails if they leave anything behind."""
     if "gateway" not in request.fixturenames:
         world.clear()
 
 
 @pytest.fixture
 def gateway(world: World, node: Node) -> Gateway:
-    """The node's: the one of the test before, where that has left it running."""
+    """The node's gateway, reused from the previous test if it still runs."""
     running = [each for each in world.running() if each.node is node]
     return running[0] if running else world.gateway(node, *LOOPBACK)
 
 
 @pytest.fixture
 def port() -> Iterator[socket.socket]:
-    """A port that is taken."""
+    """A port that is in use."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -80,12 +80,12 @@ def command(node: Node, *options: str) -> Sequence[str]:
 
 
 def sentence(world: World, node: Node, *options: str) -> str:
-    """What a gateway that cannot be says, and ends."""
+    """The error message of a gateway that fails to start."""
     return run_command(command(node, *options), world.swarm.env, server=loaded()).sentence()
 
 
 def left(gateway: Gateway) -> list[Path]:
-    """What it has in its node's data dir, but for what it keeps there."""
+    """The gateway's files in the data directory, except the persistent ones."""
     kept = ("identity", "lock", "ports")
     folder = gateway.node.data_dir / "gateway"
     return [path for path in sorted(folder.iterdir()) if path.name not in kept]
@@ -98,7 +98,7 @@ def last_line(process: Process) -> dict[str, str]:
     return event
 
 
-def test_it_starts_says_where_it_is_and_leaves_nothing(world: World, node: Node) -> None:
+def test_gateway_prints_its_addresses_and_cleans_up(world: World, node: Node) -> None:
     gateway = world.gateway(node, *LOOPBACK, cold=True)
     assert gateway.ready["node"] == node.peer_id
     assert re.fullmatch(r"/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+", gateway.addrs[0])
@@ -117,24 +117,26 @@ def test_it_starts_says_where_it_is_and_leaves_nothing(world: World, node: Node)
     assert again.process.err == ""
 
 
-def test_there_is_one_a_data_dir(world: World, node: Node, gateway: Gateway) -> None:
+def test_only_one_gateway_per_data_dir(world: World, node: Node, gateway: Gateway) -> None:
     said = sentence(world, node, *LOOPBACK)
     assert f"process {gateway.process.pid}" in said
     assert str(node.data_dir) in said
 
 
-def test_a_killed_daemon_comes_back_as_it_was(world: World, gateway: Gateway) -> None:
+def test_a_killed_daemon_restarts_with_its_identity_and_storage(
+    world: World, gateway: Gateway
+) -> None:
     client = world.stock(gateway.addrs)
     assert client.ask("store", key="a", value=1, for_s=300)["stored"]
     gateway.kill_daemon()
     gateway.until_said("hivemind's daemon was killed by signal 9")
     gateway.until_said(f"running again, with the same peer id …{gateway.peer_id[-8:]}")
     later = world.stock(gateway.addrs)  # at the same address, which has the peer id
-    later.until_got("a")  # and it has kept what it held for others
+    later.until_got("a")  # it has kept the values that it stored for others
     assert "Traceback" not in gateway.process.err
 
 
-def test_another_peer_at_the_address_is_said(
+def test_a_wrong_peer_at_the_address_is_reported(
     world: World, gateway: Gateway, others: list[Node]
 ) -> None:
     old = f"{gateway.addrs[0].partition('/p2p/')[0]}/p2p/{NOBODY}"
@@ -142,19 +144,19 @@ def test_another_peer_at_the_address_is_said(
     second.until_said("a peer with another id answers there")
 
 
-def test_a_killed_one_leaves_nothing(gateway: Gateway) -> None:
+def test_a_killed_gateway_leaves_nothing_behind(gateway: Gateway) -> None:
     gateway.kill()
     until(lambda: left(gateway) == [] and not gateway.family.pids(), 5.0, "nothing is left")
 
 
 @pytest.mark.more
-def test_a_stopped_daemon_does_not_keep_it_from_leaving(world: World, gateway: Gateway) -> None:
+def test_a_stopped_daemon_does_not_block_shutdown(world: World, gateway: Gateway) -> None:
     gateway.family.signal(signal.SIGSTOP)
     assert gateway.stop() == 0
     assert world.leftovers() == []
 
 
-def test_without_a_node_it_says_so(world: World, tmp_path: Path) -> None:
+def test_a_missing_node_is_reported(world: World, tmp_path: Path) -> None:
     ask = [*COMMAND, "gateway", "hivemind", "--data-dir", str(tmp_path / "none")]
     said = run_command(ask, world.swarm.env, server=loaded()).sentence()
     assert "no node is running in" in said
@@ -166,7 +168,7 @@ def test_without_hivemind_it_says_what_to_install(world: World) -> None:
     assert "pip install 'p2pnet[hivemind]'" in said
 
 
-def test_what_can_never_be_is_said_at_once(world: World, node: Node) -> None:
+def test_permanent_errors_are_reported_immediately(world: World, node: Node) -> None:
     for options, says in (
         (("--listen", "foo"), "cannot use the multiaddr foo"),
         (("--listen", "/ip4/127.0.0.1/tcp/99999"), "the multiaddr /ip4/127.0.0.1/tcp/99999"),
@@ -190,7 +192,7 @@ def test_a_taken_port_is_tried_a_few_times(world: World, node: Node, port: socke
     assert gateway.process.next_line() is None
 
 
-def test_a_port_of_its_own_choice_that_is_taken_is_changed(
+def test_an_automatically_chosen_port_is_replaced_if_taken(
     world: World, node: Node, port: socket.socket
 ) -> None:
     folder = node.data_dir / "gateway"
@@ -218,10 +220,10 @@ def test_a_swarm_that_is_down_is_waited_for_and_found_again(
     joined.until_said("reconnected to the hivemind swarm")
     client = world.stock(joined.addrs)
     assert client.ask("store", key="a", value=1, for_s=300)["stored"]
-    world.stock(joining.addrs).until_got("a")  # through the first one: it is one swarm
+    world.stock(joining.addrs).until_got("a")  # reached through the first peer, so it is one swarm
 
 
-def test_a_clock_that_is_off_is_said(world: World, node: Node) -> None:
+def test_clock_skew_is_reported(world: World, node: Node) -> None:
     late, family = world.start([sys.executable, "-c", LATE_PEER], loaded())
     addr = late.next_line()
     assert addr is not None
@@ -236,7 +238,7 @@ def test_a_clock_that_is_off_is_said(world: World, node: Node) -> None:
 
 
 def test_libp2p_is_not_in_its_process(world: World) -> None:
-    script = (  # where that is all that was imported, with hivemind's server
+    script = (  # imports only the gateway and hivemind's server
         "import sys, p2pnet.cli, p2pnet.features.hivemind.gateway_process\n"
         "names = [name for name in sys.modules if name.partition('.')[0] == 'libp2p']\n"
         "assert 'hivemind' in sys.modules and not names, names"
@@ -245,7 +247,7 @@ def test_libp2p_is_not_in_its_process(world: World) -> None:
     assert done.rc == 0, done.err
 
 
-# The last ones end the node.
+# These tests stop the node, so they come last.
 
 
 def test_a_node_that_comes_back_is_found_again(world: World, node: Node) -> None:

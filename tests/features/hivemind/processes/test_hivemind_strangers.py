@@ -1,7 +1,4 @@
-"""Strangers' calls of a wrong form, and their garbage in hivemind's DHT, cost a gateway little.
-
-Its experts stay where they are.
-"""
+"""Malformed calls and garbage in hivemind's DHT cost a gateway little, and its experts stay up."""
 
 from __future__ import annotations
 
@@ -22,46 +19,46 @@ from p2pnet.features.hivemind.swarm.dht_entries import VALID_S
 pytestmark = pytest.mark.more
 
 MIB = 1 << 20
-GROWTH_BYTES_MAX = 64 * MIB  # of calls of 100 MiB that are refused, and of a flood
+GROWTH_BYTES_MAX = 64 * MIB  # allowed for refused calls of 100 MiB, and for a flood
 GOOD = "lin/fc.0"
-FLOOD_S = 300.0  # 120 MiB, one value after the other: a deadline that only a bug meets
+FLOOD_S = 300.0  # for storing 120 MiB sequentially; only a bug exceeds it
 
 
 @dataclass(frozen=True)
-class CallArrived:
-    """A gateway in the swarm of a hivemind peer, and a client there."""
+class Setup:
+    """A gateway and a client in the swarm of one hivemind peer."""
 
     gateway: Gateway
     client: Stock
 
 
 @pytest.fixture(scope="module")
-def asked(world: World) -> CallArrived:
+def setup(world: World) -> Setup:
     node = world.node()
     node.client.submit(LINEAR)
-    one = world.stock()  # hivemind's own peer, which holds whatever it is given
+    one = world.stock()  # hivemind's own peer, which stores any value
     gateway = world.gateway(node, "--initial-peers", one.addrs[0])
     client = world.stock(one.addrs)
     client.until_found(UID, GOOD)
-    return CallArrived(gateway, client)
+    return Setup(gateway, client)
 
 
-def test_what_needs_hivemind_and_no_other_peer(world: World) -> None:
+def test_units_that_import_hivemind(world: World) -> None:
     script = str(Path(__file__).with_name("inside.py"))
     done = run_command([sys.executable, script], world.swarm.env, server=loaded())
     assert done.rc == 0, done.err
     assert done.out.count("check_") >= 10
 
 
-def test_bad_callers_are_refused_in_words(asked: CallArrived) -> None:
-    gateway, client = asked.gateway, asked.client
+def test_bad_calls_are_refused_with_a_reason(setup: Setup) -> None:
+    gateway, client = setup.gateway, setup.client
     (good,) = client.forward(UID, samples(3))
 
     assert f"float32[{WIDTH}]" in refused(client, {"zeros": [3, 7]})
     assert f"float32[{WIDTH}]" in refused(client, {"zeros": [3, WIDTH, 2]})
     assert "sample" in refused(client, {"zeros": [0, WIDTH]})
     assert "sample" in refused(client, {"zeros": [2000, WIDTH]})  # batch_max is 1024
-    before_bytes = peak_bytes(gateway, anew=True)
+    before_bytes = peak_bytes(gateway, reset=True)
     for _ in range(2):
         refused(client, {"zeros": [25_600, WIDTH]})  # 100 MiB
     assert peak_bytes(gateway) - before_bytes < GROWTH_BYTES_MAX
@@ -74,7 +71,7 @@ def test_bad_callers_are_refused_in_words(asked: CallArrived) -> None:
 
 
 def refused(client: Stock, x: object) -> str:
-    """One sentence; the gateway's, as hivemind's client shows it."""
+    """The gateway's one-sentence refusal, as hivemind's client shows it."""
     with pytest.raises(StockError) as refusal:
         client.ask("forward", uid=UID, inputs=[x])
     said = str(refusal.value)
@@ -83,11 +80,11 @@ def refused(client: Stock, x: object) -> str:
     return said
 
 
-def test_garbage_and_floods_of_strangers(asked: CallArrived) -> None:
-    gateway, client = asked.gateway, asked.client
+def test_garbage_and_floods_of_strangers(setup: Setup) -> None:
+    gateway, client = setup.gateway, setup.client
     (expected,) = client.forward(UID, samples(2))
 
-    before_bytes = peak_bytes(gateway, anew=True)
+    before_bytes = peak_bytes(gateway, reset=True)
     began = time.monotonic()
     assert client.ask("litter", keys=[UID], for_s=300)["taken"] > 0
     keys = [f"k{n}" for n in range(40)]
@@ -97,7 +94,7 @@ def test_garbage_and_floods_of_strangers(asked: CallArrived) -> None:
         lambda: client.experts([UID]) == [gateway.peer_id], START_S, "the record is there again"
     )
 
-    def outlived() -> bool:  # the other one, which is renewed all the time
+    def outlived() -> bool:  # the other record, which is renewed constantly
         assert client.experts([GOOD]) == [gateway.peer_id]
         return time.monotonic() - began > 1.5 * VALID_S
 
@@ -108,10 +105,10 @@ def test_garbage_and_floods_of_strangers(asked: CallArrived) -> None:
     assert gateway.process.err == ""
 
 
-def peak_bytes(gateway: Gateway, *, anew: bool = False) -> int:
-    """The most memory that the gateway's process has had, and `anew`: has from now on."""
+def peak_bytes(gateway: Gateway, *, reset: bool = False) -> int:
+    """The gateway's peak memory. `reset` restarts the measurement."""
     directory = Path(f"/proc/{gateway.process.pid}")
-    if anew:
+    if reset:
         (directory / "clear_refs").write_text("5")  # see proc(5)
     status = (directory / "status").read_text()
     line = next(line for line in status.splitlines() if line.startswith("VmHWM:"))

@@ -1,4 +1,4 @@
-"""The programs of docs/hivemind.md do what the page says, with stock hivemind."""
+"""The programs in docs/hivemind.md work as described, with stock hivemind."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def test_an_expert_is_trained_and_its_weights_are_moved(world: World) -> None:
     client.until_found("ffn.0")
     command = [sys.executable, str(folder / "train.py"), *gateway.addrs]
     done = run(command, world.swarm.env, server=loaded())
-    losses = [float(it) for it in re.findall(r"^\d ([\d.]+)$", done.out, flags=re.MULTILINE)]
+    losses = [float(loss) for loss in re.findall(r"^\d ([\d.]+)$", done.out, flags=re.MULTILINE)]
     assert len(losses) == 5, done
     assert losses[-1] < losses[0]
 
-    # What hivemind's server keeps of such an expert.
+    # The checkpoint that a hivemind server writes for such an expert.
     names: dict[str, type[torch.nn.Module]] = {}
     exec(move.partition("model = ")[0], names)
     weights = {"module": names["Feedforward"]().state_dict()}

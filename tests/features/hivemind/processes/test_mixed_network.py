@@ -54,7 +54,7 @@ def batch(step: int) -> tuple[Array, Array]:
 
 
 def plainly_trained(expert: nn.Linear) -> tuple[dict[str, Array], list[float]]:
-    """The same in one torch process, `expert` trained at a rate of its own."""
+    """The same training in plain torch, where `expert` has its own learning rate."""
     with one_thread():
         model = nn.ModuleDict()
         for name in ("fc1", "fc2"):
@@ -78,7 +78,7 @@ def module_of(weights: dict[str, Array]) -> nn.Linear:
 
 
 def until_attached(node: Node, attached: bool = True) -> None:
-    """Returns when everybody knows whether the node has a gateway."""
+    """Waits until all members know whether the node has a gateway."""
 
     def known() -> bool:
         rows = {row["peer_id"]: row["capabilities"] for row in node.client.members()}
@@ -97,7 +97,7 @@ class Mixing:
 
     nodes: list[Node]
     gateway: Gateway
-    peer: Stock  # keeps the swarm while the gateway is down
+    peer: Stock  # keeps the hivemind swarm alive while the gateway is down
     server: Stock
 
 
@@ -138,7 +138,7 @@ def test_a_stock_servers_expert_is_trained_in_the_middle(mixing: Mixing, figure:
         np.testing.assert_allclose(weights[name], expected[name], atol=1e-6)
     for name, array in server.weights(uid).items():
         np.testing.assert_allclose(array, expert.state_dict()[name].numpy(), atol=1e-6)
-    # The expert as the network has it, and as hivemind's own client has it.
+    # Compare the expert's output through the network and through hivemind's own client.
     x = batch(99)[0]
     with torch.no_grad():
         plain = expert(torch.from_numpy(x)).numpy()
@@ -157,7 +157,7 @@ def plain_output(weights: dict[str, Array], expert: nn.Module, x: Array) -> Arra
 
 
 def alone(name: str, width: int, uid: str) -> dict[str, Any]:
-    """A network of nothing but the expert."""
+    """A network that consists only of the expert."""
     return {
         "name": name,
         "inputs": {"x": {"shape": [width], "dtype": "float32"}},
@@ -168,7 +168,7 @@ def alone(name: str, width: int, uid: str) -> dict[str, Any]:
 
 
 @pytest.mark.more
-def test_large_tensors_go_in_streams_and_other_widths_do_not_go_at_all(
+def test_large_tensors_are_streamed_and_wrong_widths_are_refused(
     world: World, mixing: Mixing, figure: Figure
 ) -> None:
     node = mixing.nodes[0]

@@ -1,4 +1,4 @@
-"""VNodes move while a stock RemoteExpert calls them: it notices nothing but a delay."""
+"""VNodes are relocated while a stock RemoteExpert calls them, which only notices a delay."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ TRAINED = {
     "experts": "train",
     "cut_every": 4,
 }
-STEPS = 7  # before a host goes, and after
-# A killed host is noticed by gossip, its VNode allocated anew and its state read back.
+STEPS = 7  # before and after a host leaves
+# Time to detect a killed host, reallocate its VNode and restore its state.
 LONGEST_S = 30.0
 
 
 def move_away(world: World, host: Node, how: str) -> None:
-    """Ends the hosting there, one way or the other."""
+    """Drains or kills the host."""
     if how == "killed":
         host.kill()
     else:
@@ -42,7 +42,7 @@ def move_away(world: World, host: Node, how: str) -> None:
 
 
 class Trained:
-    """A linear network that a caller trains, beside what it should be."""
+    """A linear network that a caller trains, with a local reference copy."""
 
     def __init__(self, client: Stock, network: p2pnet.Network, uid: str) -> None:
         self._client, self._network, self._uid = client, network, uid
@@ -50,7 +50,7 @@ class Trained:
         self._weight, self._bias = weights["fc.weight"].copy(), weights["fc.bias"].copy()
 
     def steps(self, numbers: Iterator[int], count: int) -> None:
-        """Trains, and checks that each step is taken once: not lost, and not twice."""
+        """Trains, and checks that each step is applied exactly once."""
         for number in itertools.islice(numbers, count):
             self._step(number)
 
@@ -63,7 +63,7 @@ class Trained:
         self._bias -= RATE * gradient.sum(0)
 
     def check_weights(self) -> None:
-        """What is committed is what was trained."""
+        """Asserts that the committed weights equal the reference."""
         after = self._network.weights()
         np.testing.assert_allclose(after["fc.weight"], self._weight, rtol=1e-4, atol=1e-5)
         np.testing.assert_allclose(after["fc.bias"], self._bias, rtol=1e-4, atol=1e-5)
@@ -71,7 +71,7 @@ class Trained:
 
 @pytest.mark.more
 def test_callers_outlive_hosts_that_are_drained_and_killed(world: World, figure: Figure) -> None:
-    beside, _ = world.nodes(2, *NO_ROOM)  # they outlive the hosts, and hold copies
+    beside, _ = world.nodes(2, *NO_ROOM)  # they outlive the hosts, and hold replicas of the states
     host = world.node()
     network = beside.client.submit(CALLED)
     training = beside.client.submit({**TRAINED, "name": "trained"})
@@ -90,7 +90,7 @@ def test_callers_outlive_hosts_that_are_drained_and_killed(world: World, figure:
             successor = world.node()
             move_away(world, host, how)
             trained.steps(steps, STEPS)
-            # By the directory alone: who has it now.
+            # Find the current host from hivemind's DHT alone.
             found = client.until_got(KEY, partial(hosted_by, successor))
             calling.until_answered()
             assert found[successor.peer_id][0]["epoch"] > term
@@ -109,5 +109,5 @@ def test_callers_outlive_hosts_that_are_drained_and_killed(world: World, figure:
 
 
 def hosted_by(node: Node, found: dict[str, Any]) -> bool:
-    """Whether a VNode's record says that it is there."""
+    """Whether a VNode's record names this node as its host."""
     return node.peer_id in found and bool(found[node.peer_id][0]["addrs"])

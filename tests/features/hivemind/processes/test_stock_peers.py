@@ -1,4 +1,4 @@
-"""The stock hivemind peers of these tests do what hivemind's do, before ours are asked."""
+"""A control: the stock hivemind peers of these tests work with each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls in several messages, in a process of hivemind's: what is too much is not read."""
+"""Streamed calls, in a process that imports hivemind: oversized input is refused unread."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def reading():
     }
 """
 
-# An expert whose samples have 256 KiB, and 1024 of them in a call at most: 256 MiB.
+# An expert with samples of 256 KiB and at most 1024 per call, so 256 MiB in total.
 _HOLDING = """
 def slots(name):
     return (Slot(name, TensorSpec((512, 128))),)
@@ -165,16 +165,16 @@ print(json.dumps(told))
 
 
 @pytest.fixture(scope="module")
-def told() -> Any:
-    """What such a process says: hivemind's imports take long."""
+def outcomes() -> Any:
+    """The subprocess's results, shared because importing hivemind is slow."""
     command = [sys.executable, "-c", _COMMON + _READING + _HOLDING]
     done = run(command, dict(os.environ), server=loaded())
     assert done.rc == 0, done.err
     return done.json
 
 
-def test_what_is_too_long_too_slow_or_none_of_hiveminds_is_refused_in_words(told: Any) -> None:
-    assert told["reading"] == {
+def test_oversized_slow_or_malformed_streams_are_refused_with_a_reason(outcomes: Any) -> None:
+    assert outcomes["reading"] == {
         "good": [2, ["a.0", "a.0"], "done"],
         "long": [1, ["a.0"], "a message has 1.0 TiB, the limit is 8.0 MiB: split it"],
         "garbage": [1, [], "a message is not a valid hivemind message"],
@@ -184,18 +184,18 @@ def test_what_is_too_long_too_slow_or_none_of_hiveminds_is_refused_in_words(told
     }  # fmt: skip
 
 
-def busy(said: str) -> str:
-    """What of a refusal differs."""
+def busy(refusal: str) -> str:
+    """Extracts the variable part of a "busy" refusal."""
     start, end = "this gateway is busy: large calls use 256.0 MiB (", (
         " of them yours), the limit is 256.0 MiB (128.0 MiB per caller). Try again in a moment"
     )  # fmt: skip
-    assert said.startswith(start), said
-    assert said.endswith(end), said
-    return said.removeprefix(start).removesuffix(end)
+    assert refusal.startswith(start), refusal
+    assert refusal.endswith(end), refusal
+    return refusal.removeprefix(start).removesuffix(end)
 
 
-def test_what_there_is_no_room_for_is_refused_before_it_is_read(told: Any) -> None:
-    holding = told["holding"]
+def test_calls_over_the_memory_limit_are_refused_before_they_are_read(outcomes: Any) -> None:
+    holding = outcomes["holding"]
     assert holding["fits"] == [True, ""]
     assert holding["never"] == (
         "this call needs 512.0 MiB with its answer, the limit is 256.0 MiB: call with fewer samples"
@@ -203,12 +203,12 @@ def test_what_there_is_no_room_for_is_refused_before_it_is_read(told: Any) -> No
     assert holding["no room in the call"] == (
         "a message has 2.0 MiB, but the tensors of this call to seq.0 need only 1.0 MiB more"
     )
-    # Messages that have not come yet, of which one caller may fill a half; then all of it.
+    # Announced messages reserve memory: half of it for one caller, then all of it.
     assert "128.0 MiB of them yours" in holding["full for a"]
     assert busy(holding["full for b"]) == "128.0 MiB"
     assert busy(holding["full for all"]) == "0 B"
     assert holding["free again"] == ""
-    assert busy(holding["heads"]) == "0 B"  # what heads declare
+    assert busy(holding["heads"]) == "0 B"  # sizes declared by headers
     assert holding["many"].startswith(
         "this gateway is busy: 256 large calls are open (0 of them yours), the limit is 256"
     )

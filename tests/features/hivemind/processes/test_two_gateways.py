@@ -1,4 +1,4 @@
-"""Two gateways in one hivemind swarm: one of them speaks for an expert at a time."""
+"""Two gateways in one hivemind swarm: only one at a time announces an expert."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ RENEWALS = 2
 
 
 def until_renewed(client: Stock, holder: str) -> None:
-    """Returns when the expert's record was renewed a few times, always by the same gateway."""
+    """Waits until the same gateway has renewed the expert's record a few times."""
     _, left_s = client.get(UID)
     expires = time.monotonic() + left_s
     renewals = 0
@@ -32,7 +32,7 @@ def until_renewed(client: Stock, holder: str) -> None:
 
 
 @pytest.mark.more
-def test_one_speaks_for_an_expert_and_the_other_takes_over(world: World, figure: Figure) -> None:
+def test_the_standby_gateway_takes_over_an_expert(world: World, figure: Figure) -> None:
     one, two = world.nodes(2)
     network = two.client.submit(TRAINED)
     weight = network.weights()["fc.weight"]

@@ -1,7 +1,7 @@
-"""Nodes, gateways and stock hivemind peers on loopback: started, told, killed and always ended.
+"""Starts, controls and cleans up nodes, gateways and stock hivemind peers on loopback.
 
-hivemind and libp2p cannot be in one process, and tests are in one with p2pnet: whatever
-is hivemind's runs in a process of its own.
+hivemind and libp2p cannot share a process, and the tests import p2pnet, so everything that uses
+hivemind runs in a separate process.
 
     gateway = world.gateway(world.node())
     client = world.stock(gateway.addrs)
@@ -37,7 +37,7 @@ from swarm import COMMAND, LOOPBACK, START_S, Node, Process, Swarm, until
 from p2pnet.hops.tensors import Array
 
 ASK_S = 60.0
-GONE_S = 10.0  # what a killed process has started is gone after this
+GONE_S = 10.0  # a killed process's children must exit within this time
 _ASK_AGAIN_S = 0.15
 _LINE_CHARS_MAX = 400
 _FOR_EVER_S = threading.TIMEOUT_MAX
@@ -47,7 +47,7 @@ _FORKED_LOOKUPS = Path(__file__).with_name("forked_lookups")
 
 @functools.cache
 def loaded() -> ForkServer:
-    """Forks processes that have loaded what gateways and hivemind's peers load."""
+    """A fork server that has preloaded the imports of gateways and hivemind peers."""
     # By default torch starts a process for each peer, to clean up shared memory.
     os.environ.setdefault("HIVEMIND_MEMORY_SHARING_STRATEGY", "file_descriptor")
     return ForkServer(
@@ -55,42 +55,42 @@ def loaded() -> ForkServer:
         "uvloop",
         "p2pnet.features.hivemind.gateway_process",
         "hivemind.moe.server",
-        "torch.fx.experimental.symbolic_shapes",  # which torch loads when it first goes backward
+        "torch.fx.experimental.symbolic_shapes",  # torch imports it on the first backward pass
     )
 
 
 def until_heard(condition: Callable[[], Any], timeout_s: float, what: str) -> Any:
-    """`until`, for questions to peers: each is work for several processes, so there are fewer."""
+    """Like `until`, but polls less often, since each query keeps several processes busy."""
     never = threading.Event()
     return until(lambda: never.wait(_ASK_AGAIN_S) or condition(), timeout_s, what)
 
 
 class StockError(Exception):
-    """What a stock peer's command failed with: the exception's name and its text."""
+    """A stock peer's command failed; the message has the exception's name and text."""
 
 
 class Gateway:
-    """`p2pnet gateway hivemind` beside a node."""
+    """A running `p2pnet gateway hivemind`."""
 
     def __init__(self, process: Process, family: Family, node: Node) -> None:
         self.process = process
         self.family = family
         self.node = node
         self.ready: dict[str, Any] = {}
-        self.sockets: set[Path] = set()  # that were ever seen
+        self.sockets: set[Path] = set()  # all that it has ever opened
 
     @property
     def addrs(self) -> list[str]:
-        """Where hivemind peers reach it; with /p2p/."""
+        """Its multiaddrs, with /p2p/."""
         return list(self.ready["addrs"])
 
     @property
     def peer_id(self) -> str:
-        """hivemind's name of it."""
+        """Its peer id in the hivemind swarm."""
         return str(self.ready["peer_id"])
 
     def wait_ready(self, timeout_s: float = START_S) -> Self:
-        """Returns when it has said that it is up."""
+        """Waits until it reports that it is ready."""
         line = self.process.next_line(timeout_s)
         assert line is not None, f"ended before it was ready: {self.process.describe()}"
         self.ready = json.loads(line)
@@ -99,41 +99,41 @@ class Gateway:
         return self
 
     def look(self) -> None:
-        """Notes which sockets it has, so that those that stay behind are known."""
+        """Records its current sockets, so that leaks can be detected later."""
         self.sockets.update(self.family.sockets())
 
     def daemon(self) -> int:
-        """The Go daemon's process id; waits for it where it is just being started."""
+        """The Go daemon's process id. Waits for it if it is starting."""
         return int(until(self.family.daemons, START_S, "the Go daemon runs")[0])
 
     def kill_daemon(self) -> int:
-        """Kills the Go daemon; its process id."""
+        """Kills the Go daemon, and returns its process id."""
         pid = self.daemon()
         self.look()
         send(pid, signal.SIGKILL)
         return pid
 
     def kill(self) -> None:
-        """Kills the gateway, and not what it has started: that has to end by itself."""
+        """Kills only the gateway; its children must exit on their own."""
         self.look()
         self.process.signal(signal.SIGKILL)
         self.process.wait()
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Asks it to end; its exit code."""
+        """Stops it with a signal, and returns its exit code."""
         self.look()
         self.process.signal(signal.SIGCONT)
         self.process.signal(number)
         return self.process.wait()
 
     def until_said(self, words: str, timeout_s: float = START_S) -> str:
-        """Waits until these words are on its stderr; all of that."""
+        """Waits until its stderr contains `words`, and returns all of it."""
         until(lambda: words in self.process.err, timeout_s, f"the gateway says {words!r}")
         return self.process.err
 
 
 class Stock:
-    """A stock hivemind peer: see stock.py for what it can be told."""
+    """A stock hivemind peer. See stock.py for its commands."""
 
     def __init__(self, process: Process, family: Family) -> None:
         self.process = process
@@ -149,7 +149,7 @@ class Stock:
         threading.Thread(target=self._listen, daemon=True).start()
 
     def begin(self, do: str, /, **arguments: object) -> Future[dict[str, Any]]:
-        """Sends a command; what comes of it. Several can be under way."""
+        """Sends a command, and returns a future of its reply. Several can be in flight."""
         number = next(self._numbers)
         answer = self._asked[number] = Future()
         line = json.dumps({"number": number, "do": do, "arguments": arguments}) + "\n"
@@ -171,7 +171,7 @@ class Stock:
         return self.ask("get", key=key)["found"]
 
     def experts(self, uids: Sequence[str]) -> list[str | None]:
-        """Who serves them, by hivemind's get_experts."""
+        """Each expert's server, according to hivemind's get_experts."""
         return list(self.ask("experts", uids=list(uids))["peers"])
 
     def until_found(self, *uids: str, timeout_s: float = START_S) -> None:
@@ -181,7 +181,7 @@ class Stock:
     def until_got(
         self, key: str, good: Callable[[Any], Any] = bool, timeout_s: float = START_S
     ) -> Any:
-        """What `get` gives as soon as that is good."""
+        """Polls `get` until the condition holds, and returns the value."""
         seen: list[Any] = [None]
 
         def got() -> bool:
@@ -214,12 +214,12 @@ class Stock:
         return unpack(done["outputs"]), unpack(done["gradients"])
 
     def weights(self, uid: str) -> dict[str, Array]:
-        """Of an expert that it serves."""
+        """The weights of an expert that it serves."""
         found = self.ask("weights", uid=uid)["weights"]
         return {name: unpack([raw])[0] for name, raw in found.items()}
 
     def end(self) -> None:
-        """Kills it and all of its processes, and takes its sockets away, which it does not."""
+        """Kills all its processes, and removes the sockets that they leave behind."""
         sockets = self.family.sockets()
         self.family.signal(signal.SIGKILL)
         self.process.end()
@@ -239,10 +239,10 @@ class Stock:
 
 
 class World:
-    """What a file's tests share. Whatever happens in the block, its processes end with it.
+    """The processes that a file's tests share. All of them end with the `with` block.
 
     Args:
-        directory: for data dirs and logs. Short: it holds sockets.
+        directory: for data dirs and logs. It must be short, since it holds sockets.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -277,7 +277,7 @@ class World:
         assert not left, f"left over: {left}\n{self.describe()}"
 
     def clear(self) -> None:
-        """Ends all but the nodes, and fails if any of that is left."""
+        """Ends everything except the nodes, and fails if anything is left behind."""
         self._end_guests()
         left = self.leftovers()
         assert not left, f"left over: {left}\n{self.describe()}"
@@ -290,25 +290,25 @@ class World:
             gateway.stop()
 
     def describe(self) -> str:
-        """What every process said; arrays are long, and cut."""
+        """The output of every process, with long arrays truncated."""
         ours = "\n".join(process.describe() for process in self._processes)
         lines = f"{self.swarm.describe()}\n{ours}".splitlines()
         return "\n".join(line[:_LINE_CHARS_MAX] for line in lines)
 
     def node(self, *options: str) -> Node:
-        """One more node of the swarm, which sees all the others."""
+        """Adds a node, and waits until it sees all the others."""
         return self.swarm.grow(1, *options)[0]
 
     def nodes(self, count: int, *options: str) -> list[Node]:
-        """Some at once."""
+        """Adds several nodes at once."""
         return self.swarm.grow(count, *options)
 
     def gateway(self, node: Node, *options: str, cold: bool = False) -> Gateway:
-        """A gateway beside a node, when it is ready."""
+        """Starts a node's gateway, and waits until it is ready."""
         return self.launch_gateway(node, *options, cold=cold).wait_ready()
 
     def launch_gateway(self, node: Node, *options: str, cold: bool = False) -> Gateway:
-        """Starts one and does not wait; `cold`: from nothing, as users do."""
+        """Starts a gateway without waiting. `cold` bypasses the fork server, as for users."""
         command = [*COMMAND, "gateway", "hivemind", "--json", "--until-eof"]
         command += ["--data-dir", str(node.data_dir)]
         if "--listen" not in options:
@@ -318,11 +318,11 @@ class World:
         return self._gateways[-1]
 
     def running(self) -> list[Gateway]:
-        """The gateways that have not ended."""
+        """The gateways that are still running."""
         return [each for each in self._gateways if each.process.popen.poll() is None]
 
     def stock(self, peers: Sequence[str] = ()) -> Stock:
-        """A stock hivemind DHT peer, which is a client of experts too."""
+        """Starts a stock hivemind DHT peer, which can also call experts."""
         return self._start_stock({"peers": list(peers)})
 
     def server(
@@ -335,14 +335,14 @@ class World:
         lr: float = 0.01,
         seed: int = 0,
     ) -> Stock:
-        """A stock hivemind server of such experts. Each class by its name; SGD."""
+        """Starts a stock hivemind server with experts of the named class, trained by SGD."""
         server = {"uids": list(uids), "cls": cls, "hidden": hidden, "lr": lr, "seed": seed}
         return self._start_stock({"peers": list(peers), "server": server})
 
     def start(
         self, command: Sequence[str], server: ForkServer | None = None
     ) -> tuple[Process, Family]:
-        """Starts any command; it ends at the latest when the world does."""
+        """Starts any command, which is ended with the world at the latest."""
         number = len(self._processes)
         family = Family(f"{self._mark}{number}.")
         log = self.directory / f"world{number}.log"
@@ -352,7 +352,7 @@ class World:
 
     @contextmanager
     def fork_lookups(self) -> Iterator[None]:
-        """Nodes and commands that start in the block look for swarms in forked processes."""
+        """Makes nodes and commands started in the block run their lookups in forked processes."""
         before = dict(self.swarm.env)
         where = self.directory / "lookups.sock"
         paths = (str(_FORKED_LOOKUPS), before.get("PYTHONPATH"))
@@ -371,7 +371,7 @@ class World:
                 where.unlink()
 
     def leftovers(self) -> list[str]:
-        """What there is of gateways that have ended; waits up to GONE_S for it to go."""
+        """The processes and sockets of ended gateways, after waiting up to GONE_S."""
         ended = [each for each in self._gateways if each.process.popen.poll() is not None]
         return self._left([each.family for each in ended])
 
@@ -406,9 +406,9 @@ def _fork_lookups(listening: socket.socket, env: dict[str, str]) -> None:
 def _fork_lookup(asking: socket.socket, env: dict[str, str]) -> None:
     command, (stdout, stderr), _, _ = socket.recv_fds(asking, 1 << 16, 2)
     python, *arguments = command.decode().split("\0")
-    arguments.remove("-P")  # forked processes have it
+    arguments.remove("-P")  # already in effect in forked processes
     lookup = loaded().start([python, *arguments], env, stderr)
-    with asking, suppress(ConnectionError):  # who asked may be gone
+    with asking, suppress(ConnectionError):  # the requester may be gone
         os.write(stdout, lookup.communicate(ASK_S))
         for each in (stdout, stderr):
             os.close(each)
@@ -416,14 +416,14 @@ def _fork_lookup(asking: socket.socket, env: dict[str, str]) -> None:
 
 
 def packed(array: Array) -> str:
-    """An array as a command has it."""
+    """Encodes an array for a command."""
     file = io.BytesIO()
     np.save(file, array)
     return base64.b64encode(file.getvalue()).decode()
 
 
 def unpack(raws: Sequence[str | None]) -> list[Any]:
-    """Arrays as an answer has them; None stays."""
+    """Decodes the arrays of a reply, keeping None."""
     return [
         None if raw is None else np.load(io.BytesIO(base64.b64decode(raw)), allow_pickle=False)
         for raw in raws

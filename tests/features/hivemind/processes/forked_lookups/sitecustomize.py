@@ -1,7 +1,7 @@
-"""Python runs this first, where a node's PYTHONPATH has it: see `World.fork_lookups`.
+"""Runs at Python's startup if it is on a node's PYTHONPATH; see `World.fork_lookups`.
 
-A node has a process of its own look for a swarm, which loads hivemind for seconds. This has
-the test fork one that has loaded it already.
+A node looks up a swarm in a subprocess, which takes seconds to import hivemind. This hook has the
+test fork one that has already imported it.
 """
 
 import os
