@@ -9,7 +9,7 @@ from typing import Any
 from memory_swarm import MemorySwarm, Records
 from memory_wire import LATENCY_S, keypair_of
 
-from p2pnet.features.sim.job import ClientSession
+from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.graph.compiler import from_json
 from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.records.keyspace import vnode_key

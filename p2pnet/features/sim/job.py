@@ -15,7 +15,6 @@ from p2pnet.errors import P2PNetError
 from p2pnet.features.sim.checker import Recording
 from p2pnet.features.sim.environment.event_loop import ProcessLoop
 from p2pnet.features.sim.nodes.compute import batch_of, target_of, tensor_of
-from p2pnet.features.sim.nodes.session import ClientSession  # noqa: F401
 from p2pnet.features.sim.sample_networks import OWNER
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET

@@ -298,9 +298,10 @@ def _run(report: Report, options: Mapping[str, float]) -> None:
 
 
 SCENARIO = Scenario(
-    "apart",
+    "diloco",
     "DiLoCo rounds under churn: how much of the work is committed?",
     _run,
+    alias="apart",
     nodes=100,
     nodes_max=1000,
     options={
