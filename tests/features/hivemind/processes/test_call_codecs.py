@@ -14,18 +14,18 @@ import numpy as np
 import torch
 from hivemind.compression import deserialize_torch_tensor, serialize_torch_tensor
 from p2pnet.features.hivemind.experts.uids import CallError, Expert, Slot
-from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, Intake, Packed
-from p2pnet.features.hivemind.experts.calls_shell import pack, unpacked
+from p2pnet.features.hivemind.experts.incoming_calls import COMPRESSIONS, TensorAssembler, Packed
+from p2pnet.features.hivemind.experts.calls_shell import pack, unpack
 from p2pnet.graph.draft import TensorSpec
 
 x = np.random.default_rng(0).standard_normal((32, 64), np.float32)
 expert = Expert("a.0", "a", "", True, (Slot("x", TensorSpec((64,))),), (), 32, "forward")
 
 def taken(message):
-    intake = Intake(expert, backward=False)
-    intake.add(message)
-    (packed,) = intake.done()
-    return unpacked(packed)
+    assembler = TensorAssembler(expert, backward=False)
+    assembler.add(message)
+    (packed,) = assembler.done()
+    return unpack(packed)
 
 said = {}
 for name, code in COMPRESSIONS.items():
@@ -39,7 +39,7 @@ whole = pack(np.arange(6).reshape(2, 3), COMPRESSIONS["FLOAT16"])
 said["whole"] = deserialize_torch_tensor(whole).tolist()
 lie = (1).to_bytes(8, "little") + bytes(4) + bytes([7] * 64)
 try:
-    unpacked(Packed((1, 64), "float32", COMPRESSIONS["QUANTILE_8BIT"], bytearray(lie)))
+    unpack(Packed((1, 64), "float32", COMPRESSIONS["QUANTILE_8BIT"], bytearray(lie)))
 except CallError as error:
     said["lie"] = str(error)
 print(json.dumps(said))
