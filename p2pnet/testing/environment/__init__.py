@@ -1,0 +1,1 @@
+"""The simulated environment: virtual time, machines, links and NAT."""

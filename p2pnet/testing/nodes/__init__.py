@@ -1,0 +1,1 @@
+"""Runs p2pnet's cores and shells on simulated machines."""
