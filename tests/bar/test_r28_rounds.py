@@ -16,7 +16,7 @@ from scale import parts
 
 from p2pnet.features.diloco import rounds
 from p2pnet.features.diloco.verified_rounds import RoundVerification
-from p2pnet.features.sim.scenarios.apart import SCENARIO
+from p2pnet.features.sim.scenarios.diloco import SCENARIO
 
 LIARS = {"liars": 0.1}
 

@@ -22,10 +22,10 @@ import p2pnet
 from p2pnet.base.keys import short
 from p2pnet.data.datasets import batches, open_data
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim.checker import Decided, Recording, StepReported, Violation, check
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
 from p2pnet.log.entries import placement_of
+from p2pnet.testing.checker import Decided, Recording, StepReported, Violation, check
 from p2pnet.v1 import common_pb2, log_pb2
 
 NODES = 5

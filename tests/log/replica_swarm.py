@@ -8,7 +8,7 @@ from pathlib import Path
 from memory_wire import Letter, Wire
 
 from p2pnet.errors import UnreachableError
-from p2pnet.features.sim.nodes.pnode import Folder, LogNode
+from p2pnet.testing.nodes.pnode import Folder, LogNode
 
 
 class ReplicaSwarm(Wire):

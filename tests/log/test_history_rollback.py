@@ -8,10 +8,10 @@ import log_helpers as given
 import pytest
 
 from p2pnet.errors import ForgedError, MalformedError
-from p2pnet.features.sim.checker import Decided, Recording, check
 from p2pnet.log.entries import parse_entry, standbys_of
 from p2pnet.log.history import History, check_entry
 from p2pnet.log.new_entries import new_commit
+from p2pnet.testing.checker import Decided, Recording, check
 from p2pnet.v1 import common_pb2, log_pb2
 from p2pnet.vnode.hosting.claims import LogPosition, follow, unseal_position
 

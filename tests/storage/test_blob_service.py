@@ -24,7 +24,6 @@ from p2pnet.errors import (
     ResourceError,
     UnreachableError,
 )
-from p2pnet.features.sim.environment.event_loop import ProcessLoop
 from p2pnet.net import object_store
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller
@@ -34,6 +33,7 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.retention import SETTLING_S, UNKNOWN_KEPT_S, UNNAMED_KEPT_S
 from p2pnet.storage.transfers import chunks_of
+from p2pnet.testing.environment.event_loop import ProcessLoop
 from p2pnet.v1 import common_pb2, vnode_pb2
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")

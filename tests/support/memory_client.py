@@ -9,10 +9,10 @@ from typing import Any
 from memory_swarm import MemorySwarm, Records
 from memory_wire import LATENCY_S, keypair_of
 
-from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.graph.compiler import from_json
 from p2pnet.orchestrator.placement.report import plan_json
 from p2pnet.records.keyspace import vnode_key
+from p2pnet.testing.nodes.session import ClientSession
 from p2pnet.v1 import control_pb2, records_pb2
 
 

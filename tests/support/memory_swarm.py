@@ -22,9 +22,6 @@ from virtual_time import InlineCompute
 from p2pnet.base import keys
 from p2pnet.base.clock import wall_ms
 from p2pnet.errors import UnreachableError
-from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.nodes.membership_model import OracleView
-from p2pnet.features.sim.nodes.pnode import MEMORY_BYTES, Folder, SimulatedPNode
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.hops.peers import MemberView
@@ -34,6 +31,9 @@ from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.server import Method
 from p2pnet.records.record import OpenRecord, merge
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.event_loop import running
+from p2pnet.testing.nodes.membership_model import OracleView
+from p2pnet.testing.nodes.pnode import MEMORY_BYTES, Folder, SimulatedPNode
 from p2pnet.v1 import Asks, common_pb2, gossip_pb2, log_pb2, orchestrator_pb2
 
 M = TypeVar("M", bound=Message)

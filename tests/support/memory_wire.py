@@ -15,14 +15,14 @@ from google.protobuf.message import Message
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair, sha256
 from p2pnet.errors import P2PNetError, UnreachableError
-from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.nodes.pnode import contact_of
-from p2pnet.features.sim.nodes.rpc import Dialer, MessageStream
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller
+from p2pnet.testing.environment.event_loop import running
+from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.pnode import contact_of
+from p2pnet.testing.nodes.rpc import Dialer, MessageStream
 
 __all__ = ["contact_of"]
 

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.nodes.rpc import clocks_of
+from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
+from p2pnet.testing.nodes.rpc import clocks_of
 from p2pnet.vnode import executor
 from p2pnet.vnode.executor import ComputeThread
 

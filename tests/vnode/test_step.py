@@ -15,11 +15,11 @@ from scale import examples
 from shuffled import EPOCH, Run, Shuffled
 
 from p2pnet.errors import RefusedError
-from p2pnet.features.sim.nodes.compute import Golden, Hosted, batch_of, initial
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import compile_graph
 from p2pnet.graph.draft import Draft, Settings, TensorSpec
 from p2pnet.graph.stages import InputEdge, OutputEdge, Stage
+from p2pnet.testing.nodes.compute import Golden, Hosted, batch_of, initial
 from p2pnet.v1 import common_pb2 as pb
 from p2pnet.vnode.training.step import (
     AHEAD_STEPS_MAX,

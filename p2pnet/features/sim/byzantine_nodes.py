@@ -14,17 +14,17 @@ from typing import Any
 
 from p2pnet.dht.wire import PEERS_MAX, Kind, Message
 from p2pnet.dht.wire import serialise as serialise_kad
-from p2pnet.features.sim.environment.connections import NoReply
-from p2pnet.features.sim.environment.machine import Program
-from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
-from p2pnet.features.sim.nodes.dht_node import RECORD_PROTOCOL, DhtNode
-from p2pnet.features.sim.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_accusation
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import peer_position, position
+from p2pnet.testing.environment.machine import Program
+from p2pnet.testing.environment.replies import NoReply
+from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.dht_node import DHT_PROTOCOL as KAD_PROTOCOL
+from p2pnet.testing.nodes.dht_node import RECORD_PROTOCOL, DhtNode
+from p2pnet.testing.nodes.gossip_node import GOSSIP_PROTOCOL as GOSSIP_PROTOCOL
+from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import gossip_pb2, records_pb2
 
 

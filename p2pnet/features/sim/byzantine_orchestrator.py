@@ -14,13 +14,13 @@ from google.protobuf.message import Message
 
 from p2pnet.base.keys import LOG_ENTRY, sha256
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim.nodes.pnode import Process
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.data_parallel import copies_of
 from p2pnet.log.history import History
 from p2pnet.log.new_entries import new_claim, new_commit
 from p2pnet.log.replication.quorum import majority, prove
 from p2pnet.orchestrator.allocation import allocate_requests
+from p2pnet.testing.nodes.pnode import Process
 from p2pnet.v1 import Asks, common_pb2, log_pb2
 
 M = TypeVar("M", bound=Message)

@@ -9,10 +9,10 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Clock
-from p2pnet.features.sim.environment.scheduler import Scheduler
-from p2pnet.features.sim.environment.world import Machine, World
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.machine import Clock
+from p2pnet.testing.environment.scheduler import Scheduler
+from p2pnet.testing.environment.world import Machine, World
 
 _CLOCK_OFFSET_S = 3000.0  # two such clocks differ by less than the skew that DHT records tolerate
 _DRIFT = 0.02

@@ -12,13 +12,13 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.client.training.feeder_events import StepResult
 from p2pnet.client.training.feeder_shell import TrainingRun
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim.checker import Recording
-from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.nodes.compute import batch_of, target_of, tensor_of
 from p2pnet.features.sim.sample_networks import OWNER
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.new_entries import new_cancellation
+from p2pnet.testing.checker import Recording
+from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.nodes.compute import batch_of, target_of, tensor_of
 from p2pnet.v1 import common_pb2, orchestrator_pb2
 
 CANCEL_TIMEOUT_S = 5.0

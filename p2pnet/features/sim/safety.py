@@ -13,13 +13,13 @@ from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.swarm_builder import Peer
 from p2pnet.gossip.gossip_events import MemberChanged
 from p2pnet.records.keyspace import name_key, peer_position, position
 from p2pnet.records.manifest import network_id_of
 from p2pnet.records.record import NETWORK, OpenRecord, make_record
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.gossip_node import GossipNode
 from p2pnet.v1 import common_pb2, records_pb2
 
 # Ground truth for DHT records

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnet.errors import UsageError
-from p2pnet.features.sim.environment.world import World
+from p2pnet.testing.environment.world import World
 
 
 @dataclass

@@ -9,17 +9,17 @@ from functools import partial
 
 from p2pnet.base.backoff import Tries
 from p2pnet.dht.routing_table import Contact, K
-from p2pnet.features.sim.environment.machine import BaseMachine, Clock
-from p2pnet.features.sim.environment.nat import connect_to_relays, put_behind_nat
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.dht_node import DhtNode
-from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.snapshot import Known, choose
 from p2pnet.gossip.statements import MemberRecord
 from p2pnet.net.multiaddr import ip_group
 from p2pnet.records.keyspace import POSITION_BITS, peer_position
+from p2pnet.testing.environment.machine import BaseMachine, Clock
+from p2pnet.testing.environment.nat import connect_to_relays, put_behind_nat
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.dht_node import DhtNode
+from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
 
 # The same values as in a real node.
 _POLL_S = 0.05  # minimum interval between checks for due dials

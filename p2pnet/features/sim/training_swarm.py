@@ -19,20 +19,7 @@ from typing import Any
 from p2pnet.client.training.feeder import FeederCore
 from p2pnet.client.training.feeder_events import Deliver
 from p2pnet.errors import P2PNetError
-from p2pnet.features.sim import checker
-from p2pnet.features.sim.checker import Recording, Violation
-from p2pnet.features.sim.environment.event_loop import ProcessLoop, current
-from p2pnet.features.sim.environment.machine import Clock
-from p2pnet.features.sim.environment.nat import connect_to_relays, put_behind_nat
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.job import Job, cancel, feed
-from p2pnet.features.sim.nodes.compute import Golden, stored
-from p2pnet.features.sim.nodes.dht_model import DhtRecords, ModelDht, ModelRecords, Records
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
-from p2pnet.features.sim.nodes.membership_model import GossipView, MembershipOracle, View
-from p2pnet.features.sim.nodes.pnode import HashingCompute, SimulatedPNode
-from p2pnet.features.sim.nodes.rpc import Dialer, clocks_of
-from p2pnet.features.sim.nodes.session import ClientSession
 from p2pnet.features.sim.sample_networks import chain, manifest_of
 from p2pnet.features.sim.swarm_builder import Peer, share_roster
 from p2pnet.gossip.gossip_events import GossipConfig
@@ -46,6 +33,19 @@ from p2pnet.orchestrator.controller_shell import ControllerShell
 from p2pnet.orchestrator.controller_state import ControllerState
 from p2pnet.orchestrator.leader_takeover import LeaderTakeover
 from p2pnet.records.manifest import network_id_of
+from p2pnet.testing import checker
+from p2pnet.testing.checker import Recording, Violation
+from p2pnet.testing.environment.event_loop import ProcessLoop, current
+from p2pnet.testing.environment.machine import Clock
+from p2pnet.testing.environment.nat import connect_to_relays, put_behind_nat
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.compute import Golden, stored
+from p2pnet.testing.nodes.dht_model import DhtRecords, ModelDht, ModelRecords, Records
+from p2pnet.testing.nodes.gossip_node import GossipNode
+from p2pnet.testing.nodes.membership_model import GossipView, MembershipOracle, View
+from p2pnet.testing.nodes.pnode import HashingCompute, SimulatedPNode
+from p2pnet.testing.nodes.rpc import Dialer, clocks_of
+from p2pnet.testing.nodes.session import ClientSession
 from p2pnet.v1 import common_pb2, pnode_pb2, records_pb2, vnode_pb2
 from p2pnet.vnode.hosting.tenancy import Tenancy
 from p2pnet.vnode.training.step import StepCore

@@ -10,13 +10,13 @@ from p2pnet.base.keys import peer_id_bytes
 from p2pnet.dht.dht_events import FindNode, Get, Nodes, Put, Records, Stored
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.routing_table import K
-from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenarios import SCENARIOS
 from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
 from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import common_prefix_bits, name_key, peer_position
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.world import World
 
 
 def _joining(world: World, count: int, *, save_s: float | None = None) -> list[Peer]:

@@ -13,15 +13,15 @@ from collections.abc import Mapping
 from p2pnet.base import keys
 from p2pnet.base.keys import KeyPair
 from p2pnet.features.sim.byzantine_nodes import FalseAccuser
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import GossipConfig, MemberChanged, State
 from p2pnet.gossip.member_ring import Roster, position
 from p2pnet.gossip.messages import Kinds, write_message
 from p2pnet.gossip.statements import MemberRecord, Versions, build_member_record, raw_of
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.gossip_node import GossipNode, fresh_membership
 from p2pnet.v1 import common_pb2, gossip_pb2
 
 _SETTLE_S = 1.0

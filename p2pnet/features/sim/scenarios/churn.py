@@ -12,13 +12,13 @@ from collections.abc import Mapping
 
 from p2pnet.base.keys import KeyPair, peer_id_bytes, sha256
 from p2pnet.dht import dht_events as ev
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.safety import nearest
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import MemberChanged, State
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
+from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _DETECTED_S = 30.0  # every member must detect a failure within this time
 _SETTLED_S = 10.0  # a peer must be findable this long after it starts

@@ -16,7 +16,6 @@ from p2pnet.base.keys import peer_id_from_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.routing_table import GROUP_TABLE_MAX, K
 from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, nearest_of
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.safety import nearest, network_record
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, share
 from p2pnet.features.sim.swarm_builder import Peer, add_peer, converged_swarm
@@ -24,6 +23,7 @@ from p2pnet.net.multiaddr import ip_group
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import name_key, peer_position, position
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.world import Machine, World
 
 _NAME = "digits"
 _TIMEOUT_S = 20.0

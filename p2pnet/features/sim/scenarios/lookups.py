@@ -16,13 +16,13 @@ from p2pnet.dht import dht_events as ev
 from p2pnet.dht.request_handler import REPLICAS
 from p2pnet.dht.wire import PEERS_MAX
 from p2pnet.features.sim.byzantine_nodes import MisroutingPeer, SilentPeer, nearest_of
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.safety import nearest
 from p2pnet.features.sim.scenario import Report, Scenario, Simulation, quantile, share
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.keyspace import POSITION_BITS, position
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
 
 _TIMEOUT_S = 20.0
 _PAUSE_S = 0.05

@@ -12,16 +12,16 @@ from collections.abc import Mapping
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from p2pnet.features.sim.checker import Decided
 from p2pnet.features.sim.faults import Faults, random_clock, random_world
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.training_simulation import TrainingSimulation
+from p2pnet.testing.checker import Decided
 from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:
     from p2pnet.features.sim.byzantine_orchestrator import ByzantineOrchestrator
     from p2pnet.features.sim.job import Job
-    from p2pnet.features.sim.nodes.pnode import SimulatedPNode
+    from p2pnet.testing.nodes.pnode import SimulatedPNode
 
 _NODES_MIN = 5
 _PAUSE_S = 0.7  # between two faults, on average

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.training_simulation import TrainingSimulation
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import Machine, World
 
 if TYPE_CHECKING:
     pass

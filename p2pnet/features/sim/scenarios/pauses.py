@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
 from p2pnet.gossip.gossip_events import Accused, Effect, Event, GossipConfig, MemberChanged, State
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
+from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _SETTLE_S = 2.0
 

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from p2pnet.features.sim.faults import random_clock, random_world
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.training_simulation import TrainingSimulation
 
 if TYPE_CHECKING:
     pass

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.training_simulation import TrainingSimulation
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import Machine, World
 
 _BEGIN_S = 5.0
 _BETWEEN_KILLS_S = 30.0

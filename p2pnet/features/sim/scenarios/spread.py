@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.features.sim.scenario import Report, Scenario, quantile
 from p2pnet.features.sim.swarm_builder import converged_swarm
 from p2pnet.gossip.gossip_events import Describe, Description, MemberChanged
 from p2pnet.gossip.statements import Capabilities
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
+from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _SETTLE_S = 3.0
 _VNODES = 7

@@ -14,8 +14,6 @@ from p2pnet.base.keys import KeyPair, peer_id_bytes, sha256
 from p2pnet.dht import dht_events as ev
 from p2pnet.dht.lookup import QUORUM
 from p2pnet.features.sim.byzantine_nodes import ForgingHolder, ForgingMember
-from p2pnet.features.sim.environment.machine import Phase
-from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.faults import Faults, random_clock, random_world
 from p2pnet.features.sim.safety import (
     Ledger,
@@ -31,6 +29,8 @@ from p2pnet.gossip.gossip_events import State
 from p2pnet.records.keyspace import name_key
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.machine import Phase
+from p2pnet.testing.environment.world import World
 
 _NODES_MIN = 4
 _NODES_USUAL = 6  # the minimum, unless fewer are requested

@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import product
 
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.scenario import Report, Scenario
+from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.orchestrator import controller_events as m
+from p2pnet.testing.environment.world import Machine, World
 
 _LATE_S = (1.0, 6.0)  # range of the failure detection delay
 _POLL_S = 0.5  # the membership model's polling interval

@@ -7,7 +7,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from p2pnet.features.sim.environment.machine import BaseMachine
+from p2pnet.testing.environment.machine import BaseMachine
 
 _DIAGONAL = math.sqrt(2.0)  # of the unit square that contains the machines
 

@@ -12,9 +12,8 @@ from functools import partial
 from typing import Any
 
 from p2pnet.errors import RemoteError
-from p2pnet.features.sim.environment.connections import DeferredReply, NoReply
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import (
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.machine import (
     HERE,
     BaseMachine,
     Connection,
@@ -22,7 +21,8 @@ from p2pnet.features.sim.environment.machine import (
     Phase,
     Request,
 )
-from p2pnet.features.sim.environment.scheduler import Scheduler
+from p2pnet.testing.environment.replies import DeferredReply, NoReply
+from p2pnet.testing.environment.scheduler import Scheduler
 
 _UPGRADE_S = 1.0  # time to upgrade a relayed connection to a direct one
 _RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout (RFC 6298, Linux's value); it doubles

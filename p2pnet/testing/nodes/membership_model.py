@@ -9,10 +9,10 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from p2pnet.features.sim.environment.machine import Phase
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.gossip_node import GossipNode
 from p2pnet.gossip.gossip_events import MemberChanged
+from p2pnet.testing.environment.machine import Phase
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.gossip_node import GossipNode
 
 _POLL_S = 0.5
 

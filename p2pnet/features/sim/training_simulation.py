@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from p2pnet.base import keys
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.scenario import Report, Simulation
 from p2pnet.features.sim.swarm_builder import Peer
+from p2pnet.testing.environment.world import Machine, World
 from p2pnet.v1 import common_pb2
 
 if TYPE_CHECKING:

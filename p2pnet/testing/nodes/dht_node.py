@@ -11,12 +11,12 @@ from p2pnet.dht import wire as kad_wire
 from p2pnet.dht.kademlia import Kademlia
 from p2pnet.dht.wire import Kind, Message
 from p2pnet.errors import MalformedError
-from p2pnet.features.sim.environment.machine import BaseMachine
-from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.nodes.core_driver import Driver
 from p2pnet.net.network import PeerInfo
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.machine import BaseMachine
+from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.core_driver import Driver
 
 DHT_PROTOCOL = kad_wire.KAD_PROTOCOL
 RECORD_PROTOCOL = kad_wire.RECORD_PROTOCOL

@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.graph.data_parallel import ReplicaAssignment
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
+from p2pnet.testing.environment.world import Machine, World
 from p2pnet.vnode.training.all_reduce import AllReduce, Send
 
 _VNODE = "fc"

@@ -11,11 +11,11 @@ import hashlib
 import struct
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.features.sim.environment.dialing import Connector
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import BaseMachine, Clock, Phase, default_addr
-from p2pnet.features.sim.environment.scheduler import Scheduler
-from p2pnet.features.sim.environment.wire import Wire
+from p2pnet.testing.environment.dialing import Connector
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.machine import BaseMachine, Clock, Phase, default_addr
+from p2pnet.testing.environment.scheduler import Scheduler
+from p2pnet.testing.environment.wire import Wire
 
 # With fewer machines than this, a core's invariants are checked after every event. With N machines
 # or more, they are checked after every Nth event of the simulation.

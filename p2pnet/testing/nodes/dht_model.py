@@ -11,11 +11,11 @@ from typing import Protocol
 
 from p2pnet.dht import dht_events as ev
 from p2pnet.errors import UnreachableError
-from p2pnet.features.sim.environment.event_loop import running
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.dht_node import DhtNode
 from p2pnet.records.record import OpenRecord
 from p2pnet.records.validators import open_record
+from p2pnet.testing.environment.event_loop import running
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.dht_node import DhtNode
 from p2pnet.v1 import common_pb2
 
 _REPUBLISH_S = 2.0

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from p2pnet.errors import MalformedError
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.machine import Clock
-from p2pnet.features.sim.environment.wire import SILENCE_S
-from p2pnet.features.sim.environment.world import Machine, World
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.machine import Clock
+from p2pnet.testing.environment.wire import SILENCE_S
+from p2pnet.testing.environment.world import Machine, World
 
 ECHO = "/echo"
 LINKS = {"near_s": 0.01, "far_s": 0.01, "jitter": 0.0}  # 10 ms each way between all machines

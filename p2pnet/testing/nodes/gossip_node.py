@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from p2pnet.base.core import Core, Tick
-from p2pnet.features.sim.environment.machine import BaseMachine
-from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.nodes.core_driver import Driver
 from p2pnet.gossip import gossip_events as ev
 from p2pnet.gossip.member_ring import Roster
 from p2pnet.gossip.membership import Membership
 from p2pnet.gossip.statements import Capabilities
+from p2pnet.testing.environment.machine import BaseMachine
+from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.core_driver import Driver
 
 GOSSIP_PROTOCOL = "/p2pnet/gossip/1.0.0"
 

@@ -18,16 +18,16 @@ from google.protobuf.message import Message
 from p2pnet.base import clock
 from p2pnet.base.keys import short
 from p2pnet.errors import P2PNetError, RefusedError, RemoteError, UnreachableError
-from p2pnet.features.sim.environment import streams
-from p2pnet.features.sim.environment.connections import DeferredReply
-from p2pnet.features.sim.environment.event_loop import ProcessLoop, current, running
-from p2pnet.features.sim.environment.machine import WALL_MS, Program
-from p2pnet.features.sim.environment.streams import End
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer, Handler
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.net.rpc.server import Caller, Method, refusal_for, refusal_of
+from p2pnet.testing.environment import streams
+from p2pnet.testing.environment.event_loop import ProcessLoop, current, running
+from p2pnet.testing.environment.machine import WALL_MS, Program
+from p2pnet.testing.environment.replies import DeferredReply
+from p2pnet.testing.environment.streams import End
+from p2pnet.testing.environment.world import Machine, World
 from p2pnet.v1 import vnode_pb2
 
 M = TypeVar("M", bound=Message)

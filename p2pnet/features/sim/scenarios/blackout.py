@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 
 from p2pnet.base.keys import sha256
 from p2pnet.dht import dht_events as ev
-from p2pnet.features.sim.environment.links import Links
-from p2pnet.features.sim.environment.world import World
-from p2pnet.features.sim.orchestration_checks import TrainingSimulation
 from p2pnet.features.sim.sample_networks import OWNER
 from p2pnet.features.sim.scenario import Report, Scenario
 from p2pnet.features.sim.swarm_builder import Peer, converged_swarm
+from p2pnet.features.sim.training_simulation import TrainingSimulation
 from p2pnet.records.datasets import OpenDataset, sign_dataset
 from p2pnet.records.keyspace import dataset_key, network_key
+from p2pnet.testing.environment.links import Links
+from p2pnet.testing.environment.world import World
 from p2pnet.v1 import records_pb2
 
 if TYPE_CHECKING:

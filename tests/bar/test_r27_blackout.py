@@ -16,7 +16,7 @@ from scale import cases, parts
 
 from p2pnet.features.sim import swarm_builder
 from p2pnet.features.sim.scenario import quantile
-from p2pnet.features.sim.scenarios.nights import READY_S, SCENARIO
+from p2pnet.features.sim.scenarios.blackout import READY_S, SCENARIO
 from p2pnet.gossip import snapshot
 
 OFF_S = 10, 180, 5 * 24 * 3600

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from p2pnet.errors import RefusedError
-from p2pnet.features.sim.environment.machine import BaseMachine, Nat, Program
-from p2pnet.features.sim.environment.wire import RelayPort
-from p2pnet.features.sim.environment.world import Machine, World
 from p2pnet.net.nat.relay_selection import ASK_EVERY_S, KEPT_S, RELAYS, SOON_S, refusal, to_ask
+from p2pnet.testing.environment.machine import BaseMachine, Nat, Program
+from p2pnet.testing.environment.wire import RelayPort
+from p2pnet.testing.environment.world import Machine, World
 
 RELAY_PROTOCOL, RELAYED_PROTOCOL = "/p2pnet/relay/1", "/p2pnet/relayed/1"
 HOLE_PUNCH_RATE = 0.7  # the fraction of NATs that allow hole punching

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Any
 
 from p2pnet.base.keys import KeyPair
-from p2pnet.features.sim.environment.scheduler import Scheduler
+from p2pnet.testing.environment.scheduler import Scheduler
 
 # The reading of a correct wall clock at virtual time 0, in ms since 1970.
 WALL_MS = 1_800_000_000_000

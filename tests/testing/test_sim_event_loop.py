@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from p2pnet.features.sim.environment import streams
-from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.environment.world import Machine, World
-from p2pnet.features.sim.nodes.rpc import Server
+from p2pnet.testing.environment import streams
+from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.environment.world import Machine, World
+from p2pnet.testing.nodes.rpc import Server
 
 
 def counting(machine: Machine, seen: list[float], errors: list[str]) -> ProcessLoop:

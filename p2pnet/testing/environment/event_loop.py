@@ -12,8 +12,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, TypeVar
 
-from p2pnet.features.sim.environment.machine import Phase
-from p2pnet.features.sim.environment.world import Machine
+from p2pnet.testing.environment.machine import Phase
+from p2pnet.testing.environment.world import Machine
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from p2pnet.base.keys import LOG_ENTRY, KeyPair, sha256
-from p2pnet.features.sim.checker import (
+from p2pnet.testing.checker import (
     Accepted,
     Acknowledged,
     CommitReported,

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from p2pnet.features.sim.environment.machine import Connection, Phase
-from p2pnet.features.sim.environment.world import Machine
+from p2pnet.testing.environment.machine import Connection, Phase
+from p2pnet.testing.environment.world import Machine
 
 _RETRANSMIT_S = 0.2  # TCP's initial retransmission timeout; it doubles
 SILENCE_S = 5.0

@@ -28,11 +28,11 @@ from p2pnet.features.diloco.rounds import (
     Verified,
 )
 from p2pnet.features.diloco.verified_rounds import Case, Finding, RoundVerification, SignedUpdate
-from p2pnet.features.sim.environment.world import World
 from p2pnet.features.sim.scenario import Report, Scenario, quantile, share
 from p2pnet.features.verification.arbiter import Arbiter
 from p2pnet.features.verification.reputation import Reputation
 from p2pnet.graph.draft import SOME
+from p2pnet.testing.environment.world import World
 from p2pnet.v1 import common_pb2
 
 _DETECTION_S = 12.0  # failure detection time

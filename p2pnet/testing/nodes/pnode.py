@@ -13,12 +13,6 @@ from google.protobuf.message import Message
 from p2pnet.base.keys import KeyPair
 from p2pnet.errors import NotFoundError, RefusedError
 from p2pnet.features.hivemind.gateway_calls import AttachedGateways
-from p2pnet.features.sim.environment.event_loop import ProcessLoop
-from p2pnet.features.sim.environment.world import Machine
-from p2pnet.features.sim.nodes.compute import HashingRunner
-from p2pnet.features.sim.nodes.dht_model import Records
-from p2pnet.features.sim.nodes.membership_model import View
-from p2pnet.features.sim.nodes.rpc import Dialer, Server
 from p2pnet.gossip.statements import open_member_record
 from p2pnet.hops.frames import Buffer, Request
 from p2pnet.hops.hops_shell import Answer
@@ -39,6 +33,12 @@ from p2pnet.storage.blob_service import BlobService
 from p2pnet.storage.blob_store import BlobStore
 from p2pnet.storage.dataset_service import COPIES, DatasetService, nearest
 from p2pnet.storage.transfers import Transfers
+from p2pnet.testing.environment.event_loop import ProcessLoop
+from p2pnet.testing.environment.world import Machine
+from p2pnet.testing.nodes.compute import HashingRunner
+from p2pnet.testing.nodes.dht_model import Records
+from p2pnet.testing.nodes.membership_model import View
+from p2pnet.testing.nodes.rpc import Dialer, Server
 from p2pnet.v1 import Asks, common_pb2, data_pb2, pnode_pb2
 from p2pnet.vnode.executor import ComputeThread
 from p2pnet.vnode.hosting.breakpoints import Breakpoints

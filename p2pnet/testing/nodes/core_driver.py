@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Generic, TypeVar
 
 from p2pnet.base.core import Core, Tick
-from p2pnet.features.sim.environment.machine import Program
-from p2pnet.features.sim.environment.world import Machine
+from p2pnet.testing.environment.machine import Program
+from p2pnet.testing.environment.world import Machine
 
 EventT = TypeVar("EventT")
 EffectT = TypeVar("EffectT")

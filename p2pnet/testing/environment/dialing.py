@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pnet.features.sim.environment.machine import BaseMachine, Phase, Request
-from p2pnet.features.sim.environment.wire import Wire
+from p2pnet.testing.environment.machine import BaseMachine, Phase, Request
+from p2pnet.testing.environment.wire import Wire
 
 # The same limits as in `net.libp2p.open_network`.
 CONNECTIONS_MAX = 512

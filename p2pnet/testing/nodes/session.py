@@ -8,12 +8,12 @@ from typing import Any, TypeVar
 from google.protobuf.message import Message
 
 from p2pnet.client.session import Session
-from p2pnet.features.sim.nodes.dht_model import Records
-from p2pnet.features.sim.nodes.pnode import contact_of
-from p2pnet.features.sim.nodes.rpc import Dialer
 from p2pnet.net.rpc.channel import method_of
 from p2pnet.net.rpc.dialer import PeerContact
 from p2pnet.records.keyspace import name_key, network_key
+from p2pnet.testing.nodes.dht_model import Records
+from p2pnet.testing.nodes.pnode import contact_of
+from p2pnet.testing.nodes.rpc import Dialer
 from p2pnet.v1 import Asks, control_pb2
 
 M = TypeVar("M", bound=Message)
