@@ -11,13 +11,11 @@ Instead of `param.NAME`, a state may have a matrix NAME in one of these formats:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 import numpy as np
 
 from p2pnet.errors import MalformedError
-
-Array = np.ndarray[Any, np.dtype[Any]]
+from p2pnet.hops.tensors import Array
 
 BFLOAT16, INT8, INT4 = KINDS = ("bfloat16", "int8", "int4")
 SCALES = "scales"

@@ -531,7 +531,7 @@ def test_embeddings() -> None:
             assert row.embedding == pytest.approx((both / np.linalg.norm(both)).tolist(), abs=1e-6)
             wrong: list[tuple[str, Any]] = [
                 ("none of them empty", ""), ("none of them empty", ["Hi", ""]),
-                ("must have a text", []), ("at most 2048", ["Hi"] * 2049),
+                ("one or more texts", []), ("at most 2048", ["Hi"] * 2049),
                 ("input", 7),
                 ("send texts", [9906]), ("send texts", [[9906, 11]]),  # as OpenAI counts them
             ]  # fmt: skip

@@ -5,7 +5,9 @@ Importing this module imports torch, which only the compute thread does (`p2pnet
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
+from functools import partial, reduce
 from typing import Any
 
 import torch
@@ -39,42 +41,18 @@ class Add(nn.Module):
     """The sum of its inputs, in slot order."""
 
     def forward(self, *inputs: Tensor) -> Tensor:
-        total = inputs[0]
-        for other in inputs[1:]:
-            total = total + other
-        return total
+        return reduce(operator.add, inputs)
 
 
-class Mul(nn.Module):
-    """The elementwise product of its inputs, in slot order."""
+class Stateless(nn.Module):
+    """A module without parameters: a function of its inputs, with its config as keywords."""
+
+    def __init__(self, function: Callable[..., Tensor], /, **config: Any) -> None:
+        super().__init__()
+        self._function = partial(function, **config)
 
     def forward(self, *inputs: Tensor) -> Tensor:
-        product = inputs[0]
-        for other in inputs[1:]:
-            product = product * other
-        return product
-
-
-class Concat(nn.Module):
-    """torch.cat of its inputs, in slot order."""
-
-    def __init__(self, dim: int) -> None:
-        super().__init__()
-        self.dim = dim
-
-    def forward(self, *inputs: Tensor) -> Tensor:
-        return torch.cat(inputs, dim=self.dim)
-
-
-class Scale(nn.Module):
-    """Multiplies its input by a constant."""
-
-    def __init__(self, factor: float) -> None:
-        super().__init__()
-        self.factor = factor
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x * self.factor
+        return self._function(*inputs)
 
 
 class SoftCap(nn.Module):
@@ -88,60 +66,10 @@ class SoftCap(nn.Module):
         return torch.tanh(x / self.cap) * self.cap
 
 
-class Mean(nn.Module):
-    """The mean over some dimensions."""
-
-    def __init__(self, dim: Sequence[int], keepdim: bool) -> None:
-        super().__init__()
-        self.dim, self.keepdim = tuple(dim), keepdim
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x.mean(self.dim, keepdim=self.keepdim)
-
-
-class Transpose(nn.Module):
-    """Swaps two dimensions."""
-
-    def __init__(self, dim0: int, dim1: int) -> None:
-        super().__init__()
-        self.dim0, self.dim1 = dim0, dim1
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x.transpose(self.dim0, self.dim1)
-
-
-class Permute(nn.Module):
-    """Reorders the dimensions."""
-
-    def __init__(self, dims: Sequence[int]) -> None:
-        super().__init__()
-        self.dims = tuple(dims)
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x.permute(self.dims)
-
-
-class Reshape(nn.Module):
+def _reshape(x: Tensor, shape: Sequence[int]) -> Tensor:
     """Reshapes each sample; 0 keeps the input's size in that dimension, and -1 is inferred."""
-
-    def __init__(self, shape: Sequence[int]) -> None:
-        super().__init__()
-        self.shape = tuple(shape)
-
-    def forward(self, x: Tensor) -> Tensor:
-        lengths = (length or x.shape[1 + place] for place, length in enumerate(self.shape))
-        return x.reshape(x.shape[0], *lengths)  # len(x) would fix the batch size in torch.export
-
-
-class Narrow(nn.Module):
-    """A slice of a dimension, like torch.narrow."""
-
-    def __init__(self, dim: int, start: int, length: int) -> None:
-        super().__init__()
-        self.dim, self.start, self.length = dim, start, length
-
-    def forward(self, x: Tensor) -> Tensor:
-        return x.narrow(self.dim, self.start, self.length)
+    lengths = (length or x.shape[1 + place] for place, length in enumerate(shape))
+    return x.reshape(x.shape[0], *lengths)  # len(x) would fix the batch size in torch.export
 
 
 class Embedding(nn.Embedding):
@@ -215,13 +143,6 @@ class BinaryLoss(nn.Module):
         return F.binary_cross_entropy_with_logits(prediction, target, pos_weight=weight)
 
 
-class GivenGradient(nn.Module):
-    """A surrogate loss for callers that have the output's gradient: their dot product."""
-
-    def forward(self, prediction: Tensor, gradient: Tensor) -> Tensor:
-        return (prediction * gradient).sum()
-
-
 class HivemindExpert(nn.Module):
     """A placeholder for an expert on a hivemind server, which the hivemind feature calls."""
 
@@ -269,19 +190,11 @@ class LocalHead(nn.Module):
         return x.view(target.shape) if target.is_floating_point() else x
 
 
-class Upsample(nn.Module):
-    """torch's Upsample."""
-
-    def __init__(
-        self, size: Sequence[int], scale_factor: Sequence[float], mode: str, align_corners: bool
-    ) -> None:
-        super().__init__()
-        self.size = _one_or_all(size)
-        self.scale_factor, self.mode = _one_or_all(scale_factor), mode
-        self.align_corners = None if mode.startswith("nearest") else align_corners
-
-    def forward(self, x: Tensor) -> Tensor:
-        return F.interpolate(x, self.size, self.scale_factor, self.mode, self.align_corners)
+def _upsample(
+    x: Tensor, size: Sequence[int], scale_factor: Sequence[float], mode: str, align_corners: bool
+) -> Tensor:
+    corners = None if mode.startswith("nearest") else align_corners
+    return F.interpolate(x, _one_or_all(size), _one_or_all(scale_factor), mode, corners)
 
 
 def _one_or_all(given: Sequence[Any]) -> Any:
@@ -297,42 +210,33 @@ _PLAIN = (
     "AvgPool2d", "AdaptiveAvgPool1d", "AdaptiveAvgPool2d", "AdaptiveMaxPool2d", "MSELoss",
     "L1Loss", "HuberLoss", "SmoothL1Loss",
 )  # fmt: skip
+_STATELESS: dict[str, Callable[..., Tensor]] = {
+    "Mul": lambda *inputs: reduce(operator.mul, inputs),
+    "Concat": lambda *inputs, dim: torch.cat(inputs, dim=dim),
+    "Scale": lambda x, factor: x * factor,
+    "Mean": torch.mean,
+    "Transpose": torch.transpose,
+    "Permute": torch.permute,
+    "Reshape": _reshape,
+    "Narrow": torch.narrow,
+    "Upsample": _upsample,
+    # A surrogate loss for callers that already have the output's gradient.
+    "GivenGradient": lambda prediction, gradient: (prediction * gradient).sum(),
+}
+_OWN = (
+    Linear, Add, SoftCap, Function, Compare, Parameter, Weighted, Constant, Lookup, StochasticDepth,
+    Embedding, PositionalEmbedding, TokenEmbedding, MultiheadAttention, MaskedAttention,
+    ScaledDotProductAttention, LSTM, GRU, HivemindExpert,
+)  # fmt: skip
 MODULES: dict[str, Callable[..., nn.Module]] = {
     **{name: getattr(nn, name) for name in _PLAIN},
-    "Linear": Linear,
-    "Add": Add,
-    "Mul": Mul,
-    "Concat": Concat,
-    "Scale": Scale,
-    "SoftCap": SoftCap,
-    "Mean": Mean,
-    "Transpose": Transpose,
-    "Permute": Permute,
-    "Reshape": Reshape,
-    "Narrow": Narrow,
-    "Function": Function,
-    "Compare": Compare,
-    "Parameter": Parameter,
-    "Weighted": Weighted,
-    "Constant": Constant,
-    "Lookup": Lookup,
-    "StochasticDepth": StochasticDepth,
-    "Upsample": Upsample,
-    "Embedding": Embedding,
-    "PositionalEmbedding": PositionalEmbedding,
-    "TokenEmbedding": TokenEmbedding,
-    "MultiheadAttention": MultiheadAttention,
-    "MaskedAttention": MaskedAttention,
-    "ScaledDotProductAttention": ScaledDotProductAttention,
-    "LSTM": LSTM,
-    "GRU": GRU,
+    **{kind.__name__: kind for kind in _OWN},
+    **{name: partial(Stateless, function) for name, function in _STATELESS.items()},
     ADAPTER: Adapter,
-    "HivemindExpert": HivemindExpert,
     LOCAL_HEAD: LocalHead,
     "CrossEntropyLoss": _class_loss(F.cross_entropy),
     "NLLLoss": _class_loss(F.nll_loss),
     "BCEWithLogitsLoss": BinaryLoss,
-    "GivenGradient": GivenGradient,
 }
 
 

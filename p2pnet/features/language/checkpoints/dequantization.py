@@ -8,8 +8,7 @@ from typing import Any
 import numpy as np
 
 from p2pnet.errors import SpecError
-
-Array = np.ndarray[Any, np.dtype[Any]]
+from p2pnet.hops.tensors import Array
 
 # The config.json keys for quantization in transformers, older compressed-tensors, and MLX.
 KEYS = ("quantization_config", "compression_config", "quantization")

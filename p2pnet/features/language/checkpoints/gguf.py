@@ -23,8 +23,7 @@ from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.checkpoints.model_files import check_files
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.models.config_json import CONFIG, POOLING
-
-Array = np.ndarray[Any, np.dtype[Any]]
+from p2pnet.hops.tensors import Array
 
 _UNQUANTIZED = ("F32", "F16")
 # The GGUF types that convert to our int4 format without requantizing.

@@ -12,8 +12,8 @@ import numpy as np
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.gguf_header import Tensor
 from p2pnet.features.language.models.positions import FAR, NEAR, RECURRENT
+from p2pnet.hops.tensors import Array
 
-Array = np.ndarray[Any, np.dtype[Any]]
 Json = dict[str, Any]
 
 # Tensors that become RoPE settings.

@@ -15,11 +15,11 @@ import llguidance.numpy
 import numpy as np
 
 from p2pnet.errors import UsageError
+from p2pnet.hops.tensors import Array
 
 if TYPE_CHECKING:
     from p2pnet.features.language.text.tokenizer import Tokenizer
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 # Whitespace as in Python's json. Left free, small models fill whole replies with spaces.
 _SPACING: Any = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}

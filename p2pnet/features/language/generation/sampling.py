@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from p2pnet.data.corpora import sample_token
 from p2pnet.errors import UsageError
+from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
 
 if TYPE_CHECKING:
     from p2pnet.features.language.generation.constrained_decoding import Guide
 
-Array = np.ndarray[Any, np.dtype[Any]]
 
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
 SHOWN_MAX = 20  # top logprobs

@@ -11,11 +11,11 @@ A host that has the whole model saves round trips without drafts, by sampling se
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-Array = np.ndarray[Any, np.dtype[Any]]
+from p2pnet.hops.tensors import Array
 
 GUESS_MAX = 16  # tokens
 _NGRAM_MIN, _NGRAM_MAX = 3, 32  # the n-gram lengths for prompt lookup

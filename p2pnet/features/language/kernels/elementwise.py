@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Mapping
 from functools import reduce
 
@@ -18,7 +19,7 @@ from p2pnet.features.language.kernels.codegen import (
     Variable,
     compiled,
 )
-from p2pnet.features.language.kernels.launch import Operation, Plan, with_columns
+from p2pnet.features.language.kernels.launch import Operation, Plan
 from p2pnet.graph.catalogue.sequences import GATE_LIMIT, GATE_STEEP
 from p2pnet.hops.tensors import Array
 
@@ -80,14 +81,6 @@ def _each(code: Code, formula: Callable[..., Value], count: int) -> None:
             (found + (row * columns + at)).store(formula(*values), only)
 
 
-def _sum(code: Code) -> None:
-    _each(code, lambda x, y: x + y, 2)
-
-
-def _activation(code: Code, name: str) -> None:
-    _each(code, ACTIVATIONS[name], 1)
-
-
 def _gate(code: Code, name: str) -> None:
     _each(code, _clamped if name == "clamped" else lambda x, up: ACTIVATIONS[name](x) * up, 2)
 
@@ -102,7 +95,7 @@ class Sum(Operation):
     """Adds two arrays of the same shape."""
 
     def __init__(self) -> None:
-        self._kernel = compiled(_sum)
+        self._kernel = compiled(_each, operator.add, 2)
 
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
         one, other = shapes
@@ -118,7 +111,7 @@ class Activation(Operation):
     """Applies one of ACTIVATIONS."""
 
     def __init__(self, name: str) -> None:
-        self._kernel = compiled(_activation, name)
+        self._kernel = compiled(_each, ACTIVATIONS[name], 1)
 
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
         (shape,) = shapes
@@ -132,15 +125,11 @@ class Gate(Operation):
     """activation(first `size` columns) * the others; `name` is in ACTIVATIONS, or "clamped"."""
 
     def __init__(self, name: str, size: int) -> None:
-        self._kernel, self._size = compiled(_gate, name), size
-
-    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        (shape,) = shapes
-        return with_columns(shape, 2 * self._size, self._size)
+        self._kernel, self._columns, self._outputs = compiled(_gate, name), 2 * size, size
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (x,) = inputs
-        return _by_row(self._kernel, found, x, x[..., self._size :], step=2 * self._size)
+        return _by_row(self._kernel, found, x, x[..., self._outputs :], step=self._columns)
 
 
 def _norm(code: Code, eps: float, centred: bool) -> None:
@@ -175,10 +164,7 @@ class Norm(Operation):
     def __init__(self, eps: float, weight: Array, bias: Array | None = None) -> None:
         self._kernel = compiled(_norm, eps, bias is not None)
         self._weights = np.array([weight] if bias is None else [weight, bias], np.float32)
-
-    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        (shape,), size = shapes, self._weights.shape[1]
-        return with_columns(shape, size, size)
+        self._columns = self._outputs = len(weight)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         return _by_row(self._kernel, found, *inputs, self._weights)

@@ -118,6 +118,9 @@ def _work(code: Code) -> None:
 class Operation(ABC):
     """A row-wise operation from float32 [..., columns] to float32 [..., outputs]."""
 
+    _columns: int
+    _outputs: int
+
     def __call__(self, *inputs: Array) -> Array:
         """Runs the operation; raises ValueError for inputs of the wrong shape or dtype."""
         inputs = tuple(map(np.ascontiguousarray, inputs))
@@ -125,9 +128,10 @@ class Operation(ABC):
         self.plan(found, *inputs)()
         return found
 
-    @abstractmethod
     def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
         """The output's shape. Raises ValueError for inputs that a kernel would overrun."""
+        (shape,) = shapes
+        return with_columns(shape, self._columns, self._outputs)
 
     @abstractmethod
     def plan(self, found: Array, *inputs: Array) -> Plan:

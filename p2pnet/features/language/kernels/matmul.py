@@ -32,7 +32,7 @@ from p2pnet.features.language.kernels.codegen import (
     this_cpu,
 )
 from p2pnet.features.language.kernels.elementwise import LANES, ROUNDING
-from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats, with_columns
+from p2pnet.features.language.kernels.launch import Operation, Plan, aligned, floats
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.quantization import BFLOAT16, GROUP, INT4, INT8, SCALES
 
@@ -106,10 +106,6 @@ class Product(Operation):
         self._layout = _Layout(_BITS[kind], row_bits, this_cpu().lanes, lows)
         self._tiles = _tiled(self._layout, values, scales, bias, self._groups)
         self._kernels = compiled(_quantize_rows, self._layout), compiled(_multiply, self._layout)
-
-    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        (shape,) = shapes
-        return with_columns(shape, self._columns, self._outputs)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         (quantize_rows, multiply), layout = self._kernels, self._layout
@@ -302,10 +298,6 @@ class PlainProduct(Operation):
         self._weights = np.ascontiguousarray(matrix), np.zeros(self._outputs, np.float32)
         self._weights[1][...] = 0 if bias is None else bias
         self._kernel = compiled(_multiply_plain)
-
-    def shape_for(self, *shapes: tuple[int, ...]) -> tuple[int, ...]:
-        (shape,) = shapes
-        return with_columns(shape, self._columns, self._outputs)
 
     def plan(self, found: Array, *inputs: Array) -> Plan:
         sizes = found.size // self._outputs, self._columns, self._outputs

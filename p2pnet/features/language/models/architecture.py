@@ -10,9 +10,9 @@ import numpy as np
 
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.models.config_json import Config
+from p2pnet.hops.tensors import Array
 
 PART_TOKENS = 128  # per prefill chunk; the logits for all of them must fit in memory
-Array = np.ndarray[Any, np.dtype[Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,11 +112,6 @@ class Sources(dict[str, Source]):
             self[f"{node}.{layer}.weight"] = Source(whole, begin=begin)
             begin += rows
 
-    def centre(self, norms: Sequence[str]) -> None:
-        """Records that these norms are zero-centered: the checkpoint stores weight - 1."""
-        for norm in norms:
-            self[f"{norm}.weight"] = Source(f"{self.prefix}{norm}.weight", plus=1.0)
-
 
 @dataclass(frozen=True, slots=True)
 class Design:
@@ -135,44 +130,81 @@ class Design:
     warning: str = ""
 
 
-def activation(name: str) -> tuple[str, dict[str, Any]]:
-    """The component type and config for one of GatedMLP's activation names."""
-    if name == "silu":
-        return "SiLU", {}
-    return "GELU", {"approximate": "tanh" if name == "gelu_tanh" else "none"}
+class NetworkBuilder:
+    """Collects a network's nodes, and the sources of their weights.
 
+    Args:
+        width: the size of the hidden state.
+        eps, norm_type: of the nodes that `norm` adds.
+        prefix: of the checkpoint's tensor names, except the LM head's.
 
-def spec_of(
-    nodes: list[dict[str, Any]], longest: int, context: int, *, whole: bool = False
-) -> dict[str, Any]:
-    """The spec of a frozen language model. With `whole`, prefill is not chunked."""
-    if context > longest:
-        raise SpecError(f"the model takes texts of up to {longest} tokens, not {context}")
-    part = (context or longest) if whole else min(PART_TOKENS, longest)
-    return {
-        "inputs": {"tokens": {"shape": [part], "dtype": "int64"}},
-        "nodes": nodes,
-        "loss": {"id": "loss", "type": "CrossEntropyLoss", "config": {"class_dim": -1}},
-        "optimizer": {"type": "SGD"},
-        "trainable": False,
-        "context": context or longest,
-        "batch_max": 1,
-    }
+    Attributes:
+        group: the placement group of the nodes that are added next; "": none.
+    """
 
+    def __init__(
+        self, config: Config, width: int, eps: float, norm_type: str = "RMSNorm", prefix: str = ""
+    ) -> None:
+        self.config, self.width, self.eps, self._norm_type = config, width, eps, norm_type
+        self.nodes: list[dict[str, Any]] = []
+        self.sources, self.group = Sources(prefix, "lm_head."), "ends"
 
-def head(tied: bool, embedding: str, words: Mapping[str, int]) -> dict[str, Any]:
-    """The LM head, which computes the logits; if `tied`, with the embedding's weight."""
-    if tied:
-        return {"id": "lm_head", "type": "TiedLinear", "tied": embedding, "group": "ends"}
-    width, size = words["embedding_dim"], words["num_embeddings"]
-    config = {"in_features": width, "out_features": size, "bias": False}
-    return {"id": "lm_head", "type": "Linear", "config": config}
+    def add(self, id: str, type: str, config: Mapping[str, Any] = {}, *inputs: str) -> str:
+        """Adds a node, whose input by default is the previous node; returns its id."""
+        node: dict[str, Any] = {"id": id, "type": type, "config": config}
+        node["inputs"] = list(inputs) or [self.nodes[-1]["id"]]
+        self.nodes.append(node | {"group": self.group} if self.group else node)
+        return id
 
+    def embedding(self, id: str, rows: int, *inputs: str, type: str = "Embedding") -> str:
+        """Adds an embedding table with vectors of the hidden size."""
+        return self.add(id, type, {"num_embeddings": rows, "embedding_dim": self.width}, *inputs)
 
-def capped(last: dict[str, Any], config: Config) -> list[dict[str, Any]]:
-    """The last layer, followed in the same group by logit soft-capping if the model has it."""
-    if not config.get("final_logit_softcapping"):
-        return [last]
-    group = {"group": last.get("group", "head")}
-    cap = {"cap": config.number("final_logit_softcapping", 0.0)}
-    return [last | group, {"id": "logits", "type": "SoftCap", "config": cap, **group}]
+    def norm(self, id: str, *inputs: str, width: int = 0) -> str:
+        """Adds the model's kind of normalization, by default over the hidden size."""
+        config = {"normalized_shape": width or self.width, "eps": self.eps}
+        return self.add(id, self._norm_type, config, *inputs)
+
+    def linear(self, id: str, columns: int, rows: int, *inputs: str, bias: bool = False) -> str:
+        """Adds a Linear from `columns` to `rows` features."""
+        config = {"in_features": columns, "out_features": rows, "bias": bias}
+        return self.add(id, "Linear", config, *inputs)
+
+    def activation(self, id: str, name: str) -> str:
+        """Adds an activation, by GatedMLP's name for it."""
+        if name == "silu":
+            return self.add(id, "SiLU")
+        return self.add(id, "GELU", {"approximate": "tanh" if name == "gelu_tanh" else "none"})
+
+    def lm_head(self, embedding: str, *, may_cap: bool = False) -> None:
+        """Adds the LM head, tied to `embedding` if the config says so, and logit soft-capping."""
+        capped = may_cap and self.config.get("final_logit_softcapping")
+        if self.config.get("tie_word_embeddings"):
+            self.group = "ends"
+            self.add("lm_head", "TiedLinear")
+            self.nodes[-1]["tied"] = embedding
+        else:
+            self.group = "head" if capped else ""
+            self.linear("lm_head", self.width, self.config.whole("vocab_size"))
+        if capped:
+            self.add("logits", "SoftCap", {"cap": self.config.number("final_logit_softcapping", 0)})
+
+    def centre_norms(self, inner: Sequence[str]) -> None:
+        """Records that the checkpoint stores weight - 1 for all norm nodes and `inner` norms."""
+        for norm in (*inner, *(node["id"] for node in self.nodes if node["type"] == "RMSNorm")):
+            self.sources[f"{norm}.weight"] = Source(f"{self.sources.prefix}{norm}.weight", plus=1.0)
+
+    def spec(self, longest: int, context: int, *, whole: bool = False) -> dict[str, Any]:
+        """The spec of the frozen model. With `whole`, prefill is not chunked."""
+        if context > longest:
+            raise SpecError(f"the model takes texts of up to {longest} tokens, not {context}")
+        chunk = (context or longest) if whole else min(PART_TOKENS, longest)
+        return {
+            "inputs": {"tokens": {"shape": [chunk], "dtype": "int64"}},
+            "nodes": self.nodes,
+            "loss": {"id": "loss", "type": "CrossEntropyLoss", "config": {"class_dim": -1}},
+            "optimizer": {"type": "SGD"},
+            "trainable": False,
+            "context": context or longest,
+            "batch_max": 1,
+        }

@@ -177,10 +177,11 @@ class Config:
             )
         return _ACTIVATIONS[name]
 
-    def only(self, key: str, wanted: Any) -> None:
-        """Raises SpecError unless the value is `wanted`, the only supported one."""
-        if self.get(key, wanted) != wanted:
-            raise SpecError(f"{key}={self.get(key)} is not supported: only {wanted}")
+    def only(self, **wanted: Any) -> None:
+        """Raises SpecError unless these keys have the given values, the only supported ones."""
+        for key, value in wanted.items():
+            if self.get(key, value) != value:
+                raise SpecError(f"{key}={self.get(key)} is not supported: only {value}")
 
     @property
     def head_dim(self) -> int:

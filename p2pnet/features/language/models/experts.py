@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pnet.features.language.models.architecture import Source, Sources
+from p2pnet.features.language.models.architecture import NetworkBuilder, Source, Sources
 from p2pnet.features.language.models.config_json import Config
 
 EXPERTS_VNODES = 4  # per layer; each may cost a round trip
@@ -27,17 +27,16 @@ def _expert_ranges(config: Config) -> list[range]:
     return [range(begin, min(begin + size, experts)) for begin in range(0, experts, size)]
 
 
-def expert_nodes(
-    config: Config, at: str, each: Mapping[str, Any], x: str, shares: str
-) -> list[dict[str, Any]]:
-    """The VNodes with a layer's experts. They belong to no placement group."""
-    return [
-        {
-            "id": f"{at}.experts{number}", "type": "Experts", "inputs": [x, shares],
-            "config": {**each, "first": part.start, "count": len(part)},
-        }
-        for number, part in enumerate(_expert_ranges(config))
-    ]  # fmt: skip
+def add_experts(
+    net: NetworkBuilder, at: str, each: Mapping[str, Any], x: str, weights: str
+) -> list[str]:
+    """Adds the VNodes with a layer's experts, outside any placement group; returns their ids."""
+    group, net.group, ids = net.group, "", []
+    for number, part in enumerate(_expert_ranges(net.config)):
+        config = {**each, "first": part.start, "count": len(part)}
+        ids.append(net.add(f"{at}.experts{number}", "Experts", config, x, weights))
+    net.group = group
+    return ids
 
 
 def expert_places(config: Config, at: str) -> list[tuple[str, int]]:
@@ -46,14 +45,13 @@ def expert_places(config: Config, at: str) -> list[tuple[str, int]]:
     return [(f"{at}.experts{part}.{number}", number) for part, some in parts for number in some]
 
 
-def mixture(config: Config, at: str) -> list[dict[str, Any]]:
-    """An MoE layer's router and experts; the experts may be on several hosts."""
-    width, top = config.whole("hidden_size"), config.whole("num_experts_per_tok")
+def add_moe(net: NetworkBuilder, at: str, x: str) -> None:
+    """Adds an MoE layer with the output node `at`; its experts may be on several hosts."""
+    config = net.config
+    width, top = net.width, config.whole("num_experts_per_tok")
     clamped = config.family == "gpt_oss"
     if clamped:
-        config.only("swiglu_limit", 7.0)
-        config.only("swiglu_alpha", 1.702)
-    x, gate = f"{at}.post_attention_layernorm", f"{at}.mlp.gate"
+        config.only(swiglu_limit=7.0, swiglu_alpha=1.702)
     router = {
         "in_features": width, "experts": config.whole("num_experts"), "top": top,
         "normalised": bool(config.get("norm_topk_prob", False)), "bias": clamped,
@@ -63,39 +61,25 @@ def mixture(config: Config, at: str) -> list[dict[str, Any]]:
         "hidden": config.whole("intermediate_size" if clamped else "moe_intermediate_size"),
         "activation": "clamped" if clamped else config.activation("hidden_act"),
     }  # fmt: skip
-    nodes: list[dict[str, Any]] = [
-        {"id": gate, "type": "Router", "config": router, "inputs": [x], "group": at}
-    ]
-    nodes += expert_nodes(config, f"{at}.mlp", each, x, gate)
-    added = [node["id"] for node in nodes[1:]]
+    outputs = add_experts(net, at, each, x, net.add(f"{at}.gate", "Router", router))
     if config.family == "qwen3_5_moe_text":  # a shared expert processes all tokens
-        one = {
-            "in_features": width, "hidden": config.whole("shared_expert_intermediate_size"),
-            "activation": each["activation"],
-        }  # fmt: skip
-        share = {"in_features": width, "out_features": 1, "bias": False}
-        shared, shared_gate = f"{at}.mlp.shared_expert", f"{at}.mlp.shared_expert_gate"
-        for node in (
-            {"id": shared, "type": "GatedMLP", "config": one, "inputs": [x]},
-            {"id": shared_gate, "type": "Linear", "config": share, "inputs": [x]},
-            {"id": f"{shared_gate}d", "type": "Sigmoid"},
-            {"id": f"{shared}s", "type": "Function", "config": {"function": "mul"},
-             "inputs": [f"{shared_gate}d", shared]},
-        ):  # fmt: skip
-            nodes.append({**node, "group": at})
-        added.append(f"{shared}s")
-    if len(added) == 1:
-        return [*nodes, {"id": f"{at}.mlp", "type": "Identity", "group": at}]
-    return [*nodes, {"id": f"{at}.mlp", "type": "Add", "inputs": added, "group": at}]
+        hidden = config.whole("shared_expert_intermediate_size")
+        mlp = {"in_features": width, "hidden": hidden, "activation": each["activation"]}
+        shared = net.add(f"{at}.shared_expert", "GatedMLP", mlp, x)
+        net.linear(f"{at}.shared_expert_gate", width, 1, x)
+        gate = net.add(f"{at}.shared_expert_gated", "Sigmoid")
+        outputs.append(net.add(f"{shared}s", "Function", {"function": "mul"}, gate, shared))
+    net.add(at, "Add" if outputs[1:] else "Identity", {}, *outputs)
+    _locate_weights(config, at, net.sources)
 
 
-def note_experts(config: Config, at: str, sources: Sources) -> None:
+def _locate_weights(config: Config, at: str, sources: Sources) -> None:
     """Records the sources of an MoE layer's weights."""
-    whole = f"{sources.prefix}{at}.mlp.experts"
+    whole = f"{sources.prefix}{at}.experts"
     if config.family == "gpt_oss":
         for kind in ("weight", "bias"):
-            sources[f"{at}.mlp.gate.{kind}"] = Source(f"{sources.prefix}{at}.mlp.router.{kind}")
-    for node, number in expert_places(config, f"{at}.mlp"):
+            sources[f"{at}.gate.{kind}"] = Source(f"{sources.prefix}{at}.router.{kind}")
+    for node, number in expert_places(config, at):
         if config.family != "gpt_oss":
             for name in ("gate_proj", "up_proj", "down_proj"):
                 sources[f"{node}.{name}.weight"] = Source(f"{whole}.{number}.{name}.weight")

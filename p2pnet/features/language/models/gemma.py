@@ -5,14 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.models.architecture import (
-    Design,
-    Source,
-    Sources,
-    capped,
-    head,
-    spec_of,
-)
+from p2pnet.features.language.models.architecture import Design, NetworkBuilder, Source
 from p2pnet.features.language.models.config_json import Config
 from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
 
@@ -31,54 +24,32 @@ def gemma3(config: Config, context: int) -> Design:
         "embed_dim": width, "num_heads": heads, "num_kv_heads": config.whole("num_key_value_heads"),
         "head_dim": head_dim, "bias": bias, "out_bias": bias, "qk_norm": True, "eps": eps,
     }  # fmt: skip
-    norm = {"normalized_shape": width, "eps": eps}
     mlp = {
         "in_features": width,
         "hidden": config.whole("intermediate_size"),
         "activation": config.activation("hidden_activation"),
-        "bias": False,
     }
     placed, kinds = _positions(config, longest), layer_kinds(config, layers, (NEAR, FAR))
-    tied = bool(config.get("tie_word_embeddings"))
-    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
-    ends = {"group": "ends"}
-    nodes: list[dict[str, Any]] = [
-        {
-            "id": "embed_tokens",
-            "type": "Embedding",
-            "config": embedding,
-            "inputs": ["tokens"],
-            **ends,
-        },
-        {"id": "embedded", "type": "Scale", "config": {"factor": width**0.5}, **ends},
-    ]
-    last, sources = "embedded", Sources("model.", "lm_head.")
-    norms = ["norm"]
+    net = NetworkBuilder(config, width, eps, prefix="model.")
+    net.embedding("embed_tokens", config.whole("vocab_size"), "tokens")
+    x = net.add("embedded", "Scale", {"factor": width**0.5})
+    # Attention is scaled by query_pre_attn_scalar instead of head_dim.
+    scale = (head_dim / config.number("query_pre_attn_scalar", 256)) ** 0.5
     for number, kind in enumerate(kinds):
-        at = f"layers.{number}"
-        for id, type, settings, inputs in (
-            ("input_layernorm", "RMSNorm", norm, [last]),
-            ("self_attn", "RotaryAttention", attention | placed[kind], None),
-            ("post_attention_layernorm", "RMSNorm", norm, None),
-            ("attended", "Add", {}, [last, f"{at}.post_attention_layernorm"]),
-            ("pre_feedforward_layernorm", "RMSNorm", norm, None),
-            ("mlp", "GatedMLP", mlp, None),
-            ("post_feedforward_layernorm", "RMSNorm", norm, None),
-            ("output", "Add", {}, [f"{at}.attended", f"{at}.post_feedforward_layernorm"]),
-        ):
-            node = {"id": f"{at}.{id}", "type": type, "config": settings, "group": at}
-            nodes.append(node if inputs is None else node | {"inputs": inputs})
-            norms += [f"{at}.{id}"] if type == "RMSNorm" else []
-        norms.append(f"{at}.self_attn.k_norm")
-        # Attention is scaled by query_pre_attn_scalar instead of head_dim.
-        scale = (head_dim / config.number("query_pre_attn_scalar", 256)) ** 0.5
+        at = net.group = f"layers.{number}"
+        net.norm(f"{at}.input_layernorm")
+        net.add(f"{at}.self_attn", "RotaryAttention", attention | placed[kind])
+        x = net.add(f"{at}.attended", "Add", {}, x, net.norm(f"{at}.post_attention_layernorm"))
+        net.norm(f"{at}.pre_feedforward_layernorm")
+        net.add(f"{at}.mlp", "GatedMLP", mlp)
+        x = net.add(f"{at}.output", "Add", {}, x, net.norm(f"{at}.post_feedforward_layernorm"))
         query = f"{at}.self_attn.q_norm.weight"
-        sources[query] = Source(f"model.{query}", plus=1.0, times=scale)
-        last = f"{at}.output"
-    sources.centre(norms)
-    nodes.append({"id": "norm", "type": "RMSNorm", "config": norm, **ends})
-    nodes += capped(head(tied, "embed_tokens", embedding), config)
-    return Design(spec_of(nodes, longest, context), sources)
+        net.sources[query] = Source(f"model.{query}", plus=1.0, times=scale)
+    net.group = "ends"
+    net.norm("norm")
+    net.centre_norms([f"layers.{number}.self_attn.k_norm" for number in range(layers)])
+    net.lm_head("embed_tokens", may_cap=True)
+    return Design(net.spec(longest, context), net.sources)
 
 
 def _positions(config: Config, longest: int) -> dict[str, dict[str, Any]]:

@@ -11,17 +11,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.models.architecture import (
-    Design,
-    Source,
-    Sources,
-    activation,
-    capped,
-    head,
-    spec_of,
-)
+from p2pnet.features.language.models.architecture import Design, NetworkBuilder, Source
 from p2pnet.features.language.models.config_json import Config
-from p2pnet.features.language.models.experts import expert_nodes, expert_places
+from p2pnet.features.language.models.experts import add_experts, expert_places
 from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
 
 _HIDDEN, _EMBEDDED = "hidden", "embedded"
@@ -33,28 +25,24 @@ def gemma4(config: Config, context: int) -> Design:
     if config.get("use_bidirectional_attention") == "all":
         raise SpecError("use_bidirectional_attention=all is not supported")
     model = _Model(config)
-    words = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": model.width}
-    model.add("embed_tokens", "Embedding", words, "tokens")
+    model.embedding("embed_tokens", config.whole("vocab_size"), "tokens")
     last = model.add(_EMBEDDED, "Scale", {"factor": model.width**0.5})
     for number in range(len(model.kinds)):
         last = model.layer(number, last)
     model.group = "ends"
     model.norm("norm", last)
-    lm_head = head(bool(config.get("tie_word_embeddings")), "embed_tokens", words)
-    nodes = model.nodes + capped(lm_head, config)
-    return Design(spec_of(nodes, model.longest, context), model.sources, tuple(model.unused))
+    model.lm_head("embed_tokens", may_cap=True)
+    return Design(model.spec(model.longest, context), model.sources, tuple(model.unused))
 
 
-class _Model:
-    """Builds the list of nodes and the sources of their weights."""
+class _Model(NetworkBuilder):
+    """Builds Gemma 4's layers."""
 
     def __init__(self, config: Config) -> None:
-        self.config, self.width = config, config.whole("hidden_size")
+        eps = config.number("rms_norm_eps", 1e-6)
+        super().__init__(config, config.whole("hidden_size"), eps, prefix="model.")
         self.longest = config.whole("max_position_embeddings")
-        self.nodes: list[dict[str, Any]] = []
-        self.sources, self.group = Sources("model.", "lm_head."), "ends"
         self.unused: list[str] = []
-        self._eps = config.number("rms_norm_eps", 1e-6)
         self._activation = config.activation("hidden_activation")
         self._per_layer = config.whole("hidden_size_per_layer_input", 0, least=0)
         layers = config.whole("num_hidden_layers")
@@ -66,21 +54,6 @@ class _Model:
                 "(num_kv_shared_layers), which is not supported: import that one"
             )
         self._carried: dict[str, int] = {}  # the widths of the previous output's parts
-
-    def add(self, id: str, type: str, config: Mapping[str, Any], *inputs: str) -> str:
-        """Adds a node, whose input by default is the previous node."""
-        taken = list(inputs) or [self.nodes[-1]["id"]]
-        node = {"id": id, "type": type, "config": config, "inputs": taken, "group": self.group}
-        self.nodes.append(node)
-        return id
-
-    def norm(self, id: str, *inputs: str, width: int = 0) -> str:
-        config = {"normalized_shape": width or self.width, "eps": self._eps}
-        return self.add(id, "RMSNorm", config, *inputs)
-
-    def _linear(self, id: str, columns: int, rows: int, *inputs: str) -> str:
-        config = {"in_features": columns, "out_features": rows, "bias": False}
-        return self.add(id, "Linear", config, *inputs)
 
     def _weighted(self, id: str, size: int) -> str:
         self.sources[f"{id}.weight"] = Source(f"model.{id}")
@@ -155,7 +128,7 @@ class _Model:
         config, kind, at = self.config, self.kinds[number], f"layers.{number}.self_attn"
         x = self.norm(f"layers.{number}.input_layernorm", values[_HIDDEN])
         bias = bool(config.get("attention_bias", False))
-        both = {"embed_dim": self.width, **self._heads(number), "bias": bias, "eps": self._eps}
+        both = {"embed_dim": self.width, **self._heads(number), "bias": bias, "eps": self.eps}
         names = [
             f"{layer}.{param}"
             for layer in ("k_proj", "v_proj", "k_norm")
@@ -192,9 +165,8 @@ class _Model:
         shares = self._weighted(f"{at}.router.per_expert_scale", experts)
         taken = self.norm(f"{at}.pre_feedforward_layernorm_2", x)
         hidden = config.whole("moe_intermediate_size")
-        parts = expert_nodes(config, at, {**common, "hidden": hidden, "top": top}, taken, shares)
-        self.nodes += parts
-        self.add(f"{at}.routed", "Add" if parts[1:] else "Identity", {}, *(n["id"] for n in parts))
+        parts = add_experts(self, at, {**common, "hidden": hidden, "top": top}, taken, shares)
+        self.add(f"{at}.routed", "Add" if parts[1:] else "Identity", {}, *parts)
         routed = self.norm(f"{at}.post_feedforward_layernorm_2")
         self.add(f"{at}.mixed", "Add", {}, dense, routed)
         joined, down = (f"model.{at}.experts.{name}" for name in ("gate_up_proj", "down_proj"))
@@ -221,17 +193,17 @@ class _Model:
                 "model.embed_tokens_per_layer.weight", columns=range(begin, begin + size)
             ),
         }
-        self._linear(projection, self.width, size, embedded)
+        self.linear(projection, self.width, size, embedded)
         self.add(f"{at}.projected", "Scale", {"factor": self.width**-0.5})
         self.norm(norm, width=size)
         words = self.config.whole("vocab_size_per_layer_input")
         rows = {"num_embeddings": words, "embedding_dim": size, "factor": size**0.5}
         self.add(table, "TokenEmbedding", rows, norm, "tokens")
         own = self.add(f"{at}.per_layer_input", "Scale", {"factor": 2**-0.5})
-        self._linear(f"{at}.per_layer_input_gate", self.width, size, x)
-        gate = self.add(f"{at}.per_layer_act", *activation(self._activation))
+        self.linear(f"{at}.per_layer_input_gate", self.width, size, x)
+        gate = self.activation(f"{at}.per_layer_act", self._activation)
         self.add(f"{at}.per_layer_gated", "Mul", {}, gate, own)
-        self._linear(f"{at}.per_layer_projection", size, self.width)
+        self.linear(f"{at}.per_layer_projection", size, self.width)
         self.add(
             f"{at}.per_layer_added", "Add", {}, x, self.norm(f"{at}.post_per_layer_input_norm")
         )

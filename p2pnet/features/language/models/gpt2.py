@@ -2,71 +2,43 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from p2pnet.features.language.models.architecture import Design, Source, activation, head, spec_of
+from p2pnet.features.language.models.architecture import Design, NetworkBuilder, Source
 from p2pnet.features.language.models.config_json import Config
+
+# GPT-2's Conv1D layers, which store their weights as (inputs, outputs), by our names.
+_CONV1D = {
+    "attn.in_proj_": "attn.c_attn.",
+    "attn.out_proj.": "attn.c_proj.",
+    "mlp.c_fc.": "mlp.c_fc.",
+    "mlp.c_proj.": "mlp.c_proj.",
+}
 
 
 def gpt2(config: Config, context: int) -> Design:
     """A pre-norm transformer with learned position embeddings."""
-    width, heads = config.whole("n_embd"), config.whole("n_head")
-    for key, wanted in (
-        ("scale_attn_weights", True),
-        ("scale_attn_by_inverse_layer_idx", False),
-        ("add_cross_attention", False),
-    ):
-        config.only(key, wanted)
-    longest = config.whole("n_positions")
+    config.only(
+        scale_attn_weights=True, scale_attn_by_inverse_layer_idx=False, add_cross_attention=False
+    )
+    width, longest = config.whole("n_embd"), config.whole("n_positions")
     hidden = config.whole("n_inner", 4 * width)
-    act, settings = activation(config.activation("activation_function"))
-    norm = {"normalized_shape": width, "eps": config.number("layer_norm_epsilon", 1e-5)}
-    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
-    positions = {"num_embeddings": longest, "embedding_dim": width}
-    tied = bool(config.get("tie_word_embeddings"))
-    nodes: list[dict[str, Any]] = [
-        {
-            "id": "wte", "type": "Embedding", "config": embedding, "inputs": ["tokens"],
-            "group": "ends",
-        },
-        {"id": "wpe", "type": "PositionalEmbedding", "config": positions, "group": "ends"},
-    ]  # fmt: skip
-    sources = {
-        "wte.weight": Source("wte.weight"),
-        "wpe.weight": Source("wpe.weight"),
-        "ln_f.weight": Source("ln_f.weight"),
-        "ln_f.bias": Source("ln_f.bias"),
-    }
-    last = "wpe"
+    attention = {"embed_dim": width, "num_heads": config.whole("n_head"), "causal": True}
+    net = NetworkBuilder(config, width, config.number("layer_norm_epsilon", 1e-5), "LayerNorm")
+    net.embedding("wte", config.whole("vocab_size"), "tokens")
+    x = net.embedding("wpe", longest, type="PositionalEmbedding")
     for number in range(config.whole("n_layer")):
-        at = f"h.{number}"
-        attention = {"embed_dim": width, "num_heads": heads, "causal": True}
-        up = {"in_features": width, "out_features": hidden}
-        down = {"in_features": hidden, "out_features": width}
-        for id, node in (
-            ("ln_1", {"type": "LayerNorm", "config": norm, "inputs": [last]}),
-            ("attn", {"type": "MultiheadAttention", "config": attention}),
-            ("attended", {"type": "Add", "inputs": [last, f"{at}.attn"]}),
-            ("ln_2", {"type": "LayerNorm", "config": norm}),
-            ("mlp.c_fc", {"type": "Linear", "config": up}),
-            ("mlp.act", {"type": act, "config": settings}),
-            ("mlp.c_proj", {"type": "Linear", "config": down}),
-            ("output", {"type": "Add", "inputs": [f"{at}.attended", f"{at}.mlp.c_proj"]}),
-        ):
-            nodes.append({"id": f"{at}.{id}", "group": at, **node})
-        last = f"{at}.output"
-        for param, tensor in (
-            ("attn.in_proj_", "attn.c_attn."),
-            ("attn.out_proj.", "attn.c_proj."),
-            ("mlp.c_fc.", "mlp.c_fc."),
-            ("mlp.c_proj.", "mlp.c_proj."),
-        ):
-            # GPT-2's Conv1D layers store their weights as (inputs, outputs).
-            sources[f"{at}.{param}weight"] = Source(f"{at}.{tensor}weight", turned=True)
-            sources[f"{at}.{param}bias"] = Source(f"{at}.{tensor}bias")
-        for name in ("ln_1.weight", "ln_1.bias", "ln_2.weight", "ln_2.bias"):
-            sources[f"{at}.{name}"] = Source(f"{at}.{name}")
-    nodes.append({"id": "ln_f", "type": "LayerNorm", "config": norm, "group": "ends"})
-    nodes.append(head(tied, "wte", embedding))
-    sources["lm_head.weight"] = Source("lm_head.weight")
-    return Design(spec_of(nodes, longest, context), sources)
+        at = net.group = f"h.{number}"
+        net.norm(f"{at}.ln_1")
+        attended = net.add(f"{at}.attn", "MultiheadAttention", attention)
+        x = net.add(f"{at}.attended", "Add", {}, x, attended)
+        net.norm(f"{at}.ln_2")
+        net.linear(f"{at}.mlp.c_fc", width, hidden, bias=True)
+        net.activation(f"{at}.mlp.act", config.activation("activation_function"))
+        fed = net.linear(f"{at}.mlp.c_proj", hidden, width, bias=True)
+        x = net.add(f"{at}.output", "Add", {}, x, fed)
+        for param, tensor in _CONV1D.items():
+            net.sources[f"{at}.{param}weight"] = Source(f"{at}.{tensor}weight", turned=True)
+            net.sources[f"{at}.{param}bias"] = Source(f"{at}.{tensor}bias")
+    net.group = "ends"
+    net.norm("ln_f")
+    net.lm_head("wte")
+    return Design(net.spec(longest, context), net.sources)

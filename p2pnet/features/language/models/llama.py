@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pnet.errors import SpecError
-from p2pnet.features.language.models.architecture import Design, Sources, head, spec_of
+from p2pnet.features.language.models.architecture import Design, NetworkBuilder
 from p2pnet.features.language.models.config_json import Config
-from p2pnet.features.language.models.experts import mixed_layers, mixture, note_experts
+from p2pnet.features.language.models.experts import add_moe, mixed_layers
 from p2pnet.features.language.models.positions import (
     FAR,
     RECURRENT,
@@ -28,58 +28,39 @@ def llama(config: Config, context: int) -> Design:
     longest = config.whole("max_position_embeddings")
     short = longrope_length(config, longest)
     context = context or short
-    norm = {"normalized_shape": width, "eps": config.number("rms_norm_eps", 1e-6)}
-    tied = bool(config.get("tie_word_embeddings", False))
-    ends = {"group": "ends"} if tied else {}
-    embedding = {"num_embeddings": config.whole("vocab_size"), "embedding_dim": width}
-    nodes: list[dict[str, Any]] = [
-        {
-            "id": "embed_tokens",
-            "type": "Embedding",
-            "config": embedding,
-            "inputs": ["tokens"],
-            **ends,
-        }
-    ]
-    placed = rope(config, longest, context)
-    sources = Sources("model.", "lm_head.")
-    last, norms, mixed = "embed_tokens", ["norm"], mixed_layers(config, layers)
-    for number, (name, mixer, settings) in enumerate(_mixers(config, layers, placed)):
-        at = f"layers.{number}"
-        for id, type, given, inputs in (
-            ("input_layernorm", "RMSNorm", norm, [last]),
-            (name, mixer, settings, None),
-            ("attended", "Add", {}, [last, f"{at}.{name}"]),
-            ("post_attention_layernorm", "RMSNorm", norm, None),
-            *(() if mixed[number] else [("mlp", "GatedMLP", _feed_forward(config), None)]),
-        ):
-            node = {"id": f"{at}.{id}", "type": type, "config": given, "group": at}
-            nodes.append(node if inputs is None else node | {"inputs": inputs})
-        if mixed[number]:
-            nodes += mixture(config, at)
-            note_experts(config, at, sources)
-        norms += [f"{at}.input_layernorm", f"{at}.post_attention_layernorm"]
-        norms += [f"{at}.{name}.{qk}" for qk in ("q_norm", "k_norm") if settings.get("qk_norm")]
-        last = f"{at}.output"
-        ends_at = {"type": "Add", "inputs": [f"{at}.attended", f"{at}.mlp"], "group": at}
-        nodes.append({"id": last, **ends_at})
-    nodes.append({"id": "norm", "type": "RMSNorm", "config": norm, **ends})
-    nodes.append(head(tied, "embed_tokens", embedding))
-    if config.family in _HYBRID:
-        sources.centre(norms)
-    if config.family == "phi3":  # its QKV and gate/up projections are fused
-        heads, kv_heads = (count * config.head_dim for count in _heads(config))
-        for number in range(layers):
+    net = NetworkBuilder(config, width, config.number("rms_norm_eps", 1e-6), prefix="model.")
+    ends = net.group = "ends" if config.get("tie_word_embeddings") else ""
+    x = net.embedding("embed_tokens", config.whole("vocab_size"), "tokens")
+    mixers = _mixers(config, layers, rope(config, longest, context))
+    is_moe, qk_norms = mixed_layers(config, layers), []
+    for number, (name, mixer, settings) in enumerate(mixers):
+        at = net.group = f"layers.{number}"
+        net.norm(f"{at}.input_layernorm")
+        x = net.add(f"{at}.attended", "Add", {}, x, net.add(f"{at}.{name}", mixer, settings))
+        normed = net.norm(f"{at}.post_attention_layernorm")
+        if is_moe[number]:
+            add_moe(net, f"{at}.mlp", normed)
+        else:
+            net.add(f"{at}.mlp", "GatedMLP", _feed_forward(config))
+        x = net.add(f"{at}.output", "Add", {}, x, f"{at}.mlp")
+        qk_norms += [f"{at}.{name}.{qk}" for qk in ("q_norm", "k_norm") if settings.get("qk_norm")]
+        if config.family == "phi3":  # its QKV and gate/up projections are fused
+            heads, kv_heads = (count * config.head_dim for count in _heads(config))
             rows = {"q_proj": heads, "k_proj": kv_heads, "v_proj": kv_heads}
-            sources.join(f"layers.{number}.self_attn", "qkv_proj", rows)
-            each = dict.fromkeys(("gate_proj", "up_proj"), config.whole("intermediate_size"))
-            sources.join(f"layers.{number}.mlp", "gate_up_proj", each)
+            net.sources.join(f"{at}.self_attn", "qkv_proj", rows)
+            rows = dict.fromkeys(("gate_proj", "up_proj"), config.whole("intermediate_size"))
+            net.sources.join(f"{at}.mlp", "gate_up_proj", rows)
+    net.group = ends
+    net.norm("norm")
+    net.lm_head("embed_tokens")
+    if config.family in _HYBRID:
+        net.centre_norms(qk_norms)
     warning = (
         f"with a context above {short}, this model uses its long-context RoPE factors (LongRoPE) "
         "for short texts too, so its output for those differs from transformers'"
     )
-    spec = spec_of(nodes, longest, context)
-    return Design(spec, sources, warning=warning if 0 < short < context else "")
+    spec = net.spec(longest, context)
+    return Design(spec, net.sources, warning=warning if 0 < short < context else "")
 
 
 def _heads(config: Config) -> tuple[int, int]:
