@@ -1,15 +1,15 @@
-"""The Python client: submits, trains, runs and fetches networks.
+"""The Python client, which submits, trains, runs and downloads networks.
 
-with p2pnet.Client(bootstrap="bootstrap_peers.txt") as client:
-    net = client.submit(model, name="digits", loss="CrossEntropyLoss",
-                        optimizer={"type": "Adam", "lr": 1e-3})
-    net.train(loader, epochs=3)
-    y = net(x)
+    with p2pnet.Client(bootstrap="bootstrap_peers.txt") as client:
+        net = client.submit(model, name="digits", loss="CrossEntropyLoss",
+                            optimizer={"type": "Adam", "lr": 1e-3})
+        net.train(loader, epochs=3)
+        y = net(x)
 
-`AsyncClient` is the same for async programs.
+`AsyncClient` offers the same for async programs.
 
-The classes are imported at first use, so that the simulator can import the core of a training run
-without the rest.
+The classes are imported on first use, so that the simulator can import the training core without
+the rest.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""`AsyncClient`, for async programs; it re-exports `AsyncNetwork`.
+"""`AsyncClient`, the client for async programs. This module also re-exports `AsyncNetwork`.
 
-`Client` and `Network` (`p2pnet.client.api`) have the same methods for programs without async, with
-the same arguments and results.
+`Client` and `Network` (`p2pnet.client.api`) are the blocking versions, with the same methods,
+arguments and results.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ _IMPORTER = Slot[Callable[[Connected], ModelImporter]]("client extension")
 
 
 class ModelSettings(TypedDict, total=False):
-    """Settings for training a `torch.nn.Module`: keys of a spec (docs/models.md).
+    """Training settings for a `torch.nn.Module`. They are keys of a spec (docs/models.md).
 
-    With `fuse`, as by default, cheap operations share the host of the layer before them.
+    With `fuse`, which is the default, cheap operations share the host of the preceding layer.
     """
 
     micro_batches: int
@@ -98,20 +98,20 @@ class SubmitOptions(ModelSettings, total=False):
 
 
 class AsyncClient:
-    """A client of a swarm, through the local node or with `bootstrap`.
+    """A client of a swarm. It connects through the local node, or through `bootstrap` peers.
 
-    Use it in an `async with`; it then belongs to the running event loop.
+    Use it in `async with`. It then belongs to the running event loop.
 
     Args:
-        bootstrap: a file of multiaddrs, multiaddrs, or hivemind:MULTIADDR[#NAME]. With it, no local
-            node is needed: a temporary one runs in this process.
-        data_dir: of the local node; it also has the key `owner` that networks are submitted with.
-            By default $P2PNET_DATA_DIR, else ~/.p2pnet.
-        kad_protocol: with `bootstrap`, the protocol id of the swarm's DHT if it is not the default.
-            It is not read from the environment.
+        bootstrap: a file of multiaddrs, a list of multiaddrs, or hivemind:MULTIADDR[#NAME]. If
+            given, no local node is needed, because a temporary one runs in this process.
+        data_dir: the local node's data directory, which also holds the key `owner` that signs
+            submissions. Defaults to $P2PNET_DATA_DIR, or else ~/.p2pnet.
+        kad_protocol: with `bootstrap`, the protocol id of the swarm's DHT, if it is not the
+            default. This is not read from the environment.
 
     Raises:
-        UsageError: on entering it, if no node runs here and no bootstrap is given.
+        UsageError: on entry, if no local node is running and `bootstrap` is not given.
     """
 
     def __init__(
@@ -128,39 +128,39 @@ class AsyncClient:
         self._kad_protocol = kad_protocol
         self._stack = ExitStack()
         self._session: Session | None = None
-        self._following: asyncio.Task[None] | None = None
+        self._ticket_task: asyncio.Task[None] | None = None
 
     @property
     def session(self) -> Session:
-        """The connection; raises LocalError if the client is not open."""
+        """The connection to the swarm. Raises LocalError if the client is not open."""
         if self._session is None:
             raise LocalError("this client is not open: use `async with AsyncClient(...)`")
         return self._session
 
     @property
     def runs(self) -> Path:
-        """Where notes of runs are kept until these are done."""
+        """The directory that records unfinished training runs, so that they can be resumed."""
         return self._data_dir / "runs"
 
     async def open(self) -> None:
-        """Connects; `async with` does it."""
+        """Connects to the swarm. `async with` calls this."""
         socket = control_socket(self._data_dir, self._sources, self._kad_protocol)
         path = await asyncio.to_thread(self._stack.enter_context, socket)
         shown = tickets.kept(self._data_dir, wall_ms())
         self._session = Session(path, self._keys(), tuple(shown))
-        self._following = asyncio.create_task(self._show_tickets(self._session, tuple(shown)))
+        self._ticket_task = asyncio.create_task(self._reload_tickets(self._session, tuple(shown)))
 
     async def close(self) -> None:
-        """Closes all connections; `async with` does it."""
+        """Closes all connections. `async with` calls this."""
         session, self._session = self._session, None
-        if self._following is not None:
-            self._following.cancel()
+        if self._ticket_task is not None:
+            self._ticket_task.cancel()
         if session is not None:
             await session.close()
         await asyncio.to_thread(self._stack.close)
 
-    async def _show_tickets(self, session: Session, shown: Sequence[bytes]) -> None:
-        """Shows those that the user gets later: some programs run for weeks."""
+    async def _reload_tickets(self, session: Session, shown: Sequence[bytes]) -> None:
+        """Picks up tickets that the user installs later, since some programs run for weeks."""
         while True:
             await asyncio.sleep(TICKETS_EVERY_S)
             if (now := tuple(tickets.kept(self._data_dir, wall_ms()))) != shown:
@@ -175,12 +175,12 @@ class AsyncClient:
         await self.close()
 
     async def members(self) -> list[dict[str, Any]]:
-        """The members of the swarm, as the dicts that `p2pnet members --json` prints."""
+        """Lists the members of the swarm, as `p2pnet members --json` prints them."""
         rows = await limited(self.session.members())
         return [member_json(row) for row in rows]
 
     async def networks(self) -> list[dict[str, Any]]:
-        """The networks that members host, as the dicts that `p2pnet networks --json` prints."""
+        """Lists the networks that members host, as `p2pnet networks --json` prints them."""
         return await limited(self.session.networks(), LIST_TIMEOUT_S)
 
     async def submit(
@@ -205,33 +205,34 @@ class AsyncClient:
         charter: str = "",
         **settings: Unpack[ModelSettings],
     ) -> AsyncNetwork:
-        """Submits a network and waits until it is placed.
+        """Submits a network and waits until it is placed on hosts.
 
         Args:
-            model: the path of a spec, a spec as a dict, or a `torch.nn.Module` that can be traced;
-                its weights are sent too. The arguments from `loss` to `cut_every`, and `settings`,
+            model: the path of a spec, a spec as a dict, or a traceable `torch.nn.Module`, whose
+                weights are uploaded too. The arguments from `loss` to `cut_every`, and `settings`,
                 apply only to modules.
-            name: by default the spec's, or the module's class in lower case.
-            loss: a type, a mapping with its `type` and torch's settings, or a loss of torch's.
-            optimizer: likewise; by default Adam with a learning rate of 0.001.
-            input_shape: of one sample, if the first layer does not imply it. For several inputs,
-                one per argument name of the forward.
+            name: defaults to the spec's name, or to the module's class name in lower case.
+            loss: a type name, a mapping with `type` and torch's settings, or a torch loss.
+            optimizer: in the same forms as `loss`; by default Adam with a learning rate of 0.001.
+            input_shape: the shape of one sample, if the first layer does not imply it. For several
+                inputs, a mapping by the forward's argument names.
+            seed: the network's random seed, as in a spec.
+            cut_every: the number of steps between snapshots, as in a spec.
             orchestrator: the peer id of the first orchestrator.
-            allow: the peer ids of all allowed orchestrators; empty: any peer.
-            hosts_min: spread it over so many hosts at least, though it may be slower.
-            hosts_max: the largest number of hosts at a time; 0: no limit.
-            claims_max: how often it may be placed in total; 0: no limit.
-            expires_in_s: after this time hosts refuse to take it; 0: never.
-            access: who may use it, as in a spec, whose own `access` it replaces.
-            keep: to how many commits `revert` can return, the last one included, as in a spec; 0:
-                as there.
-            exist_ok: if this network was submitted before, it is returned as it is now, with what
-                it has learned.
-            charter: the id of one whose governors say who may use it, instead of `access`.
+            allow: the peer ids that may orchestrate the network; empty for any peer.
+            hosts_min: spread the network over at least this many hosts, even if that is slower.
+            hosts_max: the maximum number of hosts at a time; 0 for no limit.
+            claims_max: how many times the network may be placed in total; 0 for no limit.
+            expires_in_s: after this time, hosts refuse to accept the network; 0 for never.
+            access: who may use the network, as in a spec. It replaces the spec's own `access`.
+            keep: how many commits, including the latest, `revert` can return to; 0 for the spec's
+                value.
+            exist_ok: if the same network was submitted before, return it with its current weights.
+            charter: the id of a charter whose governors control access, instead of `access`.
 
         Raises:
-            SpecError: the network is invalid; says where.
-            UsageError: its name is taken, or the swarm is too small for it.
+            SpecError: the network is invalid. The message says where.
+            UsageError: the name is taken, or the swarm is too small for the network.
         """
         from p2pnet.graph.colocation import is_same, regrouped
         from p2pnet.graph.draft import check_id
@@ -240,7 +241,7 @@ class AsyncClient:
         if charter:
             if access:
                 raise UsageError(
-                    "a charter says who may use it: leave out --train, --infer and --export"
+                    "a charter controls access: leave out --train, --infer and --export"
                 )
             access = await self._governance.submission_access(charter)
         states: dict[str, bytes] = {}
@@ -270,7 +271,7 @@ class AsyncClient:
         name = graph.name if name is None else name
         check_id("name", name)
 
-        def finished(chosen: Mapping[str, int]) -> CompiledGraph:
+        def compile_with(chosen: Mapping[str, int]) -> CompiledGraph:
             made = with_access(load_spec(spec, chosen), access or {})
             made = replace(made, name=name, keep=keep or made.keep)
             made.check()
@@ -279,10 +280,10 @@ class AsyncClient:
         if exist_ok and (known := await limited(self.session.look_up(name))) is not None:
             network = AsyncNetwork(self, known)
             there = await network.graph()
-            if not is_same(there, finished({key: getattr(there, key) for key in OPEN})):
+            if not is_same(there, compile_with({key: getattr(there, key) for key in OPEN})):
                 raise UsageError(f"another network is named {name!r}: use another name")
         else:
-            graph, _ = await limited(choose(self.session, finished), SUBMIT_TIMEOUT_S)
+            graph, _ = await limited(choose(self.session, compile_with), SUBMIT_TIMEOUT_S)
             terms = Terms(tuple(allow), hosts_max, claims_max, expires_in_s, hosts_min)
             submitting = submission.submit(
                 self.session, graph, self.owner(), states, orchestrator, terms
@@ -295,14 +296,14 @@ class AsyncClient:
     import_model = delegate("_importer", ModelImporter.import_model)
 
     async def register_data(self, name: str, data: Data) -> dict[str, Any]:
-        """Has peers keep training data under a name; returns it as `p2pnet data show --json`.
+        """Stores a dataset on peers under a name. Returns it as `p2pnet data show --json` does.
 
         Args:
-            data: samples and targets, arrays or tensors; or as `p2pnet train --data` names them.
+            data: samples and targets as arrays or tensors, or a name as for `p2pnet train --data`.
 
         Raises:
             UsageError: the name is taken, or the data is invalid.
-            UnreachableError: no peer keeps it.
+            UnreachableError: no peer could store the data.
         """
         owner = self.owner()
         dataset = await (await opened(data)).register(self.session, owner, name)
@@ -311,32 +312,36 @@ class AsyncClient:
         )
 
     async def datasets(self) -> list[dict[str, Any]]:
-        """The datasets that members keep, as the dicts that `p2pnet data list --json` prints."""
+        """Lists the datasets that members store, as `p2pnet data list --json` prints them."""
         found = await limited(kept_datasets.kept(self.session), LIST_TIMEOUT_S)
-        data = [it for it in found.values() if not names.is_of_network(it[0])]
-        rows = [kept_datasets.dataset_json(*it) for it in data]
+        data = [row for row in found.values() if not names.is_of_network(row[0])]
+        rows = [kept_datasets.dataset_json(*row) for row in data]
         return sorted(rows, key=lambda row: (row["name"], row["dataset_id"]))
 
     async def dataset(self, name: str) -> dict[str, Any]:
-        """One of them, by name or id; raises NotFoundError."""
+        """Returns one row of `datasets`, by name or id; raises NotFoundError."""
         return kept_datasets.dataset_json(
             *await limited(kept_datasets.existing(self.session, name))
         )
 
     async def samples(self, data: Data) -> tuple[Array, Array]:
-        """Samples and targets as numpy arrays; `data` as for `register_data`."""
+        """Returns samples and targets as numpy arrays. `data` is as for `register_data`."""
         return await (await opened(data)).samples(self.session)
 
     async def drop_data(self, name: str) -> None:
-        """Has peers delete a dataset that you registered, by name or id."""
+        """Deletes a dataset that you registered from all peers, by name or id."""
         await limited(kept_datasets.drop(self.session, self.owner(), name))
 
     async def jobs(self) -> list[dict[str, Any]]:
-        """The last training job of each network, as `p2pnet jobs --json` prints them."""
+        """Lists each network's latest training job, as `p2pnet jobs --json` prints them."""
         return await limited(training_jobs.all_jobs(self.session), LIST_TIMEOUT_S)
 
     async def network(self, name: str) -> AsyncNetwork:
-        """Finds a submitted network by name or id; raises NotFoundError."""
+        """Finds a network by name, by id, or by the id of the charter that released it.
+
+        Raises:
+            NotFoundError: there is no such network.
+        """
         return AsyncNetwork(self, await limited(self.session.find(name)))
 
     new_charter = delegate("_governance", Governance.new_charter)
@@ -361,7 +366,7 @@ class AsyncClient:
         return _IMPORTER["model importer"](self)
 
     def _keys(self) -> list[KeyPair]:
-        """The keys of this user and of the local node, as far as they can be read."""
+        """Returns the keys of the user and of the local node, omitting any that cannot be read."""
         keys = []
         with suppress(LocalError, OSError):
             keys.append(self.owner())
@@ -370,7 +375,7 @@ class AsyncClient:
         return keys
 
     def owner(self) -> KeyPair:
-        """The key for submitting and cancelling networks; it is created at first use."""
+        """Returns your key, which signs submissions and cancellations. Created on first use."""
         data = DataDir(self._data_dir)
         data.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         return identity.load_or_create(data.path / "owner")

@@ -1,8 +1,8 @@
-"""`Client` and `Network`, for programs without async.
+"""`Client` and `Network`, the blocking interface.
 
-They run `AsyncClient` and `AsyncNetwork` (`p2pnet.client.aio`, `network`) on an event loop in a
-thread of their own, and block until a call is done. The program's own batches and callbacks run
-in its own thread, where they may block and be interrupted.
+They run `AsyncClient` and `AsyncNetwork` on an event loop in a background thread, and block until
+each call finishes. The program's batch iterators and callbacks run in the program's own thread,
+where they may block and be interrupted.
 """
 
 from __future__ import annotations
@@ -65,27 +65,27 @@ _END: Any = object()
 
 
 class Portal:
-    """Runs coroutines on the loop's thread, and functions that they call in the caller's thread."""
+    """Runs a coroutine on the loop's thread, and lets it call back into the caller's thread."""
 
     def __init__(self, thread: AsyncioThread) -> None:
         self._thread = thread
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def run(self, coro_fn: Callable[[Unpack[Ts]], Coroutine[Any, Any, T]], *args: *Ts) -> T:
-        """Runs `coro_fn(*args)` and waits for it; Ctrl-C cancels it. In the caller's thread.
+        """Runs `coro_fn(*args)` and serves its callbacks until it ends. Ctrl-C cancels it.
 
         Raises:
-            CancelledByUs: the client was closed meanwhile.
+            CancelledByUs: the client was closed in the meantime.
         """
         ended = threading.Event()
 
-        async def whole() -> T:
+        async def run_and_signal() -> T:
             try:
                 return await coro_fn(*args)
             finally:
                 ended.set()
 
-        future = self._thread.submit(whole)
+        future = self._thread.submit(run_and_signal)
         future.add_done_callback(lambda _: self._work.put(None))
         try:
             while (work := self._work.get()) is not None:
@@ -95,11 +95,11 @@ class Portal:
             raise CancelledByUs("the client was closed") from None
         except BaseException:
             if future.cancel():
-                ended.wait(CANCEL_S)  # for its clean-up
+                ended.wait(CANCEL_S)  # lets the coroutine clean up
             raise
 
     async def call(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
-        """Runs `function(*args)` in the caller's thread. Called on the loop."""
+        """From the event loop, runs `function(*args)` in the caller's thread."""
         loop = asyncio.get_running_loop()
         result: asyncio.Future[T] = loop.create_future()
 
@@ -130,8 +130,8 @@ class Portal:
             yield item
 
 
-class _Called(Callback):
-    """A program's callback, which is called in its own thread."""
+class _PortalCallback(Callback):
+    """Forwards events to a program's callback, in the program's thread."""
 
     def __init__(self, portal: Portal, callback: Callback) -> None:
         self._portal, self._callback = portal, callback
@@ -151,7 +151,7 @@ class _Called(Callback):
 
 
 class _Blocking(Protocol[Twin_co]):
-    """Whatever has an asynchronous twin, and can wait for what that does."""
+    """A blocking wrapper around an async object, its `_twin`."""
 
     @property
     def _twin(self) -> Twin_co: ...
@@ -162,7 +162,7 @@ class _Blocking(Protocol[Twin_co]):
 def blocking(
     method: Callable[Concatenate[Twin, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_Blocking[Twin], P], T]:
-    """The same method of a blocking class, which returns once it is done."""
+    """Wraps an async method as a blocking one."""
 
     @wraps(method)
     def call(self: _Blocking[Twin], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -171,31 +171,31 @@ def blocking(
     return call
 
 
-def taking(
+def signature_of(
     method: Callable[Concatenate[Any, P], object],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
-    """Says that a method takes what its asynchronous twin takes."""
+    """Gives a blocking method the signature of its async counterpart."""
     return lambda call: update_wrapper(call, method, assigned=(), updated=())
 
 
 def streaming(
     method: Callable[Concatenate[Twin, P], AsyncGenerator[T, None]],
 ) -> Callable[Concatenate[_Blocking[Twin], P], Generator[T, None, None]]:
-    """The same method of a blocking class, which waits for each item."""
+    """Wraps an async generator method as a blocking generator."""
 
     @wraps(method)
     def call(
         self: _Blocking[Twin], /, *args: P.args, **kwargs: P.kwargs
     ) -> Generator[T, None, None]:
-        return _each(self, method(self._twin, *args, **kwargs))
+        return _iterate(self, method(self._twin, *args, **kwargs))
 
     return call
 
 
-def _each(owner: _Blocking[Any], items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-    turn = asyncio.Lock()  # Ctrl-C leaves this function before the generator has stopped
+def _iterate(owner: _Blocking[Any], items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    turn = asyncio.Lock()  # after Ctrl-C, `close` must wait until `next_item` has stopped
 
-    async def following() -> T:
+    async def next_item() -> T:
         async with turn:
             return await anext(items, _END)
 
@@ -204,16 +204,16 @@ def _each(owner: _Blocking[Any], items: AsyncGenerator[T, None]) -> Generator[T,
             await items.aclose()
 
     try:
-        while (item := owner._wait(following())) is not _END:
+        while (item := owner._wait(next_item())) is not _END:
             yield item
     finally:
         owner._wait(close())
 
 
 class Client:
-    """A client of a swarm, with the arguments of `AsyncClient`; it connects at once.
+    """A blocking client of a swarm. It takes the arguments of `AsyncClient`, and connects at once.
 
-    Use a client and its networks in one thread only.
+    Use a client and its networks from one thread only.
     """
 
     def __init__(
@@ -235,7 +235,7 @@ class Client:
 
     @property
     def session(self) -> Session:
-        """The connection, for `run`."""
+        """The connection to the swarm. Pass its coroutines to `run`."""
         return self._twin.session
 
     def close(self) -> None:
@@ -277,22 +277,22 @@ class Client:
         return Network(self, self.wait(self._twin.submit(model, **options)))
 
     def import_model(self, path: str | Path, *, name: str, **options: Any) -> Network:
-        """Makes a network of a published language model; see `AsyncClient.import_model`."""
+        """Creates a network from a published language model; see `AsyncClient.import_model`."""
         return Network(self, self.wait(self._twin.import_model(path, name=name, **options)))
 
     def network(self, name: str) -> Network:
-        """Finds a submitted network by name or id; raises NotFoundError."""
+        """Finds a network by name or id; see `AsyncClient.network`."""
         return Network(self, self.wait(self._twin.network(name)))
 
     def owner(self) -> KeyPair:
-        """The key for submitting and cancelling networks; it is created at first use."""
+        """Returns your key, which signs submissions and cancellations. Created on first use."""
         return self._twin.owner()
 
     def run(self, coro: Coroutine[Any, Any, T], timeout_s: float = CALL_TIMEOUT_S) -> T:
-        """Runs a coroutine of the session and waits for it.
+        """Runs a coroutine on the session's loop, and returns its result.
 
         Raises:
-            UnreachableError: it took longer than `timeout_s` and was cancelled.
+            UnreachableError: it took longer than `timeout_s`, and was cancelled.
         """
         try:
             return self.thread.run(coro, timeout_s)
@@ -300,7 +300,7 @@ class Client:
             raise UnreachableError(f"there was no answer within {timeout_s:g} s") from None
 
     def wait(self, coro: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine that has its own timeouts."""
+        """Like `run`, without a timeout, for a coroutine that has its own."""
         return self.thread.run(coro, None)
 
     _wait = wait
@@ -315,7 +315,7 @@ class Client:
 
 
 class Network:
-    """A network in the swarm, like `AsyncNetwork`; from `Client.submit` or `Client.network`."""
+    """The blocking version of `AsyncNetwork`. Get one from `Client.submit` or `Client.network`."""
 
     def __init__(self, client: Client, twin: AsyncNetwork) -> None:
         self._client = client
@@ -331,17 +331,17 @@ class Network:
 
     @property
     def name(self) -> str:
-        """The name that it was submitted with."""
+        """The name that the network was submitted with."""
         return self._twin.name
 
     @property
     def recoveries(self) -> list[str]:
-        """The reasons for recoveries while this object trained the network."""
+        """The reason for each recovery that happened while this object trained the network."""
         return self._twin.recoveries
 
     @property
     def graph(self) -> CompiledGraph:
-        """The compiled graph."""
+        """The network's compiled graph."""
         return self._wait(self._twin.graph())
 
     samples = blocking(AsyncNetwork.samples)
@@ -349,25 +349,25 @@ class Network:
     inputs = blocking(AsyncNetwork.inputs)
     classes = blocking(AsyncNetwork.classes)
 
-    @taking(AsyncNetwork.train)
+    @signature_of(AsyncNetwork.train)
     def train(self, batches: Any, **options: Any) -> list[dict[str, Any]]:
-        """Trains; returns a dict per epoch: epoch, loss, accuracy (or None), samples_per_s.
+        """Trains the network. Returns a dict per epoch: epoch, loss, accuracy, samples_per_s.
 
-        See `AsyncNetwork.train`. Batches are made, and callbacks called, in this thread;
-        `on_notice` is called in another.
+        See `AsyncNetwork.train`. Batches are created and callbacks run in the calling thread,
+        except `on_notice`, which runs in the client's background thread.
         """
         portal = Portal(self._client.thread)
         callbacks = options.pop("callbacks", ())
         functions = FunctionCallback(options.pop("on_step", None), options.pop("on_epoch", None))
-        called = [_Called(portal, it) for it in (functions, *callbacks)]
-        here = self._here(portal, batches, **options)
+        called = [_PortalCallback(portal, callback) for callback in (functions, *callbacks)]
+        here = self._local_batches(portal, batches, **options)
         try:
             return portal.run(lambda: self._twin.train(here, callbacks=called, **options))
-        finally:  # after Ctrl-C, the portal passes nothing on
+        finally:  # after Ctrl-C, the portal no longer forwards calls
             for callback in callbacks:
                 callback.on_end()
 
-    def _here(
+    def _local_batches(
         self,
         portal: Portal,
         batches: Any,
@@ -377,7 +377,7 @@ class Network:
         seed: int | None = None,
         **others: object,
     ) -> EpochBatches:
-        """The batches of each epoch, which the program makes in its own thread."""
+        """Returns each epoch's batches, arranged so that the program's thread creates them."""
         fed = self._wait(epochs_of(self._twin._trainer.data, batches, epochs, batch_size, seed))
         batches_of: Any = fed.of
         return replace(fed, of=lambda epoch: portal.iterate(lambda: batches_of(epoch)))
@@ -387,11 +387,11 @@ class Network:
     job = blocking(AsyncNetwork.job)
     stop_job = blocking(AsyncNetwork.stop_job)
 
-    @taking(AsyncNetwork.audit)
+    @signature_of(AsyncNetwork.audit)
     def audit(self, batches: Any, **options: Any) -> Audit:
-        """Repeats the steps between two commits here; see `AsyncNetwork.audit`."""
+        """Replays the steps between two commits on this machine; see `AsyncNetwork.audit`."""
         portal = Portal(self._client.thread)
-        here = self._here(portal, batches, **options)
+        here = self._local_batches(portal, batches, **options)
         return portal.run(lambda: self._twin.audit(here, **options))
 
     train_step = blocking(AsyncNetwork.train_step)
@@ -401,7 +401,7 @@ class Network:
     abandon = blocking(AsyncNetwork.abandon)
 
     def __call__(self, x: Any) -> Any:
-        """The network's output: a Tensor for a Tensor, otherwise an array. Samples come first."""
+        """Returns the output for a batch: a Tensor for a Tensor, otherwise an array."""
         return self._wait(self._twin(x))
 
     infer = streaming(AsyncNetwork.infer)
@@ -411,8 +411,8 @@ class Network:
     def chat(
         self, messages: str | Sequence[Mapping[str, Any]], **options: Any
     ) -> Generator[str, None, None]:
-        """Yields the model's answer in a conversation; see `AsyncNetwork.chat`."""
-        return _each(self, self._twin.chat(messages, **options))
+        """Yields the model's reply in a conversation; see `AsyncNetwork.chat`."""
+        return _iterate(self, self._twin.chat(messages, **options))
 
     serve = streaming(AsyncNetwork.serve)
     locate = blocking(AsyncNetwork.locate)
@@ -422,7 +422,7 @@ class Network:
     revoke_tickets = blocking(AsyncNetwork.revoke_tickets)
 
     def access(self, **change: str | Sequence[str]) -> dict[str, str | list[str]]:
-        """Who may use the network; its owner can change that: `access(train="anyone")`."""
+        """Returns who may use the network. Its owner can change that: `access(train="anyone")`."""
         return self._wait(self._twin.access(**change))
 
     quarantined = blocking(AsyncNetwork.quarantined)
@@ -432,18 +432,18 @@ class Network:
     commits = blocking(AsyncNetwork.commits)
     learning_rate = blocking(AsyncNetwork.learning_rate)
 
-    @taking(AsyncNetwork.copy)
+    @signature_of(AsyncNetwork.copy)
     def copy(self, *args: Any, **options: Any) -> Network:
-        """A network that goes on from this one's last commit; see `AsyncNetwork.copy`."""
+        """Creates an independent network from the latest commit; see `AsyncNetwork.copy`."""
         return Network(self._client, self._wait(self._twin.copy(*args, **options)))
 
     credits = blocking(AsyncNetwork.credits)
     weights = blocking(AsyncNetwork.weights)
     export = blocking(AsyncNetwork.export)
 
-    @taking(AsyncNetwork.adapter)
+    @signature_of(AsyncNetwork.adapter)
     def adapter(self, *args: Any, **options: Any) -> Network:
-        """A network that learns low-rank changes of this one; see `AsyncNetwork.adapter`."""
+        """Creates a network that fine-tunes this one with LoRA; see `AsyncNetwork.adapter`."""
         return Network(self._client, self._wait(self._twin.adapter(*args, **options)))
 
     state_dict = blocking(AsyncNetwork.state_dict)

@@ -1,4 +1,4 @@
-"""Settings that a spec leaves open, chosen for the swarm that is there."""
+"""Chooses the settings that a spec leaves open, to suit the current swarm."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ async def choose(
     batch_size: int = USUAL_BATCH,
     step_s: float = 0.0,
 ) -> tuple[CompiledGraph, dict[str, Any]]:
-    """The network as `submit` makes it, and its plan, as `p2pnet plan --json` prints it.
+    """Returns the network as `submit` would create it, and its plan (`p2pnet plan --json`).
 
     Args:
-        load: makes it with such settings, where it leaves them open.
-        step_s: what a step takes here, for a network with rounds.
+        load: compiles the spec, using the given values for the settings that it leaves open.
+        step_s: the duration of one step on this machine, for a network that trains in rounds.
     """
     graph, chosen = load({}), dict[str, int]()
     while True:
@@ -43,14 +43,14 @@ async def choose(
 
 
 def explain(spec: CompiledGraph, made: CompiledGraph) -> Iterator[str]:
-    """What was chosen, and why, for people."""
+    """Explains to the user which settings were chosen, and why."""
     if spec.batch_max != made.batch_max:
         yield (
             f"There is memory for batches of {made.batch_max} samples at most, hence `batch_max: "
-            f"{made.batch_max}`. A number in the spec counts instead."
+            f"{made.batch_max}`. A value in the spec overrides this."
         )
     if spec.micro_batches != made.micro_batches:
         yield (
-            "Several machines are faster together if they train each batch in parts, hence "
-            f"`micro_batches: {made.micro_batches}`. A number in the spec counts instead."
+            "Splitting each batch into micro-batches keeps the pipeline's hosts busy, hence "
+            f"`micro_batches: {made.micro_batches}`. A value in the spec overrides this."
         )

@@ -29,7 +29,7 @@ CALL_TIMEOUT_S = 120.0
 STEP_TIMEOUT_S = 3600.0  # longer than a training run waits for an orchestrator
 RETRY_S = 0.3  # doubles up to RETRY_MAX_S
 RETRY_MAX_S = 3.0
-SAY_S = 2.0  # longer waits are logged
+LOG_AFTER_S = 2.0  # longer waits are logged
 
 
 class Connection(Protocol):
@@ -47,31 +47,31 @@ class Connection(Protocol):
 
 
 class Patience:
-    """Waits between retries, up to a limit; logs long waits. `what` is used in messages."""
+    """Exponential backoff with a time limit. Logs long waits, naming `what` is awaited."""
 
     def __init__(self, what: str, limit_s: float) -> None:
         self._what = what
         self._limit_s = limit_s
         self._began = asyncio.get_running_loop().time()
         self._backoff = Backoff(RETRY_S, RETRY_MAX_S)
-        self._said = False
+        self._is_logged = False
 
     async def wait(self, why: Exception) -> None:
-        """Waits before the next try; raises UnreachableError once the limit is reached."""
+        """Waits before the next attempt; raises UnreachableError once the limit is reached."""
         waited_s = asyncio.get_running_loop().time() - self._began
         if waited_s >= self._limit_s:
             raise UnreachableError(
                 f"waited {self._limit_s:g} s for {self._what} without success: {why}"
             ) from why
         retry_s = self._backoff.failed()
-        if waited_s + retry_s >= SAY_S and not self._said:
-            self._said = True
+        if waited_s + retry_s >= LOG_AFTER_S and not self._is_logged:
+            self._is_logged = True
             logger.warning("waiting for %s, for up to %g s: %s", self._what, self._limit_s, why)
         await asyncio.sleep(retry_s)
 
 
 def raise_refusal(reply: object) -> None:
-    """Raises RefusedError if a reply has a refusal."""
+    """Raises RefusedError if a reply contains a refusal."""
     refusal = getattr(reply, "refusal", None)
     if isinstance(reply, Message) and refusal is not None and reply.HasField("refusal"):
         raise RefusedError(

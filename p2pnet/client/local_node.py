@@ -1,7 +1,7 @@
-"""Gives a client the control socket of a node: the local one, or one of its own.
+"""Gives a client the control socket of a node: the local one, or a temporary one.
 
-With `--bootstrap` the client starts a node in its own process. That node does not listen, hosts
-nothing and is not a member; the client uses it like any other.
+With `--bootstrap`, the client starts a node in its own process. That node does not listen, hosts
+nothing and is not a member, but the client uses it like any other.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ STOP_TIMEOUT_S = 10.0
 def control_socket(
     data_dir: Path, bootstrap: tuple[str, ...], kad_protocol: str | None = None
 ) -> Iterator[Path]:
-    """The control socket of a node that answers while the block runs.
+    """Yields the control socket of a node that stays up while the block runs.
 
     Raises:
         UsageError: no node runs in `data_dir`, or the bootstrap list is empty.
@@ -53,7 +53,7 @@ def control_socket(
             logger.warning("%s has no effect inside of --bootstrap", flag)
     with (
         tempfile.TemporaryDirectory(prefix="p2pnet-client-") as directory,
-        _node_of_our_own(Path(directory), addrs, kad_protocol) as socket,
+        _temporary_node(Path(directory), addrs, kad_protocol) as socket,
     ):
         yield socket
 
@@ -61,10 +61,10 @@ def control_socket(
 def _introduced(
     ways_in: tuple[WayIn, ...], kad_protocol: str | None, *, alone: bool
 ) -> tuple[str, ...]:
-    """The addresses of nodes that introduce themselves in hivemind swarms.
+    """Returns the addresses of p2pnet nodes that announce themselves in hivemind swarms.
 
-    Each swarm is asked only once, so that the client starts or fails quickly. `alone`: there are no
-    other bootstrap peers.
+    Each swarm is asked only once, so that the client starts or fails quickly. `alone` means that
+    there are no other bootstrap peers.
     """
     import trio
 
@@ -90,7 +90,7 @@ def _introduced(
 
 
 @contextmanager
-def _node_of_our_own(
+def _temporary_node(
     data_dir: Path, addrs: tuple[str, ...], kad_protocol: str | None
 ) -> Iterator[Path]:
     import trio

@@ -51,10 +51,10 @@ HOSTS_ASKED = 8
 
 @dataclass(frozen=True, slots=True)
 class NetworkInfo:
-    """A network, from its newest record in the DHT.
+    """A network, as described by its newest record in the DHT.
 
-    If it was found by a charter, `charter` is the name for that, ID or ID@STEP, and `release` what
-    the governors have signed.
+    If it was found through a charter, `charter` is the name that was used (ID or ID@STEP), and
+    `release` is what the governors signed.
     """
 
     network_id: str
@@ -69,19 +69,19 @@ class NetworkInfo:
     release: records_pb2.Release | None = None
 
     def check_has(self, *vnodes: str) -> None:
-        """Raises NotFoundError if one of these VNodes is not its own."""
-        for unknown in (it for it in vnodes if it not in self.vnodes):
+        """Raises NotFoundError if the network lacks one of these VNodes."""
+        for unknown in (vnode for vnode in vnodes if vnode not in self.vnodes):
             raise NotFoundError(
                 f"network {self.name} has no VNode {unknown!r}: it has {', '.join(self.vnodes)}"
             )
 
 
 async def find(connection: Connection, name: str) -> NetworkInfo:
-    """The network with that name or id, or that a charter has released: ID or ID@STEP.
+    """Finds a network by name, by id, or as a charter's release (ID or ID@STEP).
 
     Raises:
-        NotFoundError: there is none.
-        UsageError: several have that name.
+        NotFoundError: there is no such network.
+        UsageError: several networks have that name.
     """
     found = await look_up(connection, name)
     if found is None and (release := await released(connection, name)):
@@ -89,7 +89,7 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
         if found is not None:
             found = replace(found, charter=name, release=release)
     if found is None:
-        # The DHT has names as keys, so that only these can be looked up.
+        # DHT keys are exact names, so try only a few likely spellings.
         for near in dict.fromkeys((name.strip(), name.lower(), name.capitalize())):
             if near != name and await _records(connection, near):
                 raise NotFoundError(
@@ -103,9 +103,9 @@ async def find(connection: Connection, name: str) -> NetworkInfo:
 
 
 async def look_up(connection: Connection, name: str) -> NetworkInfo | None:
-    """As `find`, or None if there is none.
+    """Finds a network by name or id, or returns None.
 
-    If nobody runs it at present, this is what the keepers of its log know.
+    A network that has no orchestrator at present is found through its log replicas.
     """
     found: dict[str, NetworkInfo] = {}
     for info in await _records(connection, name):
@@ -122,15 +122,13 @@ async def look_up(connection: Connection, name: str) -> NetworkInfo | None:
 
 
 async def list_networks(connection: Connection) -> list[dict[str, Any]]:
-    """The networks that members host, or keep the log of, by name.
+    """Lists the networks that members host or replicate the log of, sorted by name.
 
-    Of the busiest members, if there are many.
+    In a large swarm, only the busiest members are asked.
     """
-    member_records = await connection.hosting_member_records()
-    member_records.sort(
-        key=lambda member_record: (-member_record.capabilities.vnodes, member_record.peer_id)
-    )
-    asked = [member_record.peer_id for member_record in member_records[:ASKED_MAX]]
+    members = await connection.hosting_member_records()
+    members.sort(key=lambda member: (-member.capabilities.vnodes, member.peer_id))
+    asked = [member.peer_id for member in members[:ASKED_MAX]]
     hosts: dict[str, list[str]] = {}
     for peer_id, reply in (await ask_each(asked, partial(describe, connection))).items():
         for network_id in dict.fromkeys(row.network_id for row in reply.vnodes):
@@ -162,11 +160,11 @@ async def find_orchestrator(
 ) -> tuple[NetworkInfo, bool]:
     """Returns the network with its current orchestrator, and whether that peer confirmed it.
 
-    Asks the peers that records name, the keepers of the log, and the peers that these name. If
-    none of them orchestrates the network, returns its newest record.
+    It asks the orchestrators that DHT records name, the log replicas, and then the peers that those
+    redirect to. If none of them orchestrates the network, it returns the newest record.
 
     Raises:
-        RefusedError: its owner has closed it (code CLOSED).
+        RefusedError: the owner has cancelled the network (code CLOSED).
         RemoteError: no peer answers.
     """
     try:
@@ -184,7 +182,7 @@ async def find_orchestrator(
         names += await _some_hosts(connection, newest)
     leases: list[tuple[int, str]] = []
     closed: list[RefusedError] = []
-    for _ in range(2):  # the second time ask the peers that the first ones named
+    for _ in range(2):  # the second pass follows the redirects of the first
         peers = [peer for peer in dict.fromkeys(names) if peer not in asked]
         asked |= dict.fromkeys(peers)
         names = []
@@ -204,14 +202,14 @@ async def find_orchestrator(
     if leases:
         term, peer = max(leases)
         return replace(newest, orchestrator=peer, term=term), True
-    # A single peer may lie, so if several were asked, two must agree.
+    # A single peer may be faulty, so if several were asked, two must agree.
     if len(closed) > 1 or (closed and len(asked) == 1):
         raise closed[0]
     return newest, False
 
 
 async def _records(connection: Connection, name: str) -> list[NetworkInfo]:
-    """All authors' records of networks with that name or id."""
+    """Returns every author's DHT record of networks with this name or id."""
     reply = await connection.ask_node(control_pb2.FindNetworkRequest(name=name))
     infos = []
     for signed in reply.records:
@@ -235,7 +233,7 @@ async def _records(connection: Connection, name: str) -> list[NetworkInfo]:
 async def _lease(
     connection: Connection, peer_id: str, network: NetworkInfo
 ) -> orchestrator_pb2.LeaseReply | None:
-    """Asks a peer whether it orchestrates a network; None: no answer, or it is not allowed."""
+    """Asks a peer whether it orchestrates a network. None if it is silent or not allowed to."""
     try:
         reply = await connection.call(
             peer_id,
@@ -245,7 +243,7 @@ async def _lease(
         may = network.manifest is None or grants(open_manifest(network.manifest), peer_id)
     except RemoteError as error:
         logger.info(
-            "peer %s did not say who orchestrates %s: %s", short(peer_id), network.name, error
+            "peer %s did not report the orchestrator of %s: %s", short(peer_id), network.name, error
         )
         return None
     return reply if may or reply.HasField("refusal") else None
@@ -272,24 +270,24 @@ async def where_is(
 
 
 async def who_serves(connection: Connection, network: NetworkInfo) -> Sequence[str]:
-    """The live peers that answer for the whole network, by their adverts."""
+    """Returns the live peers that serve the whole network, according to their member records."""
     request = control_pb2.WhereIsRequest(network_id=network.network_id)
     reply = await connection.ask_node(request)
     return list(reply.serving)
 
 
 def check_owner(network: NetworkInfo, owner: KeyPair, what: str) -> None:
-    """Raises UsageError, with `what` only the owner can do, if somebody else has this key."""
+    """Raises UsageError unless `owner` is the network's owner. `what` names the action."""
     manifest = network.manifest
     if manifest is not None and manifest.public_key != owner.public_key:
         raise UsageError(
-            f"{network.name} was submitted with another key than the one in this data directory, "
+            f"{network.name} was submitted with another key than this data directory's, "
             f"and only its owner can {what}: use the --data-dir that it was submitted from"
         )
 
 
 def _info_of(log: KeptLog, history: History) -> NetworkInfo:
-    """A network as its log describes it."""
+    """Describes a network from its log."""
     charter = history.charter
     return NetworkInfo(
         log.network_id,
@@ -304,7 +302,7 @@ def _info_of(log: KeptLog, history: History) -> NetworkInfo:
 
 
 def access_of(status: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> Access:
-    """Who may use a network, by its orchestrator."""
+    """Returns who may use a network, according to its status."""
     if not status.HasField("access"):
         return graph.access
     return access_in(status.access)

@@ -1,4 +1,4 @@
-"""What only a network's owner can do: change who may use it, and cancel it."""
+"""Operations for a network's owner: changing access, issuing tickets and cancelling."""
 
 from __future__ import annotations
 
@@ -42,17 +42,19 @@ async def change_access(
     revert_to: int = 0,
     revoked: str = "",
 ) -> Access:
-    """Changes who may use a network, signed by its owner; returns the terms from now on.
+    """Signs new access terms and writes them to the network's log. Returns the resulting access.
+
+    Without any change, it only reads the current access.
 
     Args:
-        given: as `access` in a spec; uses that it does not name stay as they are.
-        pardoned: hosts that have lied, and may get VNodes again.
-        revert_to: the step of an earlier commit, to return to it.
-        revoked: a peer whose tickets count no longer.
+        given: in the format of `access` in a spec. Uses that it omits stay unchanged.
+        pardoned: quarantined hosts that may get VNodes again.
+        revert_to: the step of an earlier commit to roll back to.
+        revoked: a peer whose tickets are revoked.
 
     Raises:
         SpecError: the terms are invalid.
-        UsageError: `owner` is not its owner, or it is closed.
+        UsageError: `owner` is not the network's owner, or the network is cancelled.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     status = await session.status(network)
@@ -67,7 +69,7 @@ async def change_access(
         access = access.without_tickets(revoked, wall_ms())
     if given or pardoned or revert_to or revoked:
         check_owner(network, owner, "change who may use it" if given else "do that")
-        # Later than the last terms, whatever this machine's clock says.
+        # Must be later than the previous terms, even if this machine's clock is behind.
         before = log_pb2.AccessTerms.FromString(status.access.payload).issued_at_ms
         at_ms = max(wall_ms(), before + 1)
         lists = () if by is None else by.lists
@@ -79,7 +81,7 @@ async def change_access(
 
 
 async def write_access(session: Session, network: NetworkInfo, terms: common_pb2.Signed) -> None:
-    """Has signed terms for users written into a network's log; raises as `ask`."""
+    """Writes signed access terms to a network's log. Raises like `Session.ask`."""
     request = orchestrator_pb2.AccessRequest(terms=terms)
     await session.ask(network, request, timeout_s=CANCEL_TIMEOUT_S)
 
@@ -115,10 +117,11 @@ def _check_peer_id(text: str) -> None:
 
 
 async def cancel(session: Session, network: NetworkInfo, owner: KeyPair, reason: str = "") -> None:
-    """Cancels a network permanently, signed by its owner.
+    """Cancels a network permanently, and has members delete the states that only it needs.
 
     Raises:
-        UsageError: `owner` is not its owner, it is closed already, or the reason is too long.
+        UsageError: `owner` is not the network's owner, the network is already cancelled, or the
+            reason is too long.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
     if len(reason) > REASON_CHARS_MAX:
@@ -135,18 +138,14 @@ async def cancel(session: Session, network: NetworkInfo, owner: KeyPair, reason:
 
 
 async def reclaim(session: Session, network_id: str, first: Iterable[str] = ()) -> None:
-    """Has members delete the states of a network that is cancelled, or was not submitted.
+    """Asks members to delete the states of a network that was cancelled or never placed.
 
-    In a large swarm it asks the `first` and the busiest. The others do so later, as do those
-    that are off.
+    In a large swarm it asks only the peers in `first` and the busiest members. The others, and
+    those that are offline, garbage-collect the states later.
     """
-    member_records = [
-        member_record
-        for member_record in await session.live_member_records()
-        if member_record.grpc_targets
-    ]
-    member_records.sort(key=lambda member_record: -member_record.capabilities.vnodes)
-    asked = dict.fromkeys((*first, *(member_record.peer_id for member_record in member_records)))
+    members = [record for record in await session.live_member_records() if record.grpc_targets]
+    members.sort(key=lambda record: -record.capabilities.vnodes)
+    asked = dict.fromkeys((*first, *(record.peer_id for record in members)))
     request = vnode_pb2.ReclaimRequest(network_id=network_id)
     with suppress(TimeoutError):
         async with asyncio.timeout(RECLAIM_TIMEOUT_S):

@@ -25,13 +25,13 @@ logger = logging.getLogger(__name__)
 async def committed(
     session: Session, network: NetworkInfo, graph: CompiledGraph, step: int | None = None
 ) -> tuple[int, States]:
-    """The step and the states of a commit, by default the last one.
+    """Returns the step and states of a commit, by default the latest.
 
-    Those of a frozen network are the ones that it was submitted with, whatever its orchestrator
-    says.
+    For a frozen network it returns the states that were submitted, whatever the orchestrator
+    reports.
 
     Raises:
-        NotFoundError: no peer keeps that commit; says which there are.
+        NotFoundError: peers no longer keep that commit. The message lists those that they keep.
     """
     states: States
     if step is None:
@@ -48,7 +48,7 @@ async def committed(
 
 
 async def digest_of(session: Session, network: NetworkInfo, states: States) -> str:
-    """The `model_digest` of states. It fetches all of them, but holds only a few at a time."""
+    """Computes the `model_digest` of states, holding only a few of them in memory at a time."""
     digest = hashlib.sha256()
     for vnodes in _in_order_of_names(states):
         weights: dict[str, Array] = {}
@@ -60,7 +60,7 @@ async def digest_of(session: Session, network: NetworkInfo, states: States) -> s
 
 
 def _in_order_of_names(vnodes: Iterable[str]) -> list[list[str]]:
-    """VNodes by their tensors' names, which interleave within a group, as of `a` and `a.b`."""
+    """Sorts VNodes by their tensors' names. Groups those whose names interleave, like a and a.b."""
     groups: list[list[str]] = []
     for vnode in sorted(vnodes, key=lambda vnode: f"{vnode}."):
         if groups and vnode.startswith(f"{groups[-1][0]}."):
@@ -71,7 +71,7 @@ def _in_order_of_names(vnodes: Iterable[str]) -> list[list[str]]:
 
 
 def signed_digest(network: NetworkInfo) -> str:
-    """The model digest of a release, by the charter or else its manifest; "" for other networks."""
+    """Returns a release's signed model digest, from its charter or manifest; otherwise ""."""
     if network.release is not None:
         return network.release.model_digest
     pin = _pin(network)
@@ -79,27 +79,27 @@ def signed_digest(network: NetworkInfo) -> str:
 
 
 def check_digest(network: NetworkInfo, digest: str) -> None:
-    """Raises ForgedError if a release has been signed with another model digest."""
+    """Raises ForgedError if the network is a release that was signed with another digest."""
     if (signed := signed_digest(network)) not in ("", digest):
         raise ForgedError(
             f"the weights of the release {network.name} have the model digest {digest}, but "
-            f"{signed} was signed: do not use them, and tell its governors"
+            f"{signed} was signed: do not use them, and notify its governors"
         )
 
 
 async def check_states(session: Session, network: NetworkInfo, states: States) -> None:
-    """If the network is a release, fetches its states and raises as `check_digest`."""
+    """If the network is a release, downloads its states and calls `check_digest`."""
     if signed_digest(network):
         check_digest(network, await digest_of(session, network, states))
 
 
 async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
-    """The graph of a release; raises ForgedError if it is not frozen."""
+    """Returns the graph of a release; raises ForgedError if it is not frozen."""
     graph = from_json((await session.status(release)).graph)
     if graph.trainable:
         raise ForgedError(
             f"the release {release.name} can be trained, so its weights may change: do not use it, "
-            "and tell its governors"
+            "and notify its governors"
         )
     return graph
 
@@ -107,12 +107,12 @@ async def frozen_graph(session: Session, release: NetworkInfo) -> CompiledGraph:
 async def check_hosted(session: Session, network: NetworkInfo) -> None:
     """If the network is a charter's release, verifies the weights that its hosts load.
 
-    Hosts load only the states of its first claim. A pin ties these to the network's id, and
-    governors have verified them before signing. Releases of earlier versions have no pin, so their
-    weights are fetched.
+    Hosts load only the states of the first claim. A pin in the manifest binds those states to the
+    network's id, and the governors verified them before signing. Releases from earlier versions
+    have no pin, so their weights are downloaded and hashed.
 
     Raises:
-        ForgedError: they are not those that the governors signed.
+        ForgedError: the weights differ from those that the governors signed.
     """
     if network.release is None:
         return

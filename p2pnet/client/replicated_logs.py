@@ -1,7 +1,8 @@
-"""What the keepers of logs that are here know of networks that nobody runs at present.
+"""Asks the online log replicas about networks that have no orchestrator at present.
 
-After a night the first machines know their networks, but none of them can go on before a majority
-of the log's keepers is back. Until then they say what they know, and whom they wait for.
+When machines come back after a night offline, the first ones know their networks, but none can
+continue until a majority of its log's replicas is back. Until then, the replicas report what they
+know and which others are missing.
 """
 
 from __future__ import annotations
@@ -17,30 +18,30 @@ from p2pnet.log.replication.single_replica import read_from_any
 from p2pnet.records.keyspace import by_distance, name_key, network_key
 from p2pnet.v1 import control_pb2, log_pb2, orchestrator_pb2, pnode_pb2
 
-ASKED_MAX = 256  # members
-NEAREST = 8  # those whose ids are closest to a network's name or id keep its log
+ASKED_MAX = 256  # the maximum number of members that one query asks
+NEAREST = 8  # the members closest to a network's name or id replicate its log
 TIMEOUT_S = 3.0
-NEAREST_TIMEOUT_S = 1.0  # whoever submits a network waits for these if the name is free
+NEAREST_TIMEOUT_S = 1.0  # short, because every submission of an unused name waits for these
 
 
 @dataclass(frozen=True, slots=True)
 class KeptLog:
-    """The log of a network that is not closed. `tellers`: who knows it, most of it first."""
+    """The log of an open network. `sources` are the peers that have it, most complete first."""
 
     network_id: str
     name: str
     log_replicas: tuple[str, ...]
-    tellers: tuple[str, ...]
-    away: tuple[str, ...]  # the keepers that are not here
+    sources: tuple[str, ...]
+    away: tuple[str, ...]  # the replicas that are offline
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The keepers that are away, if the others are too few to go on."""
+        """The offline replicas, if the others are not a majority; otherwise empty."""
         here = len(self.log_replicas) - len(self.away)
         return self.away if here < majority(self.log_replicas) else ()
 
-    def sentence(self) -> str:
-        """Why nobody can go on with it."""
+    def explain(self) -> str:
+        """Explains why the network cannot continue."""
         missing = majority(self.log_replicas) - (len(self.log_replicas) - len(self.away))
         return (
             f"{missing} more of the {len(self.log_replicas)} replicas of its log must come back "
@@ -49,12 +50,10 @@ class KeptLog:
 
 
 async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog]:
-    """The logs that members keep, by network id; `name`: only of networks with that name or id."""
-    member_records = await connection.live_member_records()
-    alive = {member_record.peer_id for member_record in member_records}
-    asked = dict.fromkeys(
-        member_record.peer_id for member_record in member_records if member_record.grpc_targets
-    )
+    """Returns the logs that members replicate, by network id, optionally for one name or id."""
+    members = await connection.live_member_records()
+    alive = {record.peer_id for record in members}
+    asked = dict.fromkeys(record.peer_id for record in members if record.grpc_targets)
     if name:
         info = await connection.ask_node(control_pb2.InfoRequest())
         near = [info.peer_id] if info.peer_id in asked else []
@@ -68,32 +67,32 @@ async def kept_logs(connection: Connection, name: str = "") -> dict[str, KeptLog
         request = log_pb2.ListLogsRequest(name=name)
         return await connection.call(peer_id, request, timeout_s=timeout_s)
 
-    told: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
-    for teller, reply in (await ask_each([*asked][:ASKED_MAX], ask)).items():
+    summaries: dict[str, list[tuple[log_pb2.LogSummary, str]]] = {}
+    for source, reply in (await ask_each([*asked][:ASKED_MAX], ask)).items():
         for log in reply.logs:
-            told.setdefault(log.network_id, []).append((log, teller))
+            summaries.setdefault(log.network_id, []).append((log, source))
     found: dict[str, KeptLog] = {}
-    for network_id, rows in told.items():
+    for network_id, rows in summaries.items():
         rows.sort(key=lambda row: -row[0].next_slot)
         most = rows[0][0]
         if not most.closed:
-            away = tuple(log_replica for log_replica in most.keepers if log_replica not in alive)
-            tellers = tuple(teller for _, teller in rows)
-            found[network_id] = KeptLog(network_id, most.name, tuple(most.keepers), tellers, away)
+            away = tuple(replica for replica in most.keepers if replica not in alive)
+            sources = tuple(source for _, source in rows)
+            found[network_id] = KeptLog(network_id, most.name, tuple(most.keepers), sources, away)
     return found
 
 
 async def read_kept_log(connection: Connection, log: KeptLog) -> History:
-    """What the keepers know of a log: each entry is proved, but there may be later ones.
+    """Reads a log from one replica. Every entry is verified, but later ones may be missing.
 
     Raises:
-        RemoteError: none of them answers, or they lie.
+        RemoteError: no replica answers with a valid log.
     """
-    return await read_from_any(connection, log.network_id, log.tellers)
+    return await read_from_any(connection, log.network_id, log.sources)
 
 
 def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:
-    """A network's status as far as its log says it."""
+    """Builds a network's status from its log alone."""
     genesis, commit, job = history.genesis, history.commit, history.job
     assert genesis is not None
     step = 0 if commit is None else int(commit.step)
@@ -103,7 +102,7 @@ def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:
         network_id=log.network_id,
         name=log.name,
         state="waiting",
-        detail=log.sentence(),
+        detail=log.explain(),
         epoch=history.term,
         step=step,
         committed_step=step,
@@ -118,7 +117,10 @@ def status_of(log: KeptLog, history: History) -> orchestrator_pb2.StatusReply:
         job=None
         if job is None
         else orchestrator_pb2.JobStatus(
-            begin=job.signed, end=job.end, scores=job.scores, kept=[int(it.step) for it in job.kept]
+            begin=job.signed,
+            end=job.end,
+            scores=job.scores,
+            kept=[int(commit.step) for commit in job.kept],
         ),
         waits_for=log.waits_for,
     )

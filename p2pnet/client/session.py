@@ -57,14 +57,14 @@ from p2pnet.v1 import (
 __all__ = ["NetworkInfo", "Session"]
 
 CONTROL_TIMEOUT_S = 30.0
-SETTLE_S = 5.0  # how long a new client waits to learn the members
+SETTLE_S = 5.0  # how long a new client waits to learn the membership
 ASK_TIMEOUT_S = 10.0
-ASK_LIMIT_S = 60.0  # for an answer from any orchestrator
+ASK_LIMIT_S = 60.0  # the total time to get an answer from any orchestrator
 SNAPSHOT_TIMEOUT_S = 65.0
 NETWORKS_MAX = 256
 
-_HINDERED = ("waiting", "uncommitted")  # states of a network, perhaps because of its log
-# Why the calls take long that often do, by method.
+_STALLED_STATES = ("waiting", "uncommitted")  # network states that a log without a quorum can cause
+# What slow calls are doing, by method, for messages about long waits.
 _PURPOSES = {
     "Access": "write the network's log",
     "Cancel": "close the network",
@@ -81,12 +81,12 @@ _PURPOSES = {
 
 
 class Session(Transfers):
-    """A connection to a node's control socket, and calls to peers. Lives on an asyncio loop."""
+    """A connection to a node's control socket, and through it to the swarm."""
 
     def __init__(
         self, socket: Path, keys: Sequence[KeyPair] = (), tickets: Sequence[bytes] = ()
     ) -> None:
-        """`keys`, `tickets`: those by which the owners of networks know this user."""
+        """`keys` and `tickets` identify the user to peers, for networks' access checks."""
         self._control = unix_channel(socket)
         self._dialer = TcpDialer(KeyPair.from_seed(os.urandom(32)), also=keys, tickets=tickets)
         self._hops = Hops(self._dialer)
@@ -94,7 +94,7 @@ class Session(Transfers):
         self._located: dict[str, NetworkInfo] = {}  # by network id, at most NETWORKS_MAX
 
     def show(self, tickets: Sequence[bytes]) -> None:
-        """Shows these tickets from now on."""
+        """Presents these tickets to peers from now on."""
         self._dialer.show(tickets)
 
     async def close(self) -> None:
@@ -117,14 +117,14 @@ class Session(Transfers):
             raise UsageError(f"the local node does not answer: {error}") from None
 
     async def info(self) -> control_pb2.InfoReply:
-        """Who the local node is."""
+        """Returns the local node's identity and health."""
         return await self.ask_node(control_pb2.InfoRequest())
 
     @asynccontextmanager
     async def control_stream(
         self, request: Asks[ReplyT], timeout_s: float
     ) -> AsyncIterator[Stream[ReplyT]]:
-        """What the local node answers with in a stream."""
+        """Calls a streaming method of the local node."""
         method, reply_type = method_of(request)
         async with self._control.stream(method, reply_type, timeout_s=timeout_s) as stream:
             await stream.write(request)
@@ -132,49 +132,45 @@ class Session(Transfers):
             yield stream
 
     async def dht_records(self, *keys: bytes) -> list[records_pb2.HeldRecord]:
-        """What the DHT has under these keys."""
+        """Returns the DHT records under these keys."""
         request = control_pb2.GetRecordsRequest(keys=keys)
         return list((await self.ask_node(request)).records)
 
     # Peers
 
     async def members(self) -> Sequence[control_pb2.MemberRow]:
-        """The members of the swarm, as the local node sees them."""
+        """Returns the members of the swarm, as the local node sees them."""
         reply = await self.ask_node(control_pb2.MembersRequest(settle_s=SETTLE_S))
         return list(reply.members)
 
     async def hosting(self) -> list[str]:
-        """The peer ids of live members that host VNodes, in the node's order."""
-        return [member_record.peer_id for member_record in await self.hosting_member_records()]
+        """Returns the peer ids of the live members that can host VNodes, in the node's order."""
+        return [record.peer_id for record in await self.hosting_member_records()]
 
     async def hosting_member_records(self) -> list[gossip_pb2.Advert]:
-        """The adverts of those members."""
+        """Returns the member records of the live members that can host VNodes."""
         alive = await self.live_member_records()
-        return [
-            member_record
-            for member_record in alive
-            if member_record.grpc_targets and member_record.capabilities.hosting
-        ]
+        return [record for record in alive if record.grpc_targets and record.capabilities.hosting]
 
     async def live_member_records(self) -> list[gossip_pb2.Advert]:
-        """The adverts of all live members."""
+        """Returns the member records of all live members."""
         rows = [row for row in await self.members() if row.state == "alive"]
         return [gossip_pb2.Advert.FromString(row.advert.payload) for row in rows]
 
     async def contact(self, peer_id: str) -> PeerContact:
-        """A peer's address and certificate; raises UnreachableError if it is unknown."""
+        """Returns a peer's address and certificate; raises UnreachableError if it is unknown."""
         if peer_id not in self._contacts:
             reply = await self.ask_node(control_pb2.PeerRequest(peer_id=peer_id))
             if not reply.HasField("advert"):
                 raise UnreachableError(f"the local node does not know peer {short(peer_id)}")
-            member_record = gossip_pb2.Advert.FromString(reply.advert.payload)
+            record = gossip_pb2.Advert.FromString(reply.advert.payload)
             self._contacts[peer_id] = PeerContact(
-                peer_id, tuple(member_record.grpc_targets), member_record.grpc_certificate
+                peer_id, tuple(record.grpc_targets), record.grpc_certificate
             )
         return self._contacts[peer_id]
 
     async def call(self, peer_id: str, request: Asks[ReplyT], *, timeout_s: float) -> ReplyT:
-        """Calls a peer; raises the same errors as `net.dialer.Dialer.call`."""
+        """Calls a peer. Raises the same errors as `p2pnet.net.rpc.dialer.Dialer.call`."""
         contact, (method, reply_type) = await self.contact(peer_id), method_of(request)
         try:
             with waiting(f"peer {short(peer_id)} to {_purpose_of(method)}"):
@@ -188,10 +184,10 @@ class Session(Transfers):
     async def hop(
         self, peer_id: str, request: Request, payload: Buffer | None, *, timeout_s: float
     ) -> tuple[vnode_pb2.HopReply, memoryview | None]:
-        """Sends a request to a VNode's host, with or without a tensor; returns the reply.
+        """Sends a request, with an optional tensor, to a VNode's host. Returns the reply.
 
         Raises:
-            UnreachableError: no connection, or timeout.
+            UnreachableError: the connection failed or timed out.
         """
         contact = await self.contact(peer_id)
         try:
@@ -220,7 +216,7 @@ class Session(Transfers):
     # Orchestrators
 
     def newest(self, network: NetworkInfo) -> NetworkInfo:
-        """The network as it was last located, if that is newer than `network`."""
+        """Returns the cached result of `locate` if its term is higher, and else `network`."""
         located = self._located.get(network.network_id, network)
         return located if located.term > network.term else network
 
@@ -234,10 +230,10 @@ class Session(Transfers):
     async def ask(
         self, network: NetworkInfo, request: Asks[ReplyT], *, timeout_s: float = ASK_TIMEOUT_S
     ) -> ReplyT:
-        """Calls the network's orchestrator; looks for it while there is none.
+        """Calls the network's orchestrator, and retries with its successor if it is replaced.
 
         Raises:
-            UsageError: the owner has closed the network.
+            UsageError: the owner has cancelled the network.
             RefusedError: the orchestrator refused.
             UnreachableError: no orchestrator was found in time.
         """
@@ -264,16 +260,17 @@ class Session(Transfers):
                 raise UsageError(str(error)) from None
 
     async def status(self, network: NetworkInfo) -> orchestrator_pb2.StatusReply:
-        """The network's status from its orchestrator, or the log if that waits for its keepers.
+        """Returns the network's status: from its orchestrator, or its log if that lacks a quorum.
 
-        Raises the same errors as `ask`, and ForgedError if its graph is not the owner's.
+        Raises the same errors as `ask`, and ForgedError if the graph is not the one that the owner
+        signed.
         """
         reply = await self._status(network)
         if network.manifest is not None:
             signed = records_pb2.Manifest.FromString(network.manifest.payload).spec_digest
             if sha256(reply.graph) != signed:
                 raise ForgedError(
-                    f"the orchestrator of {network.name} shows another graph than its owner signed"
+                    f"the orchestrator of {network.name} reports a graph its owner did not sign"
                 )
         return reply
 
@@ -283,7 +280,7 @@ class Session(Transfers):
         with suppress(RemoteError):
             reply = await self.call(peer_id, request, timeout_s=ASK_TIMEOUT_S)
             raise_refusal(reply)
-            if reply.state not in _HINDERED:
+            if reply.state not in _STALLED_STATES:
                 return reply
         log = (await kept_logs(self, network.network_id)).get(network.network_id)
         if log is not None and log.waits_for:
@@ -299,11 +296,11 @@ class Session(Transfers):
     # States
 
     async def cut(self, network: NetworkInfo) -> Mapping[str, common_pb2.BlobRef]:
-        """The states of `commit`."""
+        """Returns the VNode states of `commit`."""
         return (await self.commit(network)).states
 
     async def commit(self, network: NetworkInfo) -> orchestrator_pb2.CommitReply:
-        """Commits the present step, if need be; while somebody trains it, returns the last cut."""
+        """Commits the current step if necessary. During training, returns the latest commit."""
         return await self.ask(
             network,
             orchestrator_pb2.CommitRequest(network_id=network.network_id),
@@ -311,23 +308,23 @@ class Session(Transfers):
         )
 
     async def fetch(self, ref: common_pb2.BlobRef, state_url: str) -> bytes:
-        """Fetches a state from one of its holders, or from the network's store.
+        """Downloads a VNode's state from one of its holders, or from the network's store.
 
         Raises:
-            UnreachableError: no holder has it.
-            RefusedError: the network's owner does not let this user have it (code NO_ACCESS).
-            UsageError: the store cannot be read from here.
+            UnreachableError: no holder has the state.
+            RefusedError: the network's owner does not allow this user to export (code NO_ACCESS).
+            UsageError: the store cannot be read from this machine.
         """
         if state_url:
-            if not store_exists(state_url):  # from a peer's record: create nothing for it
+            if not store_exists(state_url):  # the URL comes from a peer, so never create a store
                 raise UsageError(f"the states are in {state_url}, which cannot be read from here")
             return await asyncio.to_thread(
                 open_state(state_url, BLOBS_BYTES_MAX).get, ref.digest.hex()
             )
         me = (await self.info()).peer_id
-        holders = sorted(ref.holders, key=lambda holder: holder != me)  # no line is nearer
+        holders = sorted(ref.holders, key=lambda holder: holder != me)  # the local node first
         denied: RefusedError | None = None
-        for holder in (*holders, *holders):  # there may be one, and a connection may break
+        for holder in (*holders, *holders):  # twice: there may be one holder, whose link may break
             try:
                 return await self.get_blob(holder, ref.digest, timeout_s=transfer_s(ref.size_bytes))
             except RemoteError as error:

@@ -1,4 +1,7 @@
-"""Looks up the lists of a charter, at the local node and in the DHT."""
+"""Looks up and publishes signed lists: charters, services, revocations and display names.
+
+Lookups go through the local node, which also asks the DHT.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ from p2pnet.v1 import control_pb2, records_pb2
 
 _HISTORY_MAX = 10_000
 NAMES_MAX = 64
-KEYS_MAX = 16  # that a node looks up at a time
+KEYS_MAX = 16  # the most keys that a node looks up in one request
 
 
 async def find(connection: Connection, charter_id: str) -> Lists:
-    """The newest lists of a charter, also those of new governors, and what is proposed."""
+    """Returns a charter's newest lists and open proposals, following changes of governors."""
     lists, looked, found_by = Lists(), "", charter_id
     while looked != found_by:
         looked = found_by
@@ -34,7 +37,7 @@ async def find(connection: Connection, charter_id: str) -> Lists:
 
 
 async def find_all(connection: Connection, lists: Lists, last: Service) -> list[Service]:
-    """All lists of a charter, the latest first, as far as somebody has them."""
+    """Returns all versions of a charter that peers still have, newest first."""
     known = lists.history(last)
     for _ in range(_HISTORY_MAX):
         first = known[-1].charter
@@ -48,12 +51,12 @@ async def find_all(connection: Connection, lists: Lists, last: Service) -> list[
 
 
 async def released(connection: Connection, named: str) -> records_pb2.Release | None:
-    """What a charter has released last; None if there is no such charter.
+    """Returns a charter's release, or None if there is no such charter.
 
-    `named`: the charter's id; with @STEP after it, the release of that step.
+    `named` is the charter's id for the latest release, or ID@STEP for the release of that step.
 
     Raises:
-        NotFoundError: it has released nothing, or not that step.
+        NotFoundError: the charter has no such release.
     """
     charter_id, _, step = named.partition("@")
     if not is_network_id(charter_id):
@@ -63,7 +66,11 @@ async def released(connection: Connection, named: str) -> records_pb2.Release | 
     if last is None or last.charter is None:
         return None
     known = await find_all(connection, lists, last) if step else [last]
-    releases = [it.charter.release for it in known if it.charter and it.charter.HasField("release")]
+    releases = [
+        version.charter.release
+        for version in known
+        if version.charter and version.charter.HasField("release")
+    ]
     steps = {str(release.step): release for release in reversed(releases)}
     if found := steps.get(step or next(reversed(steps), "")):
         return found
@@ -74,22 +81,22 @@ async def released(connection: Connection, named: str) -> records_pb2.Release | 
 
 
 async def find_names(connection: Connection, peer_ids: Sequence[str]) -> dict[str, str]:
-    """The names that peers have chosen, by peer id; "" for those who want to be left out."""
+    """Returns peers' display names by peer id. "" means that a peer has opted out of credits."""
     lists = Lists()
-    wanted = {it: list_id(it) for it in peer_ids[:NAMES_MAX]}
+    wanted = {peer: list_id(peer) for peer in peer_ids[:NAMES_MAX]}
     places = list(wanted.values())
     for first in range(0, len(places), KEYS_MAX):
-        with suppress(P2PNetError):  # then they have no names
+        with suppress(P2PNetError):  # these peers are then shown without names
             await _find(connection, lists, *places[first : first + KEYS_MAX])
-    found = {it: lists.newest(place).service for it, place in wanted.items()}
-    return {it: service.says for it, service in found.items() if service is not None}
+    found = {peer: lists.newest(place).service for peer, place in wanted.items()}
+    return {peer: service.says for peer, service in found.items() if service is not None}
 
 
 async def publish(connection: Connection, signed: records_pb2.SignedService) -> dict[str, Any]:
-    """Publishes a signed manifest in the DHT.
+    """Publishes a signed list in the DHT.
 
     Raises:
-        UsageError: too few governors signed it, or its version is not higher than the present one.
+        UsageError: too few governors signed it, or its version is not higher than the current one.
     """
     request = control_pb2.ServiceRequest(publish=signed)
     reply = await connection.ask_node(request)
@@ -98,7 +105,7 @@ async def publish(connection: Connection, signed: records_pb2.SignedService) -> 
 
 
 async def pinned(connection: Connection) -> dict[str, Any] | None:
-    """The service to which the node is restricted; None if it hosts any network."""
+    """Returns the service that the local node is restricted to, or None if it is unrestricted."""
     reply = await connection.ask_node(control_pb2.ServiceRequest())
     shown: dict[str, Any] | None = json.loads(reply.json)
     return shown
@@ -115,5 +122,5 @@ async def revoked(connection: Connection, authority: str) -> tuple[int, list[str
 async def _find(connection: Connection, lists: Lists, *places: str) -> None:
     for held in await connection.dht_records(*map(service_key, places)):
         record = records_pb2.Record.FromString(held.record.payload)
-        with suppress(RemoteError):  # written by a newer version
+        with suppress(RemoteError):  # skips lists that a newer version wrote
             lists.add(records_pb2.SignedService.FromString(record.body))

@@ -48,18 +48,18 @@ ORCHESTRATORS_TRIED = 4
 PLAN_TIMEOUT_S = 60.0
 SHARE_TIMEOUT_S = 10.0
 BLOB_COPIES = 3
-SMALL_BYTES = 4 << 20  # so large a network's states are sent to all who keep them at once
+SMALL_BYTES = 4 << 20  # up to this size, the client itself uploads all replicas of the states
 
 States = Mapping[str, bytes | Callable[[], Awaitable[bytes]]]
-"""States by VNode, or what fetches them."""
+"""States by VNode, as bytes or as a function that fetches them."""
 
 
 def name_taken(network: NetworkInfo) -> UsageError:
-    """The error for submitting a second network with a name."""
+    """Builds the error for submitting a network whose name is taken."""
     name = network.name
     return UsageError(
         f"a network named {name!r} exists already ({network.network_id}), or did within the last "
-        f"minute: go on with it (`p2pnet train {shlex.quote(name)}`, in Python "
+        f"minute: continue with it (`p2pnet train {shlex.quote(name)}`, in Python "
         f"`client.network({name!r})`), or use another name (--name, in Python `name=`)"
     )
 
@@ -85,20 +85,20 @@ async def submit(
 ) -> NetworkInfo:
     """Submits a network and waits until it is placed.
 
-    If the orchestrator fails meanwhile, the next one gets the same manifest, so there is never
-    a second network. No state is stored unless the network fits into the swarm. If it fails
-    nevertheless, peers delete the states: at once, or after an hour if a retry may succeed.
+    If the orchestrator fails meanwhile, the next one gets the same manifest, so a duplicate network
+    is never created. No state is uploaded unless the network fits into the swarm. If placement
+    fails anyway, peers delete the states: at once, or after an hour if a retry may succeed.
 
     Args:
-        states: initial states of VNodes (safetensors); others are initialised from the seed.
-        orchestrator: the first orchestrator's peer id; by default the local node, or for a
-            client without one the member whose id is closest to the network's name.
-        step: after which the states are, if they are all and of a trained network.
-        state_url: where log and states go, "" for peers; None: as the orchestrator has it.
-        kept: initial states that peers have already, as those of another network; `kept_in`:
-            where that one keeps them, if not on peers.
-        stored: called with each VNode whose state is stored.
-        after_upload: stores what else the network needs, once its states are stored.
+        states: initial VNode states (safetensors). Other VNodes are initialised from the seed.
+        orchestrator: the first orchestrator's peer id. Defaults to the local node or, for a client
+            without one, to the member whose id is closest to the network's name.
+        step: the step that the states are from, if they are a complete commit of another network.
+        state_url: the store for the log and states; "" for peers, None for the orchestrator's.
+        kept: initial states that peers already hold for another network.
+        kept_in: that other network's store, if it does not use peers.
+        stored: called with each VNode whose state has been uploaded.
+        after_upload: uploads whatever else the network needs, after the states.
 
     Raises:
         UsageError: the name is taken, the terms are invalid, or the swarm is too small.
@@ -109,13 +109,9 @@ async def submit(
     taken = await session.look_up(graph.name)
     if taken is not None:
         raise name_taken(taken)
-    member_records = await session.hosting_member_records()
-    alive = [member_record.peer_id for member_record in member_records]
-    relayed = [
-        member_record.peer_id
-        for member_record in member_records
-        if member_record.capabilities.relays
-    ]
+    members = await session.hosting_member_records()
+    alive = [member.peer_id for member in members]
+    relayed = [member.peer_id for member in members if member.capabilities.relays]
     candidates = await _candidates(session, graph.name, alive, orchestrator, terms)
     chosen, url = await _describe_first(session, candidates, orchestrator)
     state_url = url if state_url is None else state_url
@@ -127,7 +123,8 @@ async def submit(
         )
     if states:
         await _check_fit(session, graph)
-    # Two machines have one keeper: it is the orchestrator, so that the other one may die.
+    # With two machines there is one log replica. Put it on the orchestrator, so that the other
+    # machine may fail.
     first = terms.allow or ([chosen] if len(alive) == 2 else ())
     log_replicas = first_log_replicas(graph.name, alive, first, relayed)
     manifest = new_manifest(
@@ -141,25 +138,25 @@ async def submit(
     )
     network_id = network_id_of(manifest)
     me = await session.info()
-    # no line is nearer
-    member_records.sort(key=lambda member_record: member_record.peer_id != me.peer_id)
-    guarded = graph.access.export != ANYONE and not state_url  # a store has its own rights
-    later: list[str] = []
+    # the local node first
+    members.sort(key=lambda member: member.peer_id != me.peer_id)
+    guarded = graph.access.export != ANYONE and not state_url  # a store has its own access control
+    replicators: list[str] = []
     size_bytes = sum(node.param_bytes for node in graph.nodes)
     if states and size_bytes > SMALL_BYTES and not (state_url or guarded):
-        later = await _willing_to_copy(
-            session, network_id, [it.peer_id for it in member_records[1:]]
+        replicators = await _find_replicators(
+            session, network_id, [record.peer_id for record in members[1:]]
         )
     if kept and not state_url:
         await _share(session, network_id, list(kept.values()), alive)
-    shipped = await _store_states(
+    uploaded = await _store_states(
         session,
         manifest,
         states,
-        member_records,
+        members,
         state_url,
         guarded=guarded,
-        copies=1 if later else BLOB_COPIES,
+        copies=1 if replicators else BLOB_COPIES,
         stored=stored,
     )
     if after_upload is not None:
@@ -170,13 +167,15 @@ async def submit(
     request = orchestrator_pb2.SubmitRequest(
         manifest=manifest, graph=graph.to_json(), states=kept, step=step
     )
-    for vnode, ref in shipped.items():
+    for vnode, ref in uploaded.items():
         request.states[vnode].CopyFrom(ref)
-        request.states[vnode].holders.extend(it for it in later if it not in ref.holders)
+        request.states[vnode].holders.extend(
+            peer for peer in replicators if peer not in ref.holders
+        )
     others = [peer for peer in candidates if peer != chosen]
     info = await _submit(session, info, request, [chosen, *others[: ORCHESTRATORS_TRIED - 1]])
-    if later:
-        await _copy_in_background(session, network_id, list(shipped.values()), later)
+    if replicators:
+        await _replicate_in_background(session, network_id, list(uploaded.values()), replicators)
     return info
 
 
@@ -193,17 +192,17 @@ async def _check_fit(session: Session, graph: CompiledGraph) -> None:
 async def _share(
     session: Session, network_id: str, states: Sequence[common_pb2.BlobRef], alive: Sequence[str]
 ) -> None:
-    """Tells holders that a new network needs these states, too: the old one may end soon."""
+    """Tells holders that a new network needs these states too, as the old one may end soon."""
 
-    async def tell(holder: str) -> None:
+    async def notify(holder: str) -> None:
         for state in states:
             if holder in state.holders:
                 ref = common_pb2.BlobRef(digest=state.digest, size_bytes=state.size_bytes)
                 await session.has_blob(holder, ref, network_id=network_id, provisional=True)
 
-    with suppress(TimeoutError):  # the others read it in the network's log
+    with suppress(TimeoutError):  # the other holders learn it from the network's log
         async with asyncio.timeout(SHARE_TIMEOUT_S):
-            await ask_each(alive, tell)
+            await ask_each(alive, notify)
 
 
 async def _submit(
@@ -224,7 +223,7 @@ async def _submit(
             problem = error
         except RefusedError as error:
             if error.code == common_pb2.REFUSAL_CODE_STALE_EPOCH:
-                # An earlier candidate, or its successor, has claimed the network: use that.
+                # An earlier candidate, or its successor, has already claimed the network.
                 status = await session.status(info)
                 return replace(info, orchestrator=status.orchestrator, term=status.epoch)
             if not is_not_orchestrator(error.code):
@@ -249,7 +248,7 @@ async def _candidates(
     if wanted:
         if terms.allow and wanted not in terms.allow:
             raise UsageError(f"the chosen orchestrator {wanted} is not in the list of allowed ones")
-        # Include it even if it is not a known member: our membership may be outdated.
+        # Include it even if it is not a known member, as our membership may be outdated.
         return terms.candidates(list(dict.fromkeys([*alive, wanted])), name, wanted)
     info = await session.info()
     return terms.candidates(alive, name, info.peer_id)
@@ -258,7 +257,7 @@ async def _candidates(
 async def _describe_first(
     session: Session, candidates: Sequence[str], wanted: str
 ) -> tuple[str, str]:
-    """The first candidate that answers, and the URL where it stores states."""
+    """Returns the first candidate that answers, and the URL of its store."""
     problem: RemoteError | None = None
     for peer_id in candidates[:ORCHESTRATORS_TRIED]:
         try:
@@ -282,15 +281,15 @@ async def _store_states(
     copies: int = BLOB_COPIES,
     stored: Callable[[str], object] = lambda vnode: None,
 ) -> dict[str, common_pb2.BlobRef]:
-    """Stores the initial states, each on so many members, the first ones if they have room.
+    """Uploads each initial state to the first `copies` members that have room for it.
 
-    `guarded`: the owner says who may have them.
+    `guarded` means that the owner restricts who may download the states.
     """
     if not states:
         return {}
-    # In a store that cannot be reached from here, hosts miss the states, and ask these peers.
+    # If this machine cannot reach the store, upload to peers, which hosts fall back on.
     store = state_url and store_exists(state_url) and open_state(state_url, BLOBS_BYTES_MAX)
-    willing = [it.peer_id for it in hosting if it.capabilities.guards or not guarded]
+    willing = [record.peer_id for record in hosting if record.capabilities.guards or not guarded]
     if not willing:
         raise UsageError(
             "all members run an earlier version, which gives weights to everybody: update "
@@ -298,7 +297,7 @@ async def _store_states(
         )
     refs: dict[str, common_pb2.BlobRef] = {}
     for vnode in sorted(states):
-        found = states[vnode]  # maybe read only now: all together may not fit in memory
+        found = states[vnode]  # possibly read only now, since all states may not fit in memory
         data = found if isinstance(found, bytes) else await found()
         ref = refs[vnode] = common_pb2.BlobRef(digest=sha256(data), size_bytes=len(data))
         if store:
@@ -308,7 +307,7 @@ async def _store_states(
         why, is_full = "", False
         for holder in willing[: copies + BLOB_COPIES]:
             try:
-                if guarded or not await _has(session, holder, ref, manifest):
+                if guarded or not await _holds(session, holder, ref, manifest):
                     await session.put_blob(
                         holder,
                         data,
@@ -322,50 +321,50 @@ async def _store_states(
                 why = f"peer {short(holder)}: {error}"
                 is_full = getattr(error, "code", 0) == common_pb2.REFUSAL_CODE_NO_MEMORY
                 if is_full:
-                    why += "; members lend more with `p2pnet join --disk`"
-                willing.remove(holder)  # as if its disk is full: others take its place
+                    why += "; members contribute more with `p2pnet join --disk`"
+                willing.remove(holder)  # its disk may be full, so use other members from now on
                 continue
             ref.holders.append(holder)
             if len(ref.holders) == copies:
                 break
         if not ref.holders:
-            if is_full and len(refs) > 1:  # it must not keep their disks full
+            if is_full and len(refs) > 1:  # free their disks again
                 await reclaim(session, network_id_of(manifest), _holders(refs))
             raise UnreachableError(f"no peer could store the weights of {vnode}: {why}")
         stored(vnode)
     return refs
 
 
-async def _has(
+async def _holds(
     session: Session, holder: str, ref: common_pb2.BlobRef, manifest: common_pb2.Signed
 ) -> bool:
-    """Whether a peer has a state already, as after an import that broke off."""
-    if ref.size_bytes <= CHUNK_BYTES:  # which is sent as soon as asked
+    """Whether a peer already holds a state, for example after an interrupted import."""
+    if ref.size_bytes <= CHUNK_BYTES:  # sending it is as fast as asking
         return False
     return await session.has_blob(holder, ref, network_id=network_id_of(manifest), provisional=True)
 
 
-async def _willing_to_copy(session: Session, network_id: str, peers: Sequence[str]) -> list[str]:
-    """The first peers that would fetch copies of its states by themselves; maybe none."""
+async def _find_replicators(session: Session, network_id: str, peers: Sequence[str]) -> list[str]:
+    """Returns the first peers that agree to replicate the states themselves, possibly none."""
     found = await ask_each(
-        peers[: 2 * BLOB_COPIES], lambda peer: _ask_to_keep(session, peer, network_id, (), ())
+        peers[: 2 * BLOB_COPIES], lambda peer: _ask_to_replicate(session, peer, network_id, (), ())
     )
     return [peer for peer in peers if found.get(peer)][: BLOB_COPIES - 1]
 
 
-async def _copy_in_background(
+async def _replicate_in_background(
     session: Session, network_id: str, states: Sequence[common_pb2.BlobRef], peers: Sequence[str]
 ) -> None:
-    """Has the first of these peers fetch copies in the background, and the next from that."""
+    """Starts chain replication: the first peer fetches the states, and the next from it."""
     for number, peer_id in enumerate(peers, start=1):
         try:
-            if await _ask_to_keep(session, peer_id, network_id, states, peers[number:]):
+            if await _ask_to_replicate(session, peer_id, network_id, states, peers[number:]):
                 return
         except RemoteError as error:
-            logger.info("peer %s fetches no copies: %s", short(peer_id), error)
+            logger.info("peer %s does not replicate the states: %s", short(peer_id), error)
 
 
-async def _ask_to_keep(
+async def _ask_to_replicate(
     session: Session,
     peer_id: str,
     network_id: str,

@@ -1,6 +1,6 @@
-"""Tickets that this user has from owners of networks, as files in the data dir.
+"""Stores the tickets that networks' owners have issued to this user, in the data directory.
 
-Every connection to a peer shows them; see `p2pnet.log.tickets`.
+Every connection to a peer presents them; see `p2pnet.log.tickets`.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ FOLDER = "tickets"
 
 
 def as_text(signed: common_pb2.Signed) -> str:
-    """A ticket as one line of text."""
+    """Encodes a ticket as one line of text."""
     return base64.b64encode(signed.SerializeToString(deterministic=True)).decode()
 
 
 def read(text: str) -> tuple[bytes, Ticket]:
-    """Reads a ticket; raises UsageError."""
+    """Parses and verifies a ticket; raises UsageError."""
     try:
         data = base64.b64decode("".join(text.split()), validate=True)
         return data, open_ticket(common_pb2.Signed.FromString(data))
@@ -36,14 +36,14 @@ def read(text: str) -> tuple[bytes, Ticket]:
         raise UsageError(str(error)) from None
     except (ValueError, DecodeError, RemoteError):
         raise UsageError(
-            "this is not a ticket: it takes the line that `p2pnet ticket issue` prints"
+            "this is not a ticket: use the line that `p2pnet ticket issue` prints"
         ) from None
 
 
 def kept(data_dir: Path, wall_ms: int) -> dict[bytes, Ticket]:
-    """The tickets that still count. Others are deleted."""
+    """Returns the valid tickets, and deletes expired ones."""
     found = {}
-    for path in sorted((data_dir / FOLDER).glob("[!.]*")):  # others are just being written
+    for path in sorted((data_dir / FOLDER).glob("[!.]*")):  # dotfiles are still being written
         try:
             data, ticket = read(path.read_text())
         except (UsageError, OSError, ValueError):
@@ -56,7 +56,7 @@ def kept(data_dir: Path, wall_ms: int) -> dict[bytes, Ticket]:
 
 
 def _peer_ids(data_dir: Path) -> list[str]:
-    """Those that programs prove which use this data dir."""
+    """Returns the peer ids that clients with this data directory authenticate as."""
     found = []
     for name in ("identity", "owner"):
         with suppress(LocalError, OSError):
@@ -65,7 +65,7 @@ def _peer_ids(data_dir: Path) -> list[str]:
 
 
 def keep(data_dir: Path, text: str, wall_ms: int) -> Ticket:
-    """Shows a ticket from now on; raises UsageError if it is for others, or there are too many."""
+    """Installs a ticket. Raises UsageError if it is expired or another peer's, or one too many."""
     data, ticket = read(text)
     if ticket.peer_id not in _peer_ids(data_dir):
         raise UsageError(

@@ -1,7 +1,7 @@
-"""Looks up DHT records and services for users.
+"""Looks up DHT records for the `p2pnet dht` commands.
 
-Results are the dicts that `p2pnet dht ... --json` prints; scripts depend on their keys. A KEY is a
-network's name or id, NAME/VNODE, or a CID.
+Results are the dicts that `--json` prints, and scripts depend on their keys. A KEY is a network's
+name or id, NAME/VNODE, or a CID.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from p2pnet.records.record import ALLOCATION, NETWORK, SERVICE
 from p2pnet.records.service import open_service, parse_signed, to_json
 from p2pnet.v1 import common_pb2, control_pb2, records_pb2
 
-_MULTIHASHES = (b"\x00\x24", b"\x12\x20")  # identity of an Ed25519 key, sha2-256 of another
+_MULTIHASHES = (b"\x00\x24", b"\x12\x20")  # identity for Ed25519 keys, sha2-256 for others
 
 
 async def find_peer(session: Session, peer_id: str) -> dict[str, Any]:
-    """A peer's addresses: {"peer_id", "addrs"}.
+    """Returns a peer's addresses as {"peer_id", "addrs"}.
 
     Raises:
-        UsageError: not a peer id.
-        NotFoundError: no peer knows it.
+        UsageError: `peer_id` is invalid.
+        NotFoundError: no peer knows this one.
     """
     _check_peer_id(peer_id)
     request = control_pb2.FindPeerRequest(peer_id=peer_id)
@@ -41,7 +41,7 @@ async def find_peer(session: Session, peer_id: str) -> dict[str, Any]:
 
 
 async def get(session: Session, text: str) -> list[dict[str, Any]]:
-    """The records under a KEY, each author's newest first.
+    """Returns the records under a KEY, each author's newest first.
 
     Raises:
         NotFoundError: there are none.
@@ -56,11 +56,11 @@ async def get(session: Session, text: str) -> list[dict[str, Any]]:
 
 
 async def providers(session: Session, text: str) -> list[dict[str, Any]]:
-    """The peers that announced a CID or NAME/VNODE: a {"peer_id", "addrs"} for each.
+    """Returns {"peer_id", "addrs"} for each provider of a CID or NAME/VNODE.
 
     Raises:
-        UsageError: `text` is neither of them.
-        NotFoundError: no such network or VNode.
+        UsageError: `text` is neither of these.
+        NotFoundError: there is no such network or VNode.
     """
     request = control_pb2.FindProvidersRequest(key=await _provider_key(session, text))
     reply = await session.ask_node(request)
@@ -68,7 +68,7 @@ async def providers(session: Session, text: str) -> list[dict[str, Any]]:
 
 
 async def stats(session: Session) -> dict[str, int | float | None]:
-    """Counters of the local node's part in the DHT."""
+    """Returns the local node's DHT counters."""
     reply = await session.ask_node(control_pb2.DhtStatsRequest())
     counts: dict[str, int | float | None] = json.loads(reply.json)
     return counts

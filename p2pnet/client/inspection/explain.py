@@ -1,7 +1,7 @@
-"""Explains from a network's log why its VNodes are where they are.
+"""Reads a network's log, and explains from it why VNodes are placed where they are.
 
-The log has every decision: who made it, where VNodes were placed, and why, signed by the
-orchestrator. Each entry is verified. Results are the dicts that `p2pnet explain --json` prints;
+The log records every decision, signed by the orchestrator: who made it, where VNodes were placed,
+and why. Each entry is verified. Results are the dicts that `p2pnet explain --json` prints, and
 scripts depend on their keys.
 """
 
@@ -23,7 +23,7 @@ from p2pnet.v1 import common_pb2, control_pb2, log_pb2
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """An entry, its signer ("" if the signature is invalid), and why it is void, or ""."""
+    """A verified entry. `signer` is "" if its signature is invalid; `void` is why it is ignored."""
 
     entry: log_pb2.LogEntry
     signer: str
@@ -33,9 +33,9 @@ class Checked:
 def check_log(
     network_id: str, entries: Sequence[common_pb2.Signed], history: History | None = None
 ) -> list[Checked]:
-    """Checks entries in order; stops after the first that cannot belong to this log.
+    """Verifies entries in order, and stops after the first that cannot belong to this log.
 
-    `history`: an empty one, to which they are added.
+    If an empty `history` is given, the entries are added to it.
 
     Raises:
         MalformedError: `network_id` is invalid, or an entry cannot be parsed.
@@ -52,7 +52,7 @@ def check_log(
             void = history.add(signed)
         except (ForgedError, MalformedError) as error:
             return [*checked, Checked(entry, signer, str(error))]
-        if not checked and entry.HasField("checkpoint"):  # what is before it is forgotten
+        if not checked and entry.HasField("checkpoint"):  # earlier entries were compacted
             checked = [
                 Checked(parse_entry(kept), keys.peer_id_of(kept.public_key), "")
                 for kept in entry.checkpoint.entries
@@ -62,61 +62,61 @@ def check_log(
 
 
 def vnode_history(checked: Sequence[Checked], vnode: str) -> list[dict[str, Any]]:
-    """All claims with the VNode's host in each, and all void entries."""
+    """Returns a row for each claim, with the VNode's host, and for each void entry."""
     rows: list[dict[str, Any]] = []
     before: str | None = None
     term = 0
-    for each in checked:
-        row = _row(each)
+    for item in checked:
+        row = _row(item)
         if row["kind"] == "claim":
             if row["epoch"] != term + 1:
-                before = None  # forgotten
-            host = placement_of(each.entry.claim).get(vnode)
+                before = None  # lost to log compaction
+            host = placement_of(item.entry.claim).get(vnode)
             rows.append({**row, "host": host, "from": None, "commits": []})
-            if each.void:
+            if item.void:
                 continue
             if before is not None and host != before:
                 rows[-1]["from"] = before
             before, term = host, row["epoch"]
-        elif each.void or row["kind"] == "closing":
+        elif item.void or row["kind"] == "closing":
             rows.append({**row, "host": None, "from": None, "commits": []})
         elif row["kind"] == "commit":
             last = next(r for r in reversed(rows) if r["kind"] == "claim" and r["counts"])
-            last["commits"].append(each.entry.commit.step)
+            last["commits"].append(item.entry.commit.step)
     return rows
 
 
 def network_history(checked: Sequence[Checked], kept: Container[int] = ()) -> list[dict[str, Any]]:
-    """All entries, and whether they count; claims with the VNodes that they moved.
+    """Returns a row for each entry. A claim's row lists the VNodes that it moved.
 
-    `kept`: the steps of commits whose states are kept.
+    `kept` has the steps of the commits that peers still keep.
     """
     rows: list[dict[str, Any]] = []
     before: Mapping[str, str] = {}
     term = 0
-    for each in checked:
-        row = _row(each)
+    for item in checked:
+        row = _row(item)
         if row["kind"] == "claim":
             if row["epoch"] != term + 1:
-                before = {}  # forgotten
-            placement = placement_of(each.entry.claim)
+                before = {}  # lost to log compaction
+            placement = placement_of(item.entry.claim)
             moved = [
                 {"vnode": vnode, "from": before.get(vnode), "to": host}
                 for vnode, host in placement.items()
                 if before.get(vnode) != host
             ]
-            row |= {"hosts": list(each.entry.claim.hosts), "moved": moved}
-            if not each.void:
+            row |= {"hosts": list(item.entry.claim.hosts), "moved": moved}
+            if not item.void:
                 before, term = placement, row["epoch"]
-                _undo(rows, each.entry.claim.from_step)
+                _undo(rows, item.entry.claim.from_step)
         elif row["kind"] == "commit":
-            commit = each.entry.commit
+            commit = item.entry.commit
             row |= {"step": commit.step, "feeder": commit.feeder or None, "undone": False}
             row |= {"kept": row["counts"] and commit.step in kept}
         elif row["kind"] == "verdict":
-            row |= {"step": each.entry.verdict.step, "host": each.entry.verdict.host}
+            row |= {"step": item.entry.verdict.step, "host": item.entry.verdict.host}
         elif row["kind"] == "job":
-            terms = log_pb2.JobTerms.FromString(each.entry.job.terms.payload)
+            terms = log_pb2.JobTerms.FromString(item.entry.job.terms.payload)
             said = {"begin": "begun", "end": terms.end.state, "score": "judged"}
             row |= {"state": said.get(terms.WhichOneof("what") or "", "terms")}
         rows.append(row)
@@ -124,25 +124,25 @@ def network_history(checked: Sequence[Checked], kept: Container[int] = ()) -> li
 
 
 def _undo(rows: list[dict[str, Any]], from_step: int) -> None:
-    """A claim goes back to the commit of that step, if it is not 0."""
+    """Marks the commits that a claim rolled back: those after `from_step`, unless that is 0."""
     for row in rows if from_step else ():
         if row["kind"] == "commit" and row["step"] > from_step:
             row |= {"undone": True, "kept": False}
 
 
 async def read_log(session: Session, network: NetworkInfo) -> list[Checked]:
-    """A network's log, checked as by `check_log`. Raises RemoteError if it cannot be read."""
+    """Reads a network's log and verifies it with `check_log`; raises RemoteError."""
     return check_log(network.network_id, await entries_of(session, network))
 
 
 async def entries_of(session: Session, network: NetworkInfo) -> list[common_pb2.Signed]:
-    """A network's log as it is. Raises RemoteError if it cannot be read."""
+    """Reads a network's raw log entries; raises RemoteError."""
     request = control_pb2.LogRequest(network_id=network.network_id)
     return list((await session.ask_node(request)).entries)
 
 
 async def history_of(session: Session, network: NetworkInfo) -> History:
-    """What follows from a network's log; raises RemoteError if it cannot be read."""
+    """Reads a network's log and returns the state that it results in; raises RemoteError."""
     history = History(network.network_id)
     for signed in await entries_of(session, network):
         history.add(signed)
@@ -152,10 +152,10 @@ async def history_of(session: Session, network: NetworkInfo) -> History:
 async def states_after(
     session: Session, network: NetworkInfo, step: int
 ) -> Mapping[str, common_pb2.BlobRef]:
-    """The states of the commit of that step, as far as peers keep them.
+    """Returns the states that were committed at a step.
 
     Raises:
-        NotFoundError: they do not; says which steps there are.
+        NotFoundError: peers no longer keep them. The message lists the steps that they keep.
         RemoteError: the log cannot be read.
     """
     commits = (await history_of(session, network)).restorable
@@ -168,11 +168,11 @@ async def states_after(
 
 
 async def explain(session: Session, text: str) -> dict[str, Any]:
-    """The history of a NETWORK, or the history and present host of a NETWORK/VNODE.
+    """Returns the history of a NETWORK, or the history and current host of a NETWORK/VNODE.
 
     Raises:
-        NotFoundError: no such network or VNode.
-        RemoteError: its log cannot be read.
+        NotFoundError: there is no such network or VNode.
+        RemoteError: the log cannot be read.
     """
     name, _, vnode = text.partition("/")
     network = await session.find(name)
@@ -203,26 +203,26 @@ async def _now(
 
 
 def _last_commit(checked: Sequence[Checked]) -> log_pb2.Commit | None:
-    kept = [each.entry.commit for each in checked if _kind(each) == "commit" and not each.void]
+    kept = [item.entry.commit for item in checked if _kind(item) == "commit" and not item.void]
     return kept[-1] if kept else None
 
 
-def _kind(each: Checked) -> str:
-    return each.entry.WhichOneof("what") or ""
+def _kind(item: Checked) -> str:
+    return item.entry.WhichOneof("what") or ""
 
 
-def _row(each: Checked) -> dict[str, Any]:
-    entry, kind = each.entry, _kind(each)
+def _row(item: Checked) -> dict[str, Any]:
+    entry, kind = item.entry, _kind(item)
     term = {"claim": entry.claim.epoch, "commit": entry.commit.epoch}.get(kind)
     return {
         "slot": entry.slot,
         "kind": kind,
         "epoch": term,
-        "orchestrator": each.signer or (entry.claim.orchestrator if kind == "claim" else None),
+        "orchestrator": item.signer or (entry.claim.orchestrator if kind == "claim" else None),
         "reason": _reason(entry, kind),
-        "signature_ok": bool(each.signer),
-        "counts": not each.void,
-        "void": each.void,
+        "signature_ok": bool(item.signer),
+        "counts": not item.void,
+        "void": item.void,
         "keepers": list(entry.keepers),
     }
 
@@ -234,6 +234,6 @@ def _reason(entry: log_pb2.LogEntry, kind: str) -> str:
         return ""
     try:
         said = log_pb2.Cancellation.FromString(entry.closing.cancellation.payload).reason
-    except DecodeError:  # then the entry is void, which says why
+    except DecodeError:  # the entry is then void, and its row has the reason
         said = ""
     return f"ended by its owner: {said}" if said else "ended by its owner"
