@@ -1,4 +1,4 @@
-"""Writes a network as an ONNX file, by torch's own exporter, for programs that don't know torch."""
+"""Exports a network as an ONNX file, using torch's exporter."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.modules import Embedding, module_factory
 
-_BYTES_MAX = 2_000_000_000  # of one file, as protobuf has it
+_BYTES_MAX = 2_000_000_000  # protobuf's limit for one file
 
 
-class _Whole(nn.Module):
-    """All components of a network, without its loss, in torch."""
+class _NetworkModule(nn.Module):
+    """The whole network, without its loss, as a single torch module."""
 
     def __init__(self, graph: CompiledGraph, weights: Mapping[str, Array]) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ class _Whole(nn.Module):
 
 
 def check_onnx(graph: CompiledGraph | None = None) -> None:
-    """Raises UsageError if the packages are missing, SpecError if it is not all computed here."""
+    """Raises UsageError if the ONNX packages are missing, and SpecError for a remote layer."""
     if missing := [name for name in ("onnx", "onnxscript") if find_spec(name) is None]:
         raise UsageError(
             f"an ONNX file needs the package{'s' * (len(missing) > 1)} {' and '.join(missing)}: "
@@ -60,15 +60,15 @@ def check_onnx(graph: CompiledGraph | None = None) -> None:
         )
     for node in graph.nodes if graph is not None else ():
         if neighbour_of(node.type):
-            raise SpecError(f"{node.id} is computed by another system, so no file can have it")
+            raise SpecError(f"{node.id} is computed by another system, so it cannot be exported")
 
 
 def write_onnx(
     path: Path, graph: CompiledGraph, weights: Mapping[str, Array], names: Names = NAMELESS
 ) -> None:
-    """Writes a file whose inputs have the network's names; batches may have any size.
+    """Writes an ONNX file with the network's input names and a dynamic batch size.
 
-    Its metadata has `names`: JSON lists `classes` and `columns`.
+    `names` is stored in the metadata, as the JSON lists `classes` and `columns`.
 
     Raises:
         UsageError: a package is missing, the network is too large, or torch cannot export it.
@@ -78,7 +78,7 @@ def write_onnx(
     size_bytes = sum(array.nbytes for array in weights.values())
     if size_bytes > _BYTES_MAX:
         raise UsageError(
-            f"{graph.name} has {size_bytes >> 20} MiB, more than an ONNX file: export it as "
+            f"{graph.name} has {size_bytes >> 20} MiB, too much for an ONNX file: export it as "
             ".safetensors"
         )
     given = tuple(
@@ -93,7 +93,7 @@ def write_onnx(
         with warnings.catch_warnings(), torch.no_grad():
             warnings.simplefilter("ignore")
             program = torch.onnx.export(
-                _Whole(graph, weights).eval(),
+                _NetworkModule(graph, weights).eval(),
                 given,
                 input_names=list(graph.inputs),
                 output_names=["output"],

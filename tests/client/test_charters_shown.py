@@ -19,7 +19,7 @@ def test_which_charter_is_meant(tmp_path: Path) -> None:
     charters.choose(tmp_path / "new", "a" * 32)
     assert charters.chosen_id(tmp_path / "new") == "a" * 32
     assert charters.chosen_id(tmp_path / "new", "b" * 32) == "b" * 32
-    with pytest.raises(UsageError, match="no charter's id"):
+    with pytest.raises(UsageError, match="not a charter's id"):
         charters.chosen_id(tmp_path / "new", "club")
 
 

@@ -157,7 +157,7 @@ async def test_a_client_refuses_another_graph_from_an_orchestrator(tmp_path: Pat
         network = await imported(swarm)
         state = swarm["a"].orchestrator._find(network.info.network_id).state
         state.graph = small_graph()
-        with pytest.raises(ForgedError, match="another graph"):
+        with pytest.raises(ForgedError, match="its owner did not sign"):
             await network.weights()
 
 

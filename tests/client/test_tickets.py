@@ -44,7 +44,7 @@ def test_who_reads_tickets_leaves_alone_what_is_being_written(tmp_path: Path) ->
 
 
 def test_what_is_no_ticket_of_this_node_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="this is not a ticket: it takes the line that"):
+    with pytest.raises(UsageError, match="this is not a ticket: use the line that"):
         tickets.keep(tmp_path, "hello", NOW_MS)
     with pytest.raises(UsageError, match="has expired: ask the network's owner"):
         tickets.keep(tmp_path, ticket(tmp_path, NOW_MS), NOW_MS)

@@ -1,7 +1,7 @@
 """Sends inference requests to a network's hosts, and follows VNodes that have moved.
 
-A host that no longer has a VNode names the new host and its epoch, and the request goes there. For
-other failures the caller retries.
+A host that no longer has a VNode names the new host and term, and the request is redirected there.
+After any other failure, the caller retries.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits
 
 REDIRECTS_MAX = 4
 BUSY_PAUSE_S = 0.05
-OUTPUT_TIMEOUT_S = 15.0  # or what a slow machine needs, if that is more
-LONG_AT_ONCE = 2  # parts of texts: the hosts compute one after another anyway
-GONE = ("failed", "left")  # states of members
-WAITING = "waiting"  # a network's state while it cannot be placed
+OUTPUT_TIMEOUT_S = 15.0  # or the time that a slow machine needs, if that is longer
+LONG_AT_ONCE = 2  # concurrent prefill chunks; hosts compute them one after another anyway
+GONE = ("failed", "left")  # member states
+WAITING = "waiting"  # the state of a network that cannot be placed at present
 STATUS_S = 5.0
-STANDBY = "standby"  # the role of a standby in a row of `whereis`
+STANDBY = "standby"  # the role of a non-primary replica in a `whereis` row
 
-Place = tuple[str, int]  # a host's peer id, and the epoch under which it has the VNode
+Place = tuple[str, int]  # a host's peer id, and the term in which it has the VNode
 Answer = tuple[vnode_pb2.HopReply, memoryview | None]
 Request = (
     vnode_pb2.ForwardRequest
@@ -69,14 +69,15 @@ async def send_to_vnode(
     timeout_s: float,
     moved: Callable[[Place], None] | None,
 ) -> Answer:
-    """Sends a request to a VNode's host; sets its epoch to that of each host that is tried.
+    """Sends a request to a VNode's host, setting the request's term for each host that it tries.
 
     Args:
-        moved: called with the VNode's new place; None: do not follow it to another host.
+        moved: called with the VNode's new place after a redirect. If None, redirects are not
+            followed.
 
     Raises:
-        NotReached: it failed; a retry may succeed.
-        RefusedError: a host refused it for good.
+        NotReached: the request failed, but a retry may succeed.
+        RefusedError: a host refused the request permanently.
         UsageError: the local node has stopped.
     """
     why = f"{vnode} has moved {REDIRECTS_MAX} times during the request"
@@ -94,14 +95,14 @@ async def send_to_vnode(
         if not answer[0].HasField("refusal"):
             return answer
         refusal = answer[0].refusal
-        there = (refusal.host or host, refusal.epoch)
+        new_place = (refusal.host or host, refusal.epoch)
         means = meaning(refusal.code)
-        is_news = means is Meaning.ELSEWHERE and refusal.epoch >= term and there != place
+        is_redirect = means is Meaning.ELSEWHERE and refusal.epoch >= term and new_place != place
         if means is Meaning.AGAIN:
             why = refusal.detail
             await asyncio.sleep(BUSY_PAUSE_S)
-        elif is_news and moved is not None:
-            place = there
+        elif is_redirect and moved is not None:
+            place = new_place
             moved(place)
         elif means is Meaning.NEVER:
             raise RefusedError(refusal.detail, code=refusal.code, host=host)
@@ -112,21 +113,26 @@ async def send_to_vnode(
 
 HOP_TIMEOUT_S = 5.0
 REQUEST_ID_BYTES = 16
-LOOK_AGAIN_S = 1.0  # for peers that have begun to serve the network
+LOOK_AGAIN_S = 1.0  # interval between lookups of peers that serve the whole network
 FAILED_S = 10.0
-_FORGETS = 0.95  # a route's time counts so much less after each request elsewhere
+_LATENCY_DECAY = 0.95  # a route's latency estimate decays by this when another is chosen
 _ROUTES_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A part of a session, which begins at `position` in the sequence.
+    """A chunk of tokens in a KV-cache session.
 
-    The last byte of `session` decides which replicas it uses. `last`: only the output for the last
-    token is wanted. `together`: hosts may compute it with others' parts, which can change the last
-    bits. `choice`: which of the output's values are wanted. `hidden`: not the output is wanted, but
-    what it is a projection of. `writing`: a host with the whole network may answer with the tokens
-    that follow, int64 [1, tokens], instead.
+    Attributes:
+        session: the session's id. Its last byte selects the replicas to use.
+        position: the index of the chunk's first token in the sequence.
+        last: return only the output for the last token.
+        together: hosts may batch the chunk with other sessions' chunks, which can change the last
+            bits of the result.
+        choice: which logits to return.
+        hidden: return the hidden states before the output projection.
+        writing: a host that has the whole network may run the decode loop itself, and return the
+            next tokens as int64 [1, tokens].
     """
 
     session: bytes
@@ -138,14 +144,15 @@ class Part:
     writing: vnode_pb2.Writing | None = None
 
 
-_WHOLE = Part(b"", 0)  # whole samples, without a session
+_NO_SESSION = Part(b"", 0)  # complete samples, without a KV cache
 
 
 @dataclass(frozen=True, slots=True)
 class _Route:
-    """The route of a request: through the VNodes (`replica` 0), their r-th standbys, or one peer.
+    """The hosts that a request passes through.
 
-    `served`: that peer serves the whole network.
+    These are the primaries (`replica` 0), each VNode's r-th other replica, or, if `served`, a
+    single peer that serves the whole network.
     """
 
     replica: int
@@ -158,32 +165,34 @@ class _Route:
 
 
 class RouteChooser:
-    """Spreads requests over routes: each goes where it will probably be answered first. Pure.
+    """Load balancer: picks the route with the lowest expected latency. Sans-I/O.
 
-    A route that is slow, or has failed, is tried again later.
+    Estimates decay, so a route that was slow or has failed is eventually tried again.
     """
 
     def __init__(self, turn: int) -> None:
-        self._turn = turn  # rotates through routes that are alike
-        self._took_s: dict[str, float] = {}  # by route: an answer, lately, if asked for no other
-        self._asked: dict[str, int] = {}  # by route: requests without an answer yet
+        self._turn = turn  # round-robin counter that breaks ties
+        self._took_s: dict[str, float] = {}  # by route: recent latency, without queueing
+        self._asked: dict[str, int] = {}  # by route: requests in flight
 
     def choose(self, routes: Sequence[str]) -> int:
-        """The index of the route for the next request, which `ended` must follow."""
+        """Returns the index of the next request's route. The caller must then call `ended`."""
         self._turn += 1
         order = [(self._turn + number) % len(routes) for number in range(len(routes))]
-        quickest = min((self._took_s[it] for it in routes if it in self._took_s), default=0.0)
+        quickest = min(
+            (self._took_s[route] for route in routes if route in self._took_s), default=0.0
+        )
         chosen = min(order, key=lambda number: self._wait(routes[number], quickest))
         for route in routes:
             if route != routes[chosen] and route in self._took_s:
-                self._took_s[route] *= _FORGETS
+                self._took_s[route] *= _LATENCY_DECAY
         self._asked[routes[chosen]] = self._asked.get(routes[chosen], 0) + 1
         return chosen
 
     def ended(self, route: str, took_s: float) -> None:
-        """A request ended; a failure took FAILED_S."""
+        """Records a request's latency. Pass FAILED_S for a failure."""
         if took_s < FAILED_S:
-            took_s /= self._asked[route]  # they wait for each other
+            took_s /= self._asked[route]  # concurrent requests queue behind each other
         self._asked[route] -= 1
         if not self._asked[route]:
             del self._asked[route]
@@ -198,12 +207,12 @@ class RouteChooser:
 
 
 class Passes:
-    """A client's inference requests to a network. Lives on an asyncio loop.
+    """Sends a client's inference requests (forward passes) to a network. Runs on an asyncio loop.
 
-    Reuse it for all requests to a network: it caches where VNodes live.
+    Reuse one instance for all requests to a network, because it caches the VNodes' locations.
 
     Args:
-        at: the only places to ask, by VNode; by default those that the DHT names.
+        at: fixed places to use, by VNode. By default they are looked up in the DHT.
     """
 
     def __init__(
@@ -218,10 +227,10 @@ class Passes:
         self._session = session
         self._network = network
         self._only = [] if at is None else [_Route(0, dict(at), served=True)]
-        self._routes: list[_Route] = []  # empty: look them up
-        self._moved: dict[str, Place] = {}  # from hosts, which may know newer places than the DHT
-        self._served: list[_Route] = []  # by peers that serve the whole network
-        self._looked_at = -math.inf  # for these
+        self._routes: list[_Route] = []  # empty until they are looked up
+        self._moved: dict[str, Place] = {}  # from redirects, which may be newer than the DHT
+        self._served: list[_Route] = []  # one for each peer that serves the whole network
+        self._looked_at = -math.inf  # when `_served` was last refreshed
         self._chooser = RouteChooser(os.urandom(1)[0])
         self._long = asyncio.Semaphore(LONG_AT_ONCE)
         self._slow_s = max(OUTPUT_TIMEOUT_S, graph.slow_step_s)
@@ -235,18 +244,18 @@ class Passes:
     async def try_once(
         self, inputs: Mapping[str, Array], part: Part | None = None, *, after_step: int = 0
     ) -> Array:
-        """The network's output, samples first, with the weights after `after_step` or later.
+        """Returns the network's output, batch first, using the weights after `after_step` or later.
 
-        If all VNodes have standbys, or peers serve the whole network, requests are spread over
-        them; parts of a session use the same ones.
+        If all VNodes have several replicas, or peers serve the whole network, requests are spread
+        over them. All chunks of a session take the same route.
 
         Raises:
-            NotReached: no output; the next try looks up the VNodes' hosts again.
-            RefusedError: a host refused the inputs for good.
+            NotReached: there was no output. The next attempt looks up the VNodes' hosts again.
+            RefusedError: a host refused the inputs permanently.
             UsageError: the local node has stopped.
         """
         try:
-            routes = self._only or [*await self._located(), *await self._found_serving()]
+            routes = self._only or [*await self._replica_routes(), *await self._serving_routes()]
             if part is not None:
                 route = _for_request(routes[part.session[-1] % len(routes)], after_step)
                 if next(iter(inputs.values())).shape[1] == 1:
@@ -258,7 +267,7 @@ class Passes:
             began_s, took_s = loop_time(), FAILED_S
             try:
                 route = _for_request(routes[chosen], after_step)
-                output = await self._send(inputs, _WHOLE, route, self._slow_s)
+                output = await self._send(inputs, _NO_SESSION, route, self._slow_s)
                 took_s = min(loop_time() - began_s, FAILED_S / 2)
                 return output
             finally:
@@ -270,12 +279,12 @@ class Passes:
             raise NotReached(str(error)) from None
 
     async def wait_to_retry(self, patience: Patience, error: NotReached) -> None:
-        """Waits before a request is tried again.
+        """Waits before a retry.
 
         Raises:
-            UnreachableError: the limit is reached, or a host is gone and nobody can take over.
+            UnreachableError: the time limit is reached, or a host is gone and cannot be replaced.
         """
-        if cause := await self._why_lost(error.host):
+        if cause := await self._why_unrecoverable(error.host):
             raise UnreachableError(cause) from error
         try:
             await patience.wait(error)
@@ -289,29 +298,33 @@ class Passes:
                 raise UnreachableError(f"{self._network.name}: {detail}") from late
             raise
 
-    async def _why_lost(self, host: str) -> str:
-        """Why nobody can take over from a host, as a sentence; "": it is there, or somebody can."""
+    async def _why_unrecoverable(self, host: str) -> str:
+        """Explains why a failed host cannot be replaced; "" if it is alive or replaceable."""
         network = self._network
         try:
             network = await self._session.look_up(network.network_id) or network
             members = await self._session.members()
         except P2PNetError:
             return ""
-        there = {
+        present = {
             gossip_pb2.Advert.FromString(member.advert.payload).peer_id
             for member in members
             if member.state not in GONE
         }
-        away = [short(holder) for holder in network.log_replicas if holder not in there]
-        if host in there or network.state_url or 2 * len(away) < max(1, len(network.log_replicas)):
+        away = [short(holder) for holder in network.log_replicas if holder not in present]
+        if (
+            host in present
+            or network.state_url
+            or 2 * len(away) < max(1, len(network.log_replicas))
+        ):
             return ""
         return (
-            f"a machine with a part of {network.name} is gone, and nobody can take it over without "
+            f"a machine that hosts part of {network.name} is gone, and cannot be replaced without "
             f"{' and '.join(away)}, where the network's log is: start `p2pnet join` there again. "
-            "Of three machines or more, any one may go"
+            "With three or more machines, any one of them may fail"
         )
 
-    async def _located(self) -> list[_Route]:
+    async def _replica_routes(self) -> list[_Route]:
         if self._routes:
             return self._routes
         rows = await self._session.where_is(self._network)
@@ -325,16 +338,16 @@ class Passes:
         for vnode, told in self._moved.items():
             if vnode not in places or places[vnode][1] < told[1]:
                 places[vnode] = told
-        self._moved = {}  # used only once: a host may have been wrong
+        self._moved = {}  # used only once, because a host may have been wrong
         others = min((len(standbys.get(vnode, ())) for vnode in places), default=0)
         self._routes = [_Route(0, places)]
         if self.graph.experts == TRAIN:
-            return self._routes  # the others apply steps later
+            return self._routes  # the other replicas apply steps later, so they may be stale
         for r in range(others):
             self._routes.append(_Route(r + 1, {vnode: standbys[vnode][r] for vnode in places}))
         return self._routes
 
-    async def _found_serving(self) -> list[_Route]:
+    async def _serving_routes(self) -> list[_Route]:
         if self.graph.experts != TRAIN and loop_time() >= self._looked_at + LOOK_AGAIN_S:
             self._looked_at = loop_time()
             self._served = [
@@ -350,7 +363,7 @@ class Passes:
         request_id = os.urandom(REQUEST_ID_BYTES)
         sent = {name: encode(array) for name, array in inputs.items()}
         outlet = graph.home(graph.output)
-        answering = next(  # an input on the host of the output: its reply can have the output
+        answering = next(  # an input on the output's host, whose reply can carry the output
             (edge for edge in self._edges if route.host(graph.home(edge[1])) == route.host(outlet)),
             None,
         )
@@ -404,19 +417,19 @@ class Passes:
         return self._checked(outputs[0], inputs, part)
 
     def _checked(self, answer: Answer, inputs: Mapping[str, Array], part: Part) -> Array:
-        """Checks and decodes the output: a host may answer anything."""
+        """Validates and decodes the output, which comes from an untrusted host."""
         reply, payload = answer
         name, array = next(iter(inputs.items()))
         spec = self.graph.tensor(self.graph.hidden if part.hidden else self.graph.output)
         shape = spec.shape
-        if array.shape[1:] != self.graph.tensor(name).shape:  # a part of a sequence
+        if array.shape[1:] != self.graph.tensor(name).shape:  # a chunk of a sequence
             shape = (array.shape[1], *shape[1:])
-        said = (tuple(reply.tensor.shape), dtype_name(reply.tensor))
-        if part.writing is not None and said[1] == "int64":
+        received = (tuple(reply.tensor.shape), dtype_name(reply.tensor))
+        if part.writing is not None and received[1] == "int64":
             return _checked_tokens(answer, part.writing.tokens, shape[-1])
-        if part.last and said[0][1:2] == (1,):  # older hosts send all
+        if part.last and received[0][1:2] == (1,):  # older hosts send all tokens' outputs
             shape = (1, *shape[1:])
-        if said != ((len(array), *shape), spec.dtype):
+        if received != ((len(array), *shape), spec.dtype):
             raise NotReached("a host sent something other than an output", self.graph.output)
         return decode(reply.tensor, payload, bytes_max=len(array) * spec.size_bytes)
 
@@ -428,9 +441,9 @@ class Passes:
         payload: Buffer | None,
         timeout_s: float,
     ) -> Answer:
-        """Sends a request to a VNode's host; follows the VNode unless another copy is asked."""
+        """Sends a request to a VNode's host. Follows redirects only on the primaries' route."""
         if vnode not in route.places:
-            raise NotReached(f"the DHT does not say where {vnode} lives", vnode)
+            raise NotReached(f"the DHT has no host for {vnode}", vnode)
 
         def moved(place: Place) -> None:
             route.places[vnode] = self._moved[vnode] = place
@@ -446,14 +459,17 @@ class Passes:
         )
 
 
-def _checked_tokens(answer: Answer, count: int, words: int) -> Array:
-    """Up to `count` tokens that a host has chosen among so many; raises MalformedError."""
+def _checked_tokens(answer: Answer, count: int, vocabulary_size: int) -> Array:
+    """Validates up to `count` token ids that a host has sampled; raises MalformedError."""
     tokens = decode(answer[0].tensor, answer[1], bytes_max=8 * count)
-    if tokens.shape != (1, tokens.size or 1) or not 0 <= tokens.min() <= tokens.max() < words:
+    if (
+        tokens.shape != (1, tokens.size or 1)
+        or not 0 <= tokens.min() <= tokens.max() < vocabulary_size
+    ):
         raise MalformedError("a host sent something other than tokens")
     return tokens
 
 
 def _for_request(route: _Route, after_step: int) -> _Route:
-    """A route for one request, which may learn that VNodes have moved."""
+    """Copies a route for one request, which may update it after redirects."""
     return replace(route, places=dict(route.places), after_step=after_step)

@@ -16,45 +16,45 @@ from p2pnet.v1 import control_pb2, gossip_pb2, orchestrator_pb2
 
 
 def fields(source: object, names: str) -> dict[str, Any]:
-    """Fields that JSON has by the same names; repeated ones of a message become lists."""
+    """Copies the attributes in the string `names` to a dict. Repeated fields become lists."""
     found = {name: getattr(source, name) for name in names.split()}
-    return {name: list(it) if isinstance(it, MutableSequence) else it for name, it in found.items()}
+    return {name: list(v) if isinstance(v, MutableSequence) else v for name, v in found.items()}
 
 
 def member_json(row: control_pb2.MemberRow) -> dict[str, Any]:
-    """A member as `p2pnet members --json` prints it."""
-    member_record = gossip_pb2.Advert.FromString(row.advert.payload)
-    lent = member_record.capabilities
-    authorities = authorities_of(lent.credentials, member_record.peer_id, wall_ms())
+    """Returns a member as `p2pnet members --json` prints it."""
+    record = gossip_pb2.Advert.FromString(row.advert.payload)
+    offered = record.capabilities
+    authorities = authorities_of(offered.credentials, record.peer_id, wall_ms())
     capabilities = (
         "cpus memory_bytes memory_used_bytes arch devices device threads matmul_gflops hosting "
         "neighbours serving reach relays paused up_bytes_per_s down_bytes_per_s near_bytes_per_s"
     )
     return {
-        "peer_id": member_record.peer_id,
-        "name": name_in(member_record.agent),
+        "peer_id": record.peer_id,
+        "name": name_in(record.agent),
         "state": row.state,
-        "addrs": list(member_record.addrs),
-        "capabilities": fields(lent, capabilities),
+        "addrs": list(record.addrs),
+        "capabilities": fields(offered, capabilities),
         "trust": "registered" if authorities else "untrusted",
         "authorities": list(authorities),
-        "vnodes": lent.vnodes,
-        "grpc": list(member_record.grpc_targets),
+        "vnodes": offered.vnodes,
+        "grpc": list(record.grpc_targets),
         "round_trip_s": row.round_trip_s or None,
     }
 
 
 def where_json(row: control_pb2.WhereIsRow) -> dict[str, Any]:
-    """A VNode's host as `p2pnet whereis --json` prints it."""
+    """Returns a VNode's host as `p2pnet whereis --json` prints it."""
     return fields(row, "vnode peer_id addrs epoch role expires_in_s cid")
 
 
 def status_json(
     reply: orchestrator_pb2.StatusReply, graph: CompiledGraph | None = None
 ) -> dict[str, Any]:
-    """A network as `p2pnet status --json` prints it; raises MalformedError for an invalid graph.
+    """Returns a network as `p2pnet status --json` prints it.
 
-    `graph`: that of the reply, if it is at hand.
+    Pass the reply's `graph` if it is already parsed. Raises MalformedError for an invalid graph.
     """
     graph = graph or from_json(reply.graph)
     hosted = {vnode.vnode: vnode for vnode in reply.vnodes if not vnode.standby}
@@ -77,7 +77,8 @@ def status_json(
                 "standbys": standbys.get(location.vnode, []),
                 "lanes": shards.get(location.vnode, {}),
                 "epoch": location.epoch,
-                "step": health.step if health else reply.committed_step,  # where it begins
+                # the step that it will load
+                "step": health.step if health else reply.committed_step,
                 "instantiated": bool(health and health.instantiated),
                 "error": health.error if health else "",
             }

@@ -1,4 +1,4 @@
-"""Finds out what keeps a node on this machine from working, and what to do about it."""
+"""The checks of `p2pnet doctor`: what keeps a node from working here, and how to fix it."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from p2pnet.v1.control_pb2 import CheckReachReply, InfoReply
 DISK_BYTES_MIN = 1 << 30
 MEMORY_BYTES_MIN = 256 << 20
 PROBES_AT_ONCE = 16
-WRITTEN_MS = 1_766_000_000_000  # December 2025: no right clock shows less
+PLAUSIBLE_MS_MIN = 1_766_000_000_000  # December 2025: any earlier time is certainly wrong
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What was found of one thing.
+    """The result of one check.
 
-    `advice` says what to do, if anything; `fatal`: it keeps the node from working.
+    `advice` says what to do, and is empty if all is well. `fatal` means that the node cannot work.
     """
 
     check: str
@@ -49,7 +49,7 @@ class Finding:
     fatal: bool = False
 
     def json(self) -> dict[str, Any]:
-        """As `p2pnet doctor --json` prints it."""
+        """Returns the finding as `p2pnet doctor --json` prints it."""
         return {
             "check": self.check,
             "ok": not self.advice,
@@ -60,7 +60,7 @@ class Finding:
 
 
 def of_machine(data_dir: Path) -> list[Finding]:
-    """Clock, disk, memory, limits of a container, ports and the device."""
+    """Checks the system, clock, disk, memory, container limits, ports, network and device."""
     return [
         Finding("version", f"p2pnet {__version__}, Python {platform.python_version()}"),
         _system(platform.system(), platform.release()),
@@ -74,19 +74,19 @@ def of_machine(data_dir: Path) -> list[Finding]:
 
 
 def _system(name: str, release: str) -> Finding:
-    """Whether p2pnet is made for this system: see docs/systems.md."""
+    """Checks whether p2pnet supports this operating system (docs/systems.md)."""
     if "microsoft" in release.lower():
         return Finding("system", "Linux in Windows (WSL), which others reach only through Windows")
     if name == "Linux":
         return Finding("system", "Linux")
-    advice = "tell us what fails: p2pnet is tested on Linux alone" if name == "Darwin" else (
+    advice = "tell us what fails: p2pnet is tested only on Linux" if name == "Darwin" else (
         "run p2pnet in WSL 2, see docs/systems.md"
     )  # fmt: skip
     return Finding("system", name, advice)
 
 
 def _clock(now_ms: int) -> Finding:
-    if now_ms < WRITTEN_MS:
+    if now_ms < PLAUSIBLE_MS_MIN:
         return Finding(
             "clock", "this machine's clock is years behind", "run `timedatectl set-ntp true`", True
         )
@@ -94,30 +94,31 @@ def _clock(now_ms: int) -> Finding:
 
 
 def _disk(path: Path) -> Finding:
-    there = next(it for it in (path, *path.parents) if it.exists())
-    if there == path and (closed := closed_to_us(path)):
+    existing = next(candidate for candidate in (path, *path.parents) if candidate.exists())
+    if existing == path and (closed := closed_to_us(path)):
         why, _, advice = closed.partition(": ")
         return Finding("disk", why, advice, True)
-    if exposed := why_exposed(there):
+    if exposed := why_exposed(existing):
         why, _, advice = exposed.rpartition("keys: ")
         return Finding("disk", f"{why}keys", advice, True)
     try:
-        free = shutil.disk_usage(there).free
-        probe = there / f".p2pnet-{wall_ms()}"
+        free = shutil.disk_usage(existing).free
+        probe = existing / f".p2pnet-{wall_ms()}"
         probe.write_bytes(b"")
         probe.unlink()
     except OSError as error:
-        why = f"{there} cannot be written: {error.strerror}"
+        why = f"{existing} cannot be written: {error.strerror}"
         return Finding("disk", why, "choose another directory with --data-dir", True)
     advice = "" if free >= DISK_BYTES_MIN else "free some space: states and logs need it"
-    return Finding("disk", f"{format_size(free)} free in {there}", advice)
+    return Finding("disk", f"{format_size(free)} free in {existing}", advice)
 
 
 def _memory() -> Iterable[Finding]:
     found, limits = local_capabilities(), own_limits()
-    lent = found.memory_bytes
-    advice = "" if lent >= MEMORY_BYTES_MIN else "end other programs, or lend more with --memory"
-    yield Finding("memory", f"{format_size(lent)} and {found.cpus:g} CPUs can be lent", advice)
+    offered = found.memory_bytes
+    advice = "" if offered >= MEMORY_BYTES_MIN else "close other programs, or raise --memory"
+    detail = f"can contribute {format_size(offered)} and {found.cpus:g} CPUs"
+    yield Finding("memory", detail, advice)
     if limits.cpus is not None or limits.memory_bytes is not None:
         cpus = "all" if limits.cpus is None else f"{limits.cpus:g}"
         memory = "all" if limits.memory_bytes is None else format_size(limits.memory_bytes)
@@ -128,8 +129,8 @@ def _port() -> Finding:
     async def listen() -> int:
         (listener, *others) = await trio.open_tcp_listeners(0)
         port = int(listener.socket.getsockname()[1])
-        for it in (listener, *others):
-            await it.aclose()
+        for opened in (listener, *others):
+            await opened.aclose()
         return port
 
     try:
@@ -141,7 +142,7 @@ def _port() -> Finding:
 
 
 def _network() -> Finding:
-    """Which peers this machine can reach at all."""
+    """Checks which IP versions this machine can use."""
     versions = {ip.version for ip in machine_ips()}
     if not versions:
         return Finding(
@@ -164,19 +165,17 @@ def _device() -> Finding:
 
 
 def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[Finding]:
-    """Each peer to start from, and why it cannot be reached.
+    """Probes each bootstrap peer, and explains why it cannot be reached.
 
     Args:
-        members: the peer ids of the running node and of those that it sees alive.
+        members: the peer ids of the running node and of the members that it sees alive.
     """
     peers = read_all(sources, optional="all")
     found = [Finding("bootstrap", problem, "correct or remove it") for problem in peers.problems]
     has_joined = len(members) > 1
     if not (peers.addrs or peers.ways_in or peers.problems):
         advice = "name one with --bootstrap, unless this is the first node of a swarm"
-        return [
-            Finding("bootstrap", "no peers to start from are given", "" if has_joined else advice)
-        ]
+        return [Finding("bootstrap", "no bootstrap peers are given", "" if has_joined else advice)]
     results: dict[str, Finding] = {}
 
     async def test(addr: str, turns: trio.CapacityLimiter) -> None:
@@ -187,7 +186,7 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
                 if hole := await probe(addr):
                     result = Finding("bootstrap", hole.problem, hole.advice)
         except RemoteError as error:
-            result = Finding("bootstrap", str(error), _why_not(end))
+            result = Finding("bootstrap", str(error), _advice_for(end))
             # A closed swarm admits the node, but not this probe.
             if end.peer_id in members and await accepts(end.host, end.port):
                 result = Finding("bootstrap", f"{short(end.peer_id)} is a member")
@@ -207,8 +206,8 @@ def of_bootstrap(sources: Sequence[str], members: Collection[str] = ()) -> list[
     return found
 
 
-def _why_not(end: Endpoint) -> str:
-    """What to do about a peer that does not answer."""
+def _advice_for(end: Endpoint) -> str:
+    """Returns advice for a peer that does not answer."""
     version = {"ip4": 4, "ip6": 6}.get(end.kind)
     ours = {ip.version for ip in machine_ips()}
     if version is None or version in ours or is_loopback(end.host):
@@ -220,7 +219,7 @@ def _why_not(end: Endpoint) -> str:
 
 
 def of_program(node: InfoReply) -> list[Finding]:
-    """Whether a running node needs a restart, and its internal errors."""
+    """Checks whether a running node needs a restart, and reports its internal errors."""
     found = []
     if why := why_restart(node):
         found.append(Finding("program", why, RESTART, fatal=bool(node.needs_restart)))
@@ -233,15 +232,15 @@ def of_program(node: InfoReply) -> list[Finding]:
 def of_swarm(
     me: str, members: Sequence[dict[str, Any]], *, announces: bool = False
 ) -> list[Finding]:
-    """How others reach a running node, and each other. `announces`: it runs with --announce."""
+    """Checks how members reach the node and each other. `announces`: it runs with --announce."""
     mine = next((row for row in members if row["peer_id"] == me), None)
     others = [row for row in members if row["peer_id"] != me and row["state"] == "alive"]
     if not others:
         return [Finding("members", "this node knows no other member", "check the bootstrap peers")]
-    found = [Finding("members", f"{len(others)} others are here")]
-    lent = {} if mine is None else mine["capabilities"]
-    relays = " and ".join(map(short, lent.get("relays", ())))
-    match lent.get("reach"):
+    found = [Finding("members", f"{len(others)} others are online")]
+    offered = {} if mine is None else mine["capabilities"]
+    relays = " and ".join(map(short, offered.get("relays", ())))
+    match offered.get("reach"):
         case "direct":
             found.append(Finding("reach", "others reach this machine directly"))
         case "relayed" if relays:
@@ -270,13 +269,13 @@ def _reach_of(capabilities: dict[str, Any]) -> str:
 
 
 def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
-    """What the running node's test connections say about its ports and about relaying."""
+    """Reports the results of the running node's test connections, direct and relayed."""
     tried = [port for port in checked.ports if port.tried]
     closed = [port.port for port in tried if 2 * port.reached < port.tried]
     if closed and checked.public:
         detail = f"members cannot dial TCP {_ports(closed)} of this machine"
         advice = (
-            "allow incoming connections there, in its own firewall and in any before it; --listen "
+            "allow incoming connections in this machine's firewall and any upstream; --listen "
             "and --grpc-port fix the ports"
         )
         yield Finding("firewall", detail, advice)
@@ -290,7 +289,7 @@ def of_reach(checked: CheckReachReply) -> Iterator[Finding]:
             yield Finding("relay", f"a test connection came through {short(route.peer_id)}")
     if lost := [short(route.peer_id) for route in checked.relayed if not route.works]:
         detail = f"a test connection through this node does not reach {' and '.join(lost)}"
-        yield Finding("relaying", detail, "if that lasts, have them run `p2pnet doctor`")
+        yield Finding("relaying", detail, "if this persists, have them run `p2pnet doctor`")
     elif checked.relayed:
         members = counted(len(checked.relayed), "member")
         yield Finding("relaying", f"for {members}; a test connection reached each")
@@ -305,5 +304,5 @@ def _ports(ports: Sequence[int]) -> str:
 
 
 def unreachable(error: P2PNetError) -> Finding:
-    """A node runs here, but does not answer."""
+    """Returns the finding for a local node that runs but does not answer."""
     return Finding("node", str(error), "restart it with `p2pnet join`", fatal=True)

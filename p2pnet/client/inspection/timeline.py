@@ -1,11 +1,11 @@
-"""Sorts several nodes' events in causal order, and exports them as a Chrome trace. Pure.
+"""Sorts several nodes' events in causal order, and exports them as a Chrome trace. Sans-I/O.
 
 Every node stamps its events with its hybrid logical clock (`p2pnet.base.hlc`). A cause has a
-smaller timestamp than its effect, however wrong the wall clocks are, so sorting by timestamp
-is enough. The order of unrelated events means nothing.
+smaller timestamp than its effect, however wrong the wall clocks are, so sorting by timestamp is
+enough. The order of unrelated events is arbitrary.
 
-Wall clocks only show how long things took. The collecting node reads every node's clock while
-asking for its events (Cristian, "Probabilistic clock synchronization", 1989), and converts
+Wall clocks are used only for durations. The collecting node reads each node's clock while it
+fetches that node's events (Cristian, "Probabilistic clock synchronization", 1989), and converts
 times to its own clock.
 """
 
@@ -26,13 +26,13 @@ _FIELDS_MAX = 64
 CLOCK_READ = "clock_read"
 _STAMPED = ("event", "at", "wall_ms", "node")
 
-# (cause, effect) for two events with the same epoch.
+# Pairs of (cause, effect) among events of the same term.
 _CAUSES = (("claimed", "allocated"), ("claimed", "placed"))
 
 
 @dataclass(frozen=True, slots=True)
 class Happening:
-    """One event of one node. `wall_ms` is by that node's clock."""
+    """One event of one node. `wall_ms` is according to that node's clock."""
 
     at: Timestamp
     node: str
@@ -41,7 +41,7 @@ class Happening:
     fields: Mapping[str, Any]
 
     def to_json(self) -> dict[str, Any]:
-        """As `p2pnet trace --json` prints it."""
+        """Returns the event as `p2pnet trace --json` prints it."""
         return {
             "event": self.event,
             "at": str(self.at),
@@ -52,31 +52,31 @@ class Happening:
 
 
 def parse_happening(line: str, node: str = "") -> Happening:
-    """Parses an event from a line of JSON. `node`: its sender; default: the line's own `node`.
+    """Parses an event from a line of JSON. `node` is its sender, by default the line's `node`.
 
     Raises:
-        MalformedError: not an event.
+        MalformedError: the line is not a valid event.
     """
     if len(line) > LINE_CHARS_MAX:
         raise MalformedError(f"an event has at most {LINE_CHARS_MAX} characters")
     try:
-        told = json.loads(line)
+        data = json.loads(line)
     except (ValueError, RecursionError):
         raise MalformedError("an event is not JSON") from None
-    if not isinstance(told, dict) or len(told) > _FIELDS_MAX:
+    if not isinstance(data, dict) or len(data) > _FIELDS_MAX:
         raise MalformedError("an event is not a JSON object")
-    event, at, wall_ms = told.get("event"), told.get("at"), told.get("wall_ms")
+    event, at, wall_ms = data.get("event"), data.get("at"), data.get("wall_ms")
     if not isinstance(event, str) or not 0 < len(event) <= _NAME_CHARS_MAX:
         raise MalformedError("an event has no name")
     if not event.isprintable() or not isinstance(at, str):
         raise MalformedError("an event has no name or no timestamp")
     if type(wall_ms) is not int or not 0 <= wall_ms <= WALL_MS_MAX:
         raise MalformedError("an event has no time")
-    who = node or told.get("node", "")
-    if not isinstance(who, str):
+    sender = node or data.get("node", "")
+    if not isinstance(sender, str):
         raise MalformedError("an event has no valid node")
-    fields = {name: value for name, value in told.items() if name not in _STAMPED}
-    return Happening(parse_timestamp(at), who, event, wall_ms, fields)
+    fields = {name: value for name, value in data.items() if name not in _STAMPED}
+    return Happening(parse_timestamp(at), sender, event, wall_ms, fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +87,12 @@ class Timeline:
     ahead_ms: Mapping[str, int]
 
     def times_ms(self) -> list[int]:
-        """Each event's time since the first one, by the collecting node's clock.
+        """Returns each event's time since the first one, on the collecting node's clock.
 
-        These are estimates to within a round trip, or worse if a clock was changed meanwhile.
-        Only the order is certain.
+        These are estimates, accurate to a round trip unless a clock was changed in between. Only
+        the order is certain.
         """
-        times = [each.wall_ms - self.ahead_ms.get(each.node, 0) for each in self.happenings]
+        times = [event.wall_ms - self.ahead_ms.get(event.node, 0) for event in self.happenings]
         start = min(times, default=0)
         return [time - start for time in times]
 
@@ -100,27 +100,28 @@ class Timeline:
 def read_clock(
     node: str, at: Timestamp, wall_ms: int, asked_ms: int, answered_ms: int
 ) -> Happening:
-    """A reading of a node's clock, taken between two times of the collecting node's clock."""
+    """Records a reading of a node's clock, taken between two local times."""
     here_ms = (asked_ms + answered_ms) // 2
     return Happening(at, node, CLOCK_READ, wall_ms, {"here_ms": here_ms})
 
 
 def timeline_of(happenings: Iterable[Happening]) -> Timeline:
-    """Sorts events in causal order; the peer id decides between equal timestamps."""
+    """Sorts events in causal order. The peer id breaks ties."""
     ordered = sorted(happenings, key=lambda happening: (happening.at, happening.node))
     ahead_ms = {
-        each.node: each.wall_ms - int(each.fields["here_ms"])
-        for each in ordered
-        if each.event == CLOCK_READ
+        event.node: event.wall_ms - int(event.fields["here_ms"])
+        for event in ordered
+        if event.event == CLOCK_READ
     }
-    told = tuple(each for each in ordered if each.event != CLOCK_READ)
-    return Timeline(told, dict(sorted(ahead_ms.items())))
+    events = tuple(event for event in ordered if event.event != CLOCK_READ)
+    return Timeline(events, dict(sorted(ahead_ms.items())))
 
 
 def out_of_order(happenings: Sequence[Happening]) -> list[str]:
-    """Sentences about effects before their causes.
+    """Describes each effect that is ordered before its cause.
 
-    They mean that a clock was hours wrong, so that others ignored it, or that a peer lies.
+    That happens only if a clock was so far off (hours) that others ignored it, or if a peer is
+    faulty.
     """
     found = []
     causes: dict[tuple[str, str, str], Happening] = {}
@@ -147,17 +148,17 @@ def _key(happening: Happening) -> tuple[str, str]:
 
 
 def mentioned(happenings: Iterable[Happening], peers: Sequence[str]) -> list[str]:
-    """Those of `peers` that appear in the events."""
-    said: dict[str, None] = {}
+    """Returns those of `peers` that appear in the events."""
+    strings: dict[str, None] = {}
     for happening in happenings:
-        said[happening.node] = None
+        strings[happening.node] = None
         for value in happening.fields.values():
-            for word in _words(value):
-                said[word] = None
-    return [peer for peer in peers if peer in said]
+            for word in _strings(value):
+                strings[word] = None
+    return [peer for peer in peers if peer in strings]
 
 
-def _words(value: Any) -> list[str]:
+def _strings(value: Any) -> list[str]:
     if isinstance(value, str):
         return [value]
     if isinstance(value, dict):
@@ -171,7 +172,7 @@ def _words(value: Any) -> list[str]:
 # Each peer is a process, its tracks are threads. X is a span, i an instant, s and f are the two
 # ends of an arrow, M sets a name. Times are in microseconds.
 
-TRACKS = ("orchestrator", "steps", "log", "host", "members")  # a peer's, in this order
+TRACKS = ("orchestrator", "steps", "log", "host", "members")  # each peer's, in this order
 _TRACK_OF = {
     "claimed": "log",
     "committed": "log",
@@ -196,14 +197,14 @@ Record = dict[str, Any]
 
 
 def chrome_trace(timeline: Timeline) -> Record:
-    """The content of the trace file, as an object for JSON."""
+    """Returns the content of the trace file, ready for JSON encoding."""
     happenings = timeline.happenings
     nodes = sorted(dict.fromkeys(happening.node for happening in happenings))
     pids = {node: number for number, node in enumerate(nodes, start=1)}
     records = [record for node in nodes for record in _names(node, pids[node])]
     placing: dict[tuple[str, str], tuple[Happening, int]] = {}  # by node and network
     deciding: dict[tuple[str, str], int] = {}  # when the last step was decided
-    claims: dict[tuple[str, str], tuple[Happening, int]] = {}  # by network and epoch
+    claims: dict[tuple[str, str], tuple[Happening, int]] = {}  # by network and term
     arrows = 0
     for happening, ms in zip(happenings, timeline.times_ms(), strict=True):
         pid, ts = pids[happening.node], ms * 1000
@@ -262,7 +263,7 @@ def _span(name: str, of: Happening, pid: int, since: int, until: int, track: str
 
 
 def _moment(happening: Happening, pid: int, ts: int) -> Record:
-    """An instant, or a minimal span on tracks with arrows, which can only connect spans."""
+    """Returns an instant, or a minimal span on tracks with arrows, which can join only spans."""
     track = _TRACK_OF.get(happening.event, "orchestrator")
     if track in ("log", "host"):
         return _span(happening.event, happening, pid, ts, ts, track)

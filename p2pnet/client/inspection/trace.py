@@ -1,4 +1,4 @@
-"""Reads a node's events, and traces of what happened to a network on all nodes."""
+"""Reads a node's events, and collects a network's events from all nodes into a trace."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from p2pnet.v1 import control_pb2
 
 FOLLOW_TIMEOUT_S = 24 * 3600.0
 KEPT_TIMEOUT_S = 60.0
-_SHOWN_MAX = 8  # items of a list, in text
+_SHOWN_MAX = 8  # the most items of a list that text output shows
 
 _AGO = re.compile(r"(\d{1,6})([smhd])")
 _SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-_NOT_SAID = ("network", "network_id")
-_CALLED = {"epoch": "claim"}  # fields that keep an older name
+_OMITTED = ("network", "network_id")
+_LABELS = {"epoch": "claim"}  # labels for fields whose JSON key is an older name
 
 
 def since_of(text: str, wall_ms: int) -> str:
-    """Parses a duration before now (90s, 10m, 2h, 1d) or a timestamp; returns a timestamp.
+    """Converts a duration before now (90s, 10m, 2h, 1d) or a timestamp to a timestamp.
 
     Raises:
-        UsageError: it is neither.
+        UsageError: `text` is neither.
     """
     ago = _AGO.fullmatch(text)
     if ago is not None:
@@ -51,11 +51,11 @@ def since_of(text: str, wall_ms: int) -> str:
 async def events(
     session: Session, *, follow: bool = False, since: str = "", network: str = ""
 ) -> AsyncGenerator[Happening]:
-    """Yields the node's stored events; with `follow` then an event `following`, and new events.
+    """Yields the node's stored events. With `follow`, then yields `following` and each new event.
 
     Args:
-        since: a timestamp; only later events.
-        network: only events of this network, by name or id.
+        since: a timestamp. Only later events are yielded.
+        network: a network's name or id. Only its events are yielded.
 
     Raises:
         UsageError: the local node has stopped.
@@ -74,10 +74,10 @@ async def events(
 
 
 async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
-    """What happened to a network: as `p2pnet trace --json` prints it, and as a timeline.
+    """Returns a network's events, both as `p2pnet trace --json` prints them and as a timeline.
 
     Raises:
-        NotFoundError: no such network.
+        NotFoundError: there is no such network.
     """
     network = await session.find(name)
     request = control_pb2.TraceRequest(network_id=network.network_id)
@@ -99,7 +99,7 @@ async def trace(session: Session, name: str) -> tuple[dict[str, Any], Timeline]:
 
 
 def time_of(wall_ms: int) -> str:
-    """A node's wall clock time as text, in this machine's time zone."""
+    """Formats a node's wall-clock time in this machine's time zone."""
     try:
         return datetime.fromtimestamp(wall_ms / 1000).isoformat(" ", "milliseconds")
     except (OverflowError, OSError, ValueError):
@@ -107,23 +107,23 @@ def time_of(wall_ms: int) -> str:
 
 
 def fields_text(fields: Mapping[str, Any]) -> str:
-    """An event's fields as one line of text, with short peer ids."""
-    said = [
-        f"{_CALLED.get(name, name.replace('_', ' '))} {value_text(value)}"
+    """Formats an event's fields as one line, with short peer ids."""
+    parts = [
+        f"{_LABELS.get(name, name.replace('_', ' '))} {value_text(value)}"
         for name, value in fields.items()
-        if name not in _NOT_SAID and value not in ("", None)
+        if name not in _OMITTED and value not in ("", None)
     ]
     network = fields.get("network")
-    text = ", ".join([value_text(network), *said] if network else said)
+    text = ", ".join([value_text(network), *parts] if network else parts)
     return printable(text)
 
 
 def value_text(value: Any) -> str:
-    """A field's value as text; may contain what is not printable."""
+    """Formats a field's value. The result may contain unprintable characters."""
     if isinstance(value, dict):
         value = [f"{name} on {value_text(inner)}" for name, inner in value.items()]
     if isinstance(value, list):
-        shown = " ".join(value_text(each) for each in value[:_SHOWN_MAX])
+        shown = " ".join(value_text(item) for item in value[:_SHOWN_MAX])
         return f"{shown} and {len(value) - _SHOWN_MAX} more" if value[_SHOWN_MAX:] else shown
     text = str(value)
     if re.fullmatch(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):

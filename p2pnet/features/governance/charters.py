@@ -1,7 +1,7 @@
-"""What users do with a charter: look, propose, sign, object.
+"""Operations on a charter: reading it, proposing, signing and objecting.
 
-Results are the dicts that `p2pnet charter ... --json` prints; scripts depend on their keys. The
-local node knows what it has seen, so all of it can be read while nobody else is there.
+Results are the dicts that `p2pnet charter ... --json` prints, and scripts depend on their keys. The
+local node stores the lists that it has seen, so they can be read while no other peer is online.
 """
 
 from __future__ import annotations
@@ -27,71 +27,71 @@ from p2pnet.records.proposals import open_any, version_id
 from p2pnet.records.service import Service, missing
 from p2pnet.v1 import log_pb2, records_pb2
 
-WORDS = {  # where people say it otherwise than JSON
+WORDS = {  # labels for JSON keys, in text output
     "train": "may train",
-    "infer": "may ask",
-    "export": "may have weights",
+    "infer": "may infer",
+    "export": "may export",
     "datasets": "trained on",
     "release_key": "release key",
 }
-FILE = "charter"  # in the data dir: the id of the charter that this user takes part in
+FILE = "charter"  # in the data directory: the id of the user's default charter
 
 
 def choose(data_dir: Path, charter_id: str) -> None:
-    """Verbs that name no charter mean this one from now on."""
+    """Makes a charter the default for commands that do not name one."""
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(data_dir / FILE, charter_id.encode())
 
 
 def chosen_id(data_dir: Path, given: str = "") -> str:
-    """The charter that a user means; raises UsageError."""
+    """Returns the given charter id, or else the default one; raises UsageError."""
     if given and not is_network_id(given):
-        raise UsageError(f"{given[:80]!r} is no charter's id, which has 32 hexadecimal digits")
+        raise UsageError(f"{given[:80]!r} is not a charter's id, which has 32 hexadecimal digits")
     known = given or (read_whole(data_dir / FILE, 64) or b"").decode(errors="replace")
     if not is_network_id(known):
         raise UsageError(
-            "which charter? `p2pnet charter show ID` chooses one, `p2pnet charter new` begins one"
+            "which charter? `p2pnet charter show ID` chooses one, `p2pnet charter new` creates one"
         )
     return known
 
 
-# Looking
+# Reading
 
 
 async def find_charter(session: Session, charter_id: str) -> tuple[Lists, Governed]:
-    """A charter and its proposals, as the local node and the DHT know them.
+    """Returns a charter and its proposals, as the local node and the DHT know them.
 
     Raises:
-        NotFoundError: nobody knows it.
+        NotFoundError: no online peer knows the charter.
     """
     lists = await find(session, charter_id)
-    seen = Governed(lists, charter_id)
-    if not seen.standing and not seen.proposals:
+    state = Governed(lists, charter_id)
+    if not state.standing and not state.proposals:
         raise NotFoundError(
-            f"nobody who is here knows the charter {charter_id}: check the id, or try again when "
-            "others are there"
+            f"no online peer knows the charter {charter_id}: check the id, or try again when "
+            "others are online"
         )
-    return lists, seen
+    return lists, state
 
 
-def standing_list(seen: Governed) -> Service:
-    """The list that holds; raises NotFoundError if the charter has not begun."""
-    if not seen.standing:
+def standing_list(state: Governed) -> Service:
+    """Returns the version in force; raises NotFoundError if there is none yet."""
+    if not state.standing:
         raise NotFoundError(
-            f"the charter {seen.charter_id} has not begun: enough of its governors must sign its "
-            "first list, see `p2pnet proposals`"
+            f"the charter {state.charter_id} is not in force: enough governors must sign its "
+            "first version, see `p2pnet proposals`"
         )
-    return seen.standing[0]
+    return state.standing[0]
 
 
-# As JSON
+# JSON output
 
 
-def charter_json(seen: Governed) -> dict[str, Any]:
-    """What holds, as `p2pnet charter show --json` prints it."""
-    last, clash = standing_list(seen), seen.newest.clash
+def charter_json(state: Governed) -> dict[str, Any]:
+    """Returns the terms in force, as `p2pnet charter show --json` prints them."""
+    last, clash = standing_list(state), state.newest.clash
     return {
-        "id": seen.charter_id,
+        "id": state.charter_id,
         "name": last.name,
         **_decision_json(last),
         **charters.shown(records_pb2.ServiceManifest.FromString(last.payload)),
@@ -112,32 +112,32 @@ def _decision_json(service: Service) -> dict[str, Any]:
 
 
 def changes_json(was: Service | None, service: Service) -> dict[str, Any]:
-    """By what it changes: {"is", "would_be"}."""
+    """Returns {"is", "would_be"} for each term that differs between two versions."""
     found = charters.differences(None if was is None else was.payload, service.payload)
     return {key: {"is": before, "would_be": after} for key, (before, after) in found.items()}
 
 
 def history_json(lists: Sequence[Service]) -> list[dict[str, Any]]:
-    """All decisions, the first one first, as `p2pnet charter history --json` prints them."""
+    """Returns all decisions, oldest first, as `p2pnet charter history --json` prints them."""
     earlier = [*lists[1:], None]
     rows = [
-        {"name": it.name, **_decision_json(it), "changes": changes_json(was, it)}
-        for it, was in zip(lists, earlier, strict=True)
+        {"name": new.name, **_decision_json(new), "changes": changes_json(was, new)}
+        for new, was in zip(lists, earlier, strict=True)
     ]
     return rows[::-1]
 
 
-def proposal_json(seen: Governed, proposal: Service) -> dict[str, Any]:
-    """As `p2pnet proposals --json` prints it."""
+def proposal_json(state: Governed, proposal: Service) -> dict[str, Any]:
+    """Returns a proposal as `p2pnet proposals --json` prints it."""
     charter = proposal.charter
     assert charter is not None
-    was = seen.standing[0] if seen.standing else None
+    was = state.standing[0] if state.standing else None
     return {
         "id": version_id(proposal.payload)[:SHORT],
-        "charter": seen.charter_id,
+        "charter": state.charter_id,
         "name": proposal.name,
         **_decision_json(proposal),
-        "stage": str(seen.stage_of(proposal, wall_ms())),
+        "stage": str(state.stage_of(proposal, wall_ms())),
         "lapses_at_ms": charter.lapses_at_ms,
         "missing": missing(proposal),
         "objections": {peer_id_of(key): why for key, why in proposal.objections.items()},
@@ -145,26 +145,26 @@ def proposal_json(seen: Governed, proposal: Service) -> dict[str, Any]:
     }
 
 
-def proposals_json(seen: Governed, *, whole: bool = False) -> list[dict[str, Any]]:
-    """What governors can sign; `whole`: and what can no longer be decided."""
-    rows = [proposal_json(seen, it) for it in seen.proposals]
+def proposals_json(state: Governed, *, whole: bool = False) -> list[dict[str, Any]]:
+    """Lists the open proposals; with `whole`, also those that can no longer be decided."""
+    rows = [proposal_json(state, proposal) for proposal in state.proposals]
     return [row for row in rows if whole or row["stage"] == Stage.OPEN]
 
 
-def awaits(seen: Governed, governor: KeyPair) -> bool:
+def awaits(state: Governed, governor: KeyPair) -> bool:
     """Whether a charter has an open proposal that a governor has not signed or objected to."""
     me = governor.public_key
     return any(
-        me in standing_list(seen).governors
+        me in standing_list(state).governors
         and me not in (*proposal.signers, *proposal.objections)
-        and seen.stage_of(proposal, wall_ms()) is Stage.OPEN
-        for proposal in seen.proposals
+        and state.stage_of(proposal, wall_ms()) is Stage.OPEN
+        for proposal in state.proposals
     )
 
 
-async def left_by_fork(session: Session, lists: Lists, seen: Governed) -> Governed | None:
-    """The charter that this one was forked from; None if there is none, or nobody knows it."""
-    for each in await find_all(session, lists, seen.standing[0]) if seen.standing else ():
+async def left_by_fork(session: Session, lists: Lists, state: Governed) -> Governed | None:
+    """Returns the charter that this one was forked from, or None if there is none to be found."""
+    for each in await find_all(session, lists, state.standing[0]) if state.standing else ():
         if each.charter is not None and (left := each.charter.origin.charter_id):
             found = Governed(await find(session, left), left)
             return found if found.standing else None
@@ -172,10 +172,10 @@ async def left_by_fork(session: Session, lists: Lists, seen: Governed) -> Govern
 
 
 async def whole_json(session: Session, data_dir: Path) -> dict[str, Any] | None:
-    """What the dashboard shows of the charter that this user takes part in, or else its node.
+    """Returns the dashboard's view of the user's default charter, or else of the node's charter.
 
-    {"holds", "proposals", "words"}: as `p2pnet charter show` and `p2pnet proposals` print them, and
-    what people call their keys; None: there is no charter.
+    "holds" and "proposals" are as `p2pnet charter show` and `p2pnet proposals` print them, and
+    "words" has labels for their keys. Returns None if there is no charter.
     """
     try:
         charter_id = chosen_id(data_dir)
@@ -184,11 +184,11 @@ async def whole_json(session: Session, data_dir: Path) -> dict[str, Any] | None:
         if served is None:
             return None
         charter_id = served["id"]
-    _, seen = await find_charter(session, charter_id)
-    if seen.standing and seen.standing[0].charter is None:
-        return None  # a service whose governors never change
-    holds = charter_json(seen) if seen.standing else None
-    return {"holds": holds, "proposals": proposals_json(seen), "words": WORDS}
+    _, state = await find_charter(session, charter_id)
+    if state.standing and state.standing[0].charter is None:
+        return None  # a plain service, whose governors never change
+    holds = charter_json(state) if state.standing else None
+    return {"holds": holds, "proposals": proposals_json(state), "words": WORDS}
 
 
 # Deciding
@@ -202,17 +202,17 @@ async def begin(
     threshold: int,
     **more: Any,
 ) -> dict[str, Any]:
-    """Proposes a new charter; returns its first list, as a proposal.
+    """Proposes a new charter, and returns its first version as a proposal.
 
-    `more`: see `p2pnet.features.governance.charter_actions.begin`.
+    For `more`, see `p2pnet.features.governance.charter_actions.begin`.
     """
     signed = charter_actions.begin(name, governors, threshold, founder, wall_ms(), **more)
     lists = Lists()
     lists.add(signed)
     first = open_any(signed)
     await publish(session, signed)
-    seen = Governed(lists, first.service_id)
-    return proposal_json(seen, first) | {"changes": changes_json(None, first)}  # if it holds, too
+    state = Governed(lists, first.service_id)
+    return proposal_json(state, first) | {"changes": changes_json(None, first)}  # even if in force
 
 
 async def propose(
@@ -224,38 +224,38 @@ async def propose(
     why: str = "",
     lapse_ms: int = charters.LAPSE_MS,
 ) -> dict[str, Any]:
-    """Proposes a change, and signs it; returns the proposal."""
-    _, seen = await find_charter(session, charter_id)
-    signed = seen.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
+    """Proposes a change and signs it. Returns the proposal."""
+    _, state = await find_charter(session, charter_id)
+    signed = state.propose(governor, changes, wall_ms(), why=why, lapse_ms=lapse_ms)
     await publish(session, signed)
-    return proposal_json(seen, open_any(signed))
+    return proposal_json(state, open_any(signed))
 
 
 async def sign(
     session: Session, governor: KeyPair, charter_id: str, proposal: str
 ) -> dict[str, Any]:
-    """Signs a proposal, whose id begins so; returns it as it is then.
+    """Signs a proposal, given a prefix of its id. Returns the updated proposal.
 
     Raises:
-        ForgedError: it releases other weights than it says; nothing is signed.
+        ForgedError: its release has other weights than it states. Nothing is signed.
     """
-    _, seen = await find_charter(session, charter_id)
-    found = seen.find(proposal)
-    signed = seen.sign(found.signed, governor, wall_ms())
-    release = _new_release(seen, found)
+    _, state = await find_charter(session, charter_id)
+    found = state.find(proposal)
+    signed = state.sign(found.signed, governor, wall_ms())
+    release = _new_release(state, found)
     if release is not None and governor.public_key not in found.signers:
         await check_proposed(session, release)
     await publish(session, signed)
-    return proposal_json(seen, open_any(signed))
+    return proposal_json(state, open_any(signed))
 
 
-def _new_release(seen: Governed, proposal: Service) -> records_pb2.Release | None:
-    """What a proposal releases, unless that holds already."""
+def _new_release(state: Governed, proposal: Service) -> records_pb2.Release | None:
+    """Returns a proposal's release, unless that release is already in force."""
     assert proposal.charter is not None
     release = proposal.charter.release
     holds = any(
         version.charter is not None and version.charter.release == release
-        for version in seen.standing
+        for version in state.standing
     )
     return release if proposal.charter.HasField("release") and not holds else None
 
@@ -263,11 +263,11 @@ def _new_release(seen: Governed, proposal: Service) -> records_pb2.Release | Non
 async def oppose(
     session: Session, governor: KeyPair, charter_id: str, proposal: str, why: str
 ) -> dict[str, Any]:
-    """Says why a proposal should not be signed; returns it as it is then."""
-    _, seen = await find_charter(session, charter_id)
-    signed = charter_actions.oppose(seen.find(proposal).signed, governor, why)
+    """Publishes an objection to a proposal. Returns the updated proposal."""
+    _, state = await find_charter(session, charter_id)
+    signed = charter_actions.oppose(state.find(proposal).signed, governor, why)
     await publish(session, signed)
-    return proposal_json(seen, open_any(signed))
+    return proposal_json(state, open_any(signed))
 
 
 async def begin_fork(
@@ -277,11 +277,11 @@ async def begin_fork(
     network: NetworkInfo,
     origin: records_pb2.Origin,
 ) -> dict[str, Any]:
-    """Begins a charter for a copy of a network, as `begin`.
+    """Like `begin`, for the copy of a network.
 
     Args:
-        left: the charter that it was under, whose terms stay.
-        origin: where it comes from.
+        left: the original's charter, whose terms are kept.
+        origin: the fork's provenance.
     """
     last = standing_list(left)
     assert last.charter is not None
@@ -299,8 +299,8 @@ async def begin_fork(
 def origin_of(
     charter_id: str, network: NetworkInfo, step: int, credits: Sequence[Mapping[str, Any]]
 ) -> records_pb2.Origin:
-    """What a fork says of where it comes from; `credits`: as `p2pnet credits`, the most first."""
-    most = sorted(credits[: charters.CREDITS_MAX], key=lambda it: str(it["peer_id"]))
+    """Builds a fork's provenance. `credits` are as from `p2pnet credits`, largest first."""
+    most = sorted(credits[: charters.CREDITS_MAX], key=lambda row: str(row["peer_id"]))
     names = ("peer_id", "steps", "flops_per_sample", "stored_bytes")
     return records_pb2.Origin(
         charter_id=charter_id,
@@ -313,9 +313,9 @@ def origin_of(
 # Releases
 
 
-def governed_network(seen: Governed) -> str:
-    """The id of the network that a charter is about; raises UsageError if it does not say it."""
-    last = standing_list(seen)
+def governed_network(state: Governed) -> str:
+    """Returns the id of a charter's main network; raises UsageError if that is ambiguous."""
+    last = standing_list(state)
     assert last.charter is not None
     if last.charter.HasField("release"):
         return last.charter.release.of
@@ -324,8 +324,8 @@ def governed_network(seen: Governed) -> str:
     raise UsageError(f"which network of {last.name}? Name it with --of NETWORK")
 
 
-def access_terms(seen: Governed) -> Mapping[str, str | list[str]]:
-    """Who may use the model, as in a spec."""
-    charter = standing_list(seen).charter
+def access_terms(state: Governed) -> Mapping[str, str | list[str]]:
+    """Returns who may use the model, in the format of `access` in a spec."""
+    charter = standing_list(state).charter
     assert charter is not None
     return charters.access_of(charter).shown()

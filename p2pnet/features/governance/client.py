@@ -26,7 +26,7 @@ from p2pnet.v1.records_pb2 import Release
 
 logger = logging.getLogger(__name__)
 
-WEIGHTS_TIMEOUT_S = 3600.0  # for calls that fetch or copy a model
+WEIGHTS_TIMEOUT_S = 3600.0  # for calls that download or copy a model
 
 
 class CharterGovernance(Governance):
@@ -44,9 +44,9 @@ class CharterGovernance(Governance):
         access: Uses | None = None,
         why: str = "",
     ) -> dict[str, Any]:
-        founder, keys = self._client.owner(), [parse_public_key(key) for key in _several(governors)]
+        founder, keys = self._client.owner(), [parse_public_key(key) for key in _as_list(governors)]
         if founder.public_key not in keys:
-            raise UsageError(f"you found it, so name yourself, too: --governor {founder.peer_id}")
+            raise UsageError(f"the founder must be a governor: add --governor {founder.peer_id}")
         changes = Changes(access=access)
         first = await limited(
             charters.begin(self._session, founder, name, keys, threshold, why=why, changes=changes)
@@ -61,8 +61,10 @@ class CharterGovernance(Governance):
         return charters.charter_json(await self._find_charter(charter))
 
     async def charter_history(self, charter: str = "") -> list[dict[str, Any]]:
-        lists, seen = await limited(charters.find_charter(self._session, self._charter_id(charter)))
-        last = charters.standing_list(seen)
+        lists, state = await limited(
+            charters.find_charter(self._session, self._charter_id(charter))
+        )
+        last = charters.standing_list(state)
         return charters.history_json(await limited(find_all(self._session, lists, last)))
 
     async def release_key(self, charter: str = "") -> str:
@@ -77,25 +79,29 @@ class CharterGovernance(Governance):
         return dict(await limited(work))
 
     async def submission_access(self, charter: str) -> Uses:
-        seen = await self._find_charter(charter)
-        last = charters.standing_list(seen)
+        state = await self._find_charter(charter)
+        last = charters.standing_list(state)
         if self._client.owner().public_key not in last.owners:
             raise UsageError(
                 f"the volunteers of {last.name} host only what its governors submit, and you are "
                 "not one: ask a governor, or submit without --charter and have one run `p2pnet "
                 "propose --host`"
             )
-        return charters.access_terms(seen)
+        return charters.access_terms(state)
 
     async def proposals(self, charter: str = "", *, closed: bool = False) -> list[dict[str, Any]]:
-        lists, seen = await limited(charters.find_charter(self._session, self._charter_id(charter)))
-        left = None if charter else await limited(charters.left_by_fork(self._session, lists, seen))
-        if left is not None and charters.awaits(left, self._client.owner()):
+        lists, state = await limited(
+            charters.find_charter(self._session, self._charter_id(charter))
+        )
+        original = (
+            None if charter else await limited(charters.left_by_fork(self._session, lists, state))
+        )
+        if original is not None and charters.awaits(original, self._client.owner()):
             logger.warning(
                 "%s, which you have forked, has proposals for you to sign: `p2pnet proposals "
-                "--charter %s`", left.standing[0].name, left.charter_id,
+                "--charter %s`", original.standing[0].name, original.charter_id,
             )  # fmt: skip
-        return charters.proposals_json(seen, whole=closed)
+        return charters.proposals_json(state, whole=closed)
 
     async def propose(
         self,
@@ -118,10 +124,10 @@ class CharterGovernance(Governance):
     ) -> dict[str, Any]:
         if release is None and (name or allow or (of and not train_on)):
             raise UsageError("--of, --as and --allow describe a release: add --release STEP")
-        session, me, seen = self._session, self._client.owner(), await self._find_charter(charter)
-        seen.check_governor(me)  # before anything is registered or submitted
-        add = tuple(map(parse_public_key, _several(add_governors)))
-        remove = tuple(map(parse_public_key, _several(remove_governors)))
+        session, me, state = self._session, self._client.owner(), await self._find_charter(charter)
+        state.check_governor(me)  # before anything is registered or submitted
+        add = tuple(map(parse_public_key, _as_list(add_governors)))
+        remove = tuple(map(parse_public_key, _as_list(remove_governors)))
         changes = Changes(
             add=add,
             remove=remove,
@@ -130,20 +136,20 @@ class CharterGovernance(Governance):
             release_key=release_keys.read_public(Path(release_key)) if release_key else None,
             networks=await self._network_ids(host),
             drop=await self._network_ids(drop),
-            datasets=None if train_on is None else await self._dataset_ids(seen, of, train_on),
+            datasets=None if train_on is None else await self._dataset_ids(state, of, train_on),
             release=None
             if release is None
-            else await self._release(seen, of, release, name, allow),
+            else await self._release(state, of, release, name, allow),
         )
         lapse_ms = round(lapses_in_s * 1000)
-        work = charters.propose(session, me, seen.charter_id, changes, why=why, lapse_ms=lapse_ms)
-        return await self._passed_on(await limited(work))
+        work = charters.propose(session, me, state.charter_id, changes, why=why, lapse_ms=lapse_ms)
+        return await self._propagate(await limited(work))
 
     async def sign(self, proposal: str, charter: str = "") -> dict[str, Any]:
         work = charters.sign(
             self._session, self._client.owner(), self._charter_id(charter), proposal
         )
-        return await self._passed_on(await limited(work, WEIGHTS_TIMEOUT_S))
+        return await self._propagate(await limited(work, WEIGHTS_TIMEOUT_S))
 
     async def object_to(self, proposal: str, why: str, charter: str = "") -> dict[str, Any]:
         charter_id = self._charter_id(charter)
@@ -166,17 +172,21 @@ class CharterGovernance(Governance):
     async def fork(
         self, name: str, charter: str = "", *, of: str = "", step: int | None = None
     ) -> dict[str, Any]:
-        session, me, left = self._session, self._client.owner(), await self._find_charter(charter)
-        trained = await self._find(of or charters.governed_network(left))
+        session, me, original = (
+            self._session,
+            self._client.owner(),
+            await self._find_charter(charter),
+        )
+        trained = await self._find(of or charters.governed_network(original))
         credits = await limited(credited.credits(session, self._data_dir, trained))
         work = copy_network(session, me, trained, name, step)
         copy, at = await limited(work, WEIGHTS_TIMEOUT_S)
-        origin = charters.origin_of(left.charter_id, trained, at, credits)
-        begun = (await limited(charters.begin_fork(session, me, left, copy, origin)))["charter"]
+        origin = charters.origin_of(original.charter_id, trained, at, credits)
+        begun = (await limited(charters.begin_fork(session, me, original, copy, origin)))["charter"]
         charters.choose(self._data_dir, begun)
         await self.govern(copy, begun)
         made = {"charter": begun, "network_id": copy.network_id, "name": name, "step": at}
-        return made | {"forked_from": left.charter_id}
+        return made | {"forked_from": original.charter_id}
 
     async def _find(self, name: str) -> NetworkInfo:
         return await limited(self._session.find(name))
@@ -187,8 +197,8 @@ class CharterGovernance(Governance):
     async def _find_charter(self, given: str) -> Governed:
         return (await limited(charters.find_charter(self._session, self._charter_id(given))))[1]
 
-    async def _passed_on(self, proposal: dict[str, Any]) -> dict[str, Any]:
-        """Tells the charter's networks of a proposal if it is decided; returns it."""
+    async def _propagate(self, proposal: dict[str, Any]) -> dict[str, Any]:
+        """Returns a proposal, after writing it to the charter's networks if it is decided."""
         if proposal["stage"] == Stage.DECIDED:
             work = governed_networks.apply_to_all(
                 self._session, self._client.owner(), proposal["charter"]
@@ -197,41 +207,41 @@ class CharterGovernance(Governance):
         return proposal
 
     async def _network_ids(self, names: Sequence[str]) -> tuple[str, ...]:
-        return tuple([(await self._find(name)).network_id for name in _several(names)])
+        return tuple([(await self._find(name)).network_id for name in _as_list(names)])
 
     async def _release(
-        self, seen: Governed, of: str, step: int, name: str, allow: Sequence[str]
+        self, state: Governed, of: str, step: int, name: str, allow: Sequence[str]
     ) -> Release:
-        session, me, access = self._session, self._client.owner(), charters.access_terms(seen)
-        trained = await self._find(of or charters.governed_network(seen))
-        work = releases.release(session, me, trained, step, access, name, _several(allow))
+        session, me, access = self._session, self._client.owner(), charters.access_terms(state)
+        trained = await self._find(of or charters.governed_network(state))
+        work = releases.release(session, me, trained, step, access, name, _as_list(allow))
         release = await limited(work, WEIGHTS_TIMEOUT_S)
-        await self.apply_charter(release.network_id, seen.charter_id)
+        await self.apply_charter(release.network_id, state.charter_id)
         return release
 
-    async def _dataset_ids(self, seen: Governed, of: str, refs: Sequence[str]) -> tuple[str, ...]:
-        """The ids of datasets as the charter's network takes them, which peers keep for good."""
-        network = await self._trained(seen, of) if refs else None
+    async def _dataset_ids(self, state: Governed, of: str, refs: Sequence[str]) -> tuple[str, ...]:
+        """Returns the ids of datasets, stored permanently in the form that the network needs."""
+        network = await self._trained(state, of) if refs else None
         if network is not None:
-            return tuple([await network.register_data(ref) for ref in _several(refs)])
-        found = [await limited(datasets.find(self._session, ref)) for ref in _several(refs)]
+            return tuple([await network.register_data(ref) for ref in _as_list(refs)])
+        found = [await limited(datasets.find(self._session, ref)) for ref in _as_list(refs)]
         if None in found:
             raise NotFoundError(
-                f"{_several(refs)[found.index(None)]!r} is no registered dataset: name the network "
-                "that is to be trained on it with --of, or use `p2pnet data register`"
+                f"{_as_list(refs)[found.index(None)]!r} is not a registered dataset: name the "
+                "network to train on it with --of, or use `p2pnet data register`"
             )
         return tuple(dataset.dataset_id for dataset in found if dataset is not None)
 
-    async def _trained(self, seen: Governed, of: str) -> AsyncNetwork | None:
-        """The network that is named, or else the only one under a charter that can be trained."""
+    async def _trained(self, state: Governed, of: str) -> AsyncNetwork | None:
+        """Returns the named network, or else the charter's only trainable one, if any."""
         if of:
             return AsyncNetwork(self._client, await self._find(of))
-        under = await limited(governed_networks.under(self._session, seen.charter_id))
+        under = await limited(governed_networks.under(self._session, state.charter_id))
         networks = [AsyncNetwork(self._client, info) for info in under]
         trainable = [network for network in networks if (await network.graph()).trainable]
         return trainable[0] if len(trainable) == 1 else None
 
 
-def _several(given: Sequence[str]) -> Sequence[str]:
-    """A single string is one item, not its characters."""
+def _as_list(given: Sequence[str]) -> Sequence[str]:
+    """Treats a single string as one item, instead of a sequence of characters."""
     return (given,) if isinstance(given, str) else given

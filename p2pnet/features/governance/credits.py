@@ -1,4 +1,4 @@
-"""Who has computed for a network, by the names that they chose, and also before a fork."""
+"""Credits for a network's hosts, with their display names and their work before a fork."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ COLUMNS = "name", "peer_id", *COUNTS
 
 
 async def choose_name(session: Session, data_dir: Path, name: str) -> None:
-    """Says how the local node wants to be called; "": that it wants to be left out."""
+    """Publishes the local node's display name. "" opts it out of the credits."""
     await publish(session, choose(identity.load(data_dir / "identity"), name, wall_ms()))
 
 
 async def credits(session: Session, data_dir: Path, network: NetworkInfo) -> list[dict[str, Any]]:
-    """What `p2pnet credits --json` prints; `data_dir` says in which charter this user takes part.
+    """Returns what `p2pnet credits --json` prints. `data_dir` determines the default charter.
 
     Raises:
         RemoteError: the network's log cannot be read.
@@ -38,19 +38,21 @@ async def credits(session: Session, data_dir: Path, network: NetworkInfo) -> lis
     graph = CompiledGraph.from_json((await session.status(network)).graph)
     rows = verdicts.credits(await read_log(session, network), graph)
     total: dict[str, dict[str, int]] = {}
-    for row in (*rows, *await _before(session, data_dir, network.network_id)):
+    for row in (*rows, *await _inherited(session, data_dir, network.network_id)):
         sums = total.setdefault(str(row["peer_id"]), dict.fromkeys(COUNTS, 0))
         for count in COUNTS:
             sums[count] += int(row[count])
-    most = sorted(total, key=lambda it: (-total[it]["flops_per_sample"], it))
-    names = await find_names(session, most)
+    ranked = sorted(total, key=lambda peer: (-total[peer]["flops_per_sample"], peer))
+    names = await find_names(session, ranked)
     return [
-        {"peer_id": it, **total[it], "name": names.get(it)} for it in most if names.get(it) != ""
+        {"peer_id": peer, **total[peer], "name": names.get(peer)}
+        for peer in ranked
+        if names.get(peer) != ""
     ]
 
 
 def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
-    """The same for spreadsheets."""
+    """Formats credits as CSV."""
     file = io.StringIO()
     table = csv.DictWriter(file, COLUMNS, lineterminator="\n")
     table.writeheader()
@@ -58,8 +60,8 @@ def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     return file.getvalue()
 
 
-async def _before(session: Session, data_dir: Path, network_id: str) -> list[dict[str, Any]]:
-    """What hosts had done for the network that this one was forked from."""
+async def _inherited(session: Session, data_dir: Path, network_id: str) -> list[dict[str, Any]]:
+    """Returns the credits that a fork inherited from the original network."""
     try:
         charter_id = charters.chosen_id(data_dir)
     except UsageError:
@@ -68,8 +70,8 @@ async def _before(session: Session, data_dir: Path, network_id: str) -> list[dic
     last = lists.newest(charter_id).service
     if last is None or network_id not in last.networks:
         return []
-    for each in await find_all(session, lists, last):
-        if each.charter is not None and each.charter.HasField("origin"):
-            found = each.charter.origin.credits
-            return [{name: getattr(it, name) for name in ("peer_id", *COUNTS)} for it in found]
+    for version in await find_all(session, lists, last):
+        if version.charter is not None and version.charter.HasField("origin"):
+            found = version.charter.origin.credits
+            return [{name: getattr(row, name) for name in ("peer_id", *COUNTS)} for row in found]
     return []

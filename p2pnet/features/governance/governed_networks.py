@@ -1,4 +1,4 @@
-"""Brings what governors have decided into the logs of networks, where peers enforce it."""
+"""Writes governors' decisions to the logs of their networks, where peers enforce them."""
 
 from __future__ import annotations
 
@@ -29,32 +29,32 @@ logger = logging.getLogger(__name__)
 async def apply(
     session: Session, user: KeyPair, network: NetworkInfo, charter_id: str
 ) -> Mapping[str, str | list[str]]:
-    """Has the governors of a charter say who may use a network; returns what they say.
+    """Puts a network's access under a charter, or updates it. Returns the charter's access terms.
 
-    At first only its owner can leave that to them, for good. Later anybody can pass on what they
-    have decided since.
+    The first call needs the network's owner, and is permanent. After that, anyone can forward later
+    decisions.
 
     Raises:
-        UsageError: `user` is not its owner, or it is under another charter.
+        UsageError: `user` is not the network's owner, or the network is under another charter.
         RemoteError: there is no orchestrator, or the log cannot be written.
     """
-    lists, seen = await find_charter(session, charter_id)
-    last = standing_list(seen)
+    lists, state = await find_charter(session, charter_id)
+    last = standing_list(state)
     status = await session.status(network)
     if (by := _governed(status)) is None:
-        check_owner(network, user, "leave it to a charter who may use it")
-        access = Access().changed(access_terms(seen))
+        check_owner(network, user, "put it under a charter")
+        access = Access().changed(access_terms(state))
         before = log_pb2.AccessTerms.FromString(status.access.payload)
         access = replace(access, revoked=tuple(sorted(before.revoked.items())))
         at_ms = max(wall_ms(), before.issued_at_ms + 1)
         signed = [last.signed.SerializeToString(deterministic=True)]
         terms = new_access(user, network.network_id, access, at_ms, charter=signed)
         await ownership.write_access(session, network, terms)
-        return access_terms(seen)
+        return access_terms(state)
     decisions = await _decisions(session, lists, last)
     if not _is_among(by, decisions):
         raise UsageError(
-            f"{network.name} is under another charter, {by.newest.name}, for good: `p2pnet fork` "
+            f"{network.name} is permanently under another charter, {by.newest.name}: `p2pnet fork` "
             "makes a copy under a new one"
         )
     if by.newest.version < last.version:
@@ -65,15 +65,15 @@ async def apply(
         owners = log_pb2.AccessTerms.FromString(owner_signed_terms(status.access).payload)
         data = [*by.lists[len(owners.charter) :], *data]
         await ownership.write_access(session, network, forward_terms(user, status.access, data))
-    return access_terms(seen)
+    return access_terms(state)
 
 
 async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None:
-    """Passes the last decision on to all networks under a charter; warns where it has no effect."""
-    lists, seen = await find_charter(session, charter_id)
-    last = standing_list(seen)
+    """Forwards the latest decision to all of a charter's networks; warns where that fails."""
+    lists, state = await find_charter(session, charter_id)
+    last = standing_list(state)
     assert last.charter is not None
-    restricts = last.charter.datasets or access_terms(seen) != Access().shown()
+    restricts = last.charter.datasets or access_terms(state) != Access().shown()
     decisions = await _decisions(session, lists, last)
     for network in await _candidates(session, decisions):
         how = f"`p2pnet charter apply {network.network_id} --charter {charter_id}`"
@@ -88,9 +88,9 @@ async def apply_to_all(session: Session, user: KeyPair, charter_id: str) -> None
 
 
 async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
-    """The networks that are under a charter, as far as their orchestrators answer."""
-    lists, seen = await find_charter(session, charter_id)
-    decisions = await _decisions(session, lists, standing_list(seen))
+    """Returns the networks that are under a charter, omitting those that do not answer."""
+    lists, state = await find_charter(session, charter_id)
+    decisions = await _decisions(session, lists, standing_list(state))
     found = []
     for network in await _candidates(session, decisions):
         try:
@@ -104,12 +104,12 @@ async def under(session: Session, charter_id: str) -> list[NetworkInfo]:
 
 
 async def _candidates(session: Session, decisions: Sequence[Service]) -> list[NetworkInfo]:
-    """The networks that the last two decisions list, and all that governors have submitted.
+    """Returns the networks that the last two decisions list, and all that governors submitted.
 
-    A charter does not list what was submitted under it, until that is released.
+    A charter does not list a network that was submitted under it until that network is released.
     """
-    listed = [network_id for each in decisions[:2] for network_id in each.networks]
-    owners = {key for each in decisions for key in each.owners}
+    listed = [network_id for decision in decisions[:2] for network_id in decision.networks]
+    owners = {key for decision in decisions for key in decision.owners}
     running = [str(row["network_id"]) for row in await session.networks()]
     found = []
     for network_id in dict.fromkeys((*listed, *running)):
@@ -126,11 +126,11 @@ async def _candidates(session: Session, decisions: Sequence[Service]) -> list[Ne
 
 
 async def _decisions(session: Session, lists: Lists, last: Service) -> list[Service]:
-    """A charter's own lists, the latest first: those before a fork are another charter's."""
+    """Returns a charter's own versions, newest first, without those from before a fork."""
     found = []
-    for each in await find_all(session, lists, last):
-        found.append(each)
-        if each.charter is not None and each.charter.HasField("origin"):
+    for decision in await find_all(session, lists, last):
+        found.append(decision)
+        if decision.charter is not None and decision.charter.HasField("origin"):
             break
     return found
 
@@ -142,4 +142,6 @@ def _governed(status: orchestrator_pb2.StatusReply) -> Governed | None:
 def _is_among(by: Governed, decisions: Sequence[Service]) -> bool:
     """Whether a network's governors are, or were, those of these decisions."""
     known = {by.begun_as, by.newest.service_id}
-    return any(each.service_id in known or each.before_id in known for each in decisions)
+    return any(
+        decision.service_id in known or decision.before_id in known for decision in decisions
+    )

@@ -1,4 +1,4 @@
-"""Verifies exported files against the release that they are said to be of."""
+"""Verifies that exported files belong to a release."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ from p2pnet.vnode.state import hash_weights
 async def check_export(release: AsyncNetwork, path: Path) -> None:
     """Raises UsageError unless a file or directory is what `export` writes for a release.
 
-    A .safetensors file has the signed digest itself, so nothing is fetched. A directory has other
-    names and layouts, or only an adapter: the release is exported again, which verifies it.
+    A .safetensors file hashes to the signed digest, so nothing is downloaded. A directory has other
+    tensor names and layouts, or only an adapter. It is compared with a fresh export, which is
+    verified.
     """
     if await asyncio.to_thread(path.is_dir):
         with TemporaryDirectory(prefix="p2pnet-") as directory:
@@ -35,13 +36,13 @@ async def check_export(release: AsyncNetwork, path: Path) -> None:
 
 
 def file_digest(path: Path) -> str:
-    """The `model_digest` of a .safetensors file; raises UsageError."""
+    """Returns the `model_digest` of a .safetensors file; raises UsageError."""
     digest = hashlib.sha256()
     try:
         with safe_open(path, "numpy") as file:
             for name in sorted(file.keys()):
                 hash_weights(digest, {name: file.get_tensor(name)})
-    except (OSError, SafetensorError, TypeError, AttributeError) as error:  # numpy lacks dtypes
+    except (OSError, SafetensorError, TypeError, AttributeError) as error:  # dtypes numpy lacks
         raise UsageError(
             f"{path} cannot be verified ({error}): name a .safetensors file or a directory, as "
             "`p2pnet export` writes them"
@@ -50,7 +51,7 @@ def file_digest(path: Path) -> str:
 
 
 def _difference(given: Path, exported: Path) -> str:
-    """How a directory differs from an export, apart from its signature; "" if it does not."""
+    """Describes how a directory differs from an export, ignoring its signature; "" if equal."""
     found, expected = _files(given) - {SIGNATURE_FILE}, _files(exported)
     for name in sorted(found | expected):
         if name not in found:

@@ -1,8 +1,8 @@
-"""The P-256 keys that sign the files of a charter's releases, so that anybody can check them.
+"""Signs the exported files of a charter's releases with a P-256 key.
 
-Signatures have the format of OpenSSF's model-signing (github.com/sigstore/model-transparency): a
-Sigstore bundle with an in-toto statement, which lists the files' digests. Who checks them needs
-that program, or another one for these formats, and the public key; but nothing of p2pnet.
+Signatures use the format of OpenSSF's model-signing (github.com/sigstore/model-transparency): a
+Sigstore bundle with an in-toto statement that lists the files' digests. Verifying one needs the
+public key and any tool for these formats, but not p2pnet.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _STATEMENT = "application/vnd.in-toto+json"
 
 
 def read_public(path: Path) -> bytes:
-    """A public key from a PEM file, as charters name it; raises UsageError."""
+    """Reads a public key from a PEM file, in the form that charters store; raises UsageError."""
     try:
         key = serialization.load_pem_public_key(read_whole(path, _PEM_BYTES_MAX) or b"")
     except (ValueError, UnsupportedAlgorithm):
@@ -43,37 +43,37 @@ def read_public(path: Path) -> bytes:
     return key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
 
 
-def pem_of(seen: Governed) -> str:
-    """The public key that a charter names, as PEM; raises NotFoundError."""
-    charter = standing_list(seen).charter
+def pem_of(state: Governed) -> str:
+    """Returns a charter's release key as PEM; raises NotFoundError."""
+    charter = standing_list(state).charter
     assert charter is not None
     if not charter.release_key:
         raise NotFoundError(
-            f"{standing_list(seen).name} names no key for releases: `p2pnet propose --release-key` "
-            "does it"
+            f"{standing_list(state).name} has no release key: set one with `p2pnet propose "
+            "--release-key`"
         )
     try:
         key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), charter.release_key)
     except ValueError:
-        raise MalformedError("the charter's release key is no point of P-256") from None
+        raise MalformedError("the charter's release key is not a point on P-256") from None
     return _pem(key)
 
 
-def read_private(path: Path, seen: Governed) -> ec.EllipticCurvePrivateKey:
-    """The private key to the one that a charter names, from a PEM file.
+def read_private(path: Path, state: Governed) -> ec.EllipticCurvePrivateKey:
+    """Reads the private half of a charter's release key from a PEM file.
 
     Raises:
-        NotFoundError: the charter names none.
-        UsageError: it is another one, or cannot be read.
+        NotFoundError: the charter has no release key.
+        UsageError: the file holds another key, or cannot be read.
     """
-    named = pem_of(seen)
+    named = pem_of(state)
     try:
         key = serialization.load_pem_private_key(read_whole(path, _PEM_BYTES_MAX) or b"", None)
     except (ValueError, TypeError, UnsupportedAlgorithm):  # TypeError: it has a password
         raise UsageError(f"{path} has no private key, as PEM and without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or _pem(key.public_key()) != named:
         raise UsageError(
-            f"{path} is not the release key of {standing_list(seen).name}, whose public one "
+            f"{path} is not the release key of {standing_list(state).name}, whose public one "
             "`p2pnet charter show --release-key` prints"
         )
     return key
@@ -87,18 +87,18 @@ class SigstoreSigner(ReleaseSigner):
 
     @classmethod
     async def load(cls, session: Session, charter_id: str, key_file: Path) -> Self:
-        _, seen = await find_charter(session, charter_id)
-        return cls(read_private(key_file, seen))
+        _, state = await find_charter(session, charter_id)
+        return cls(read_private(key_file, state))
 
     def sign(self, path: Path) -> None:
         sign(path, self._key)
 
 
 def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
-    """Signs a file, or all in a directory; returns where the signature is."""
+    """Signs a file, or all files in a directory. Returns the signature's path."""
     signature = signature_path(path)
-    files = sorted(it for it in path.rglob("*") if it.is_file()) if path.is_dir() else [path]
-    digests = {it.relative_to(path).as_posix(): _sha256(it) for it in files if it != signature}
+    files = sorted(file for file in path.rglob("*") if file.is_file()) if path.is_dir() else [path]
+    digests = {f.relative_to(path).as_posix(): _sha256(f) for f in files if f != signature}
     whole = hashlib.sha256(b"".join(map(bytes.fromhex, digests.values()))).hexdigest()
     statement = {
         "_type": "https://in-toto.io/Statement/v1",
@@ -118,9 +118,9 @@ def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
         },
     }
     payload = json.dumps(statement).encode()
-    # What is signed has the type and both lengths in front (DSSE, "PAE").
+    # DSSE's pre-authentication encoding (PAE): the type and the payload, each with its length.
     signed = b"DSSEv1 %d %s %d %s" % (len(_STATEMENT), _STATEMENT.encode(), len(payload), payload)
-    mark = key.sign(signed, ec.ECDSA(hashes.SHA256()))
+    ecdsa = key.sign(signed, ec.ECDSA(hashes.SHA256()))
     bundle = {
         "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
         "verificationMaterial": {
@@ -130,7 +130,7 @@ def sign(path: Path, key: ec.EllipticCurvePrivateKey) -> Path:
         "dsseEnvelope": {
             "payload": b64encode(payload).decode(),
             "payloadType": _STATEMENT,
-            "signatures": [{"sig": b64encode(mark).decode(), "keyid": ""}],
+            "signatures": [{"sig": b64encode(ecdsa).decode(), "keyid": ""}],
         },
     }
     write_whole(signature, json.dumps(bundle).encode())

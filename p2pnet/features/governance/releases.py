@@ -1,4 +1,4 @@
-"""Releases and forks: the weights of a commit as a network of their own."""
+"""Creates and verifies releases: the weights of one commit, as a frozen network."""
 
 from __future__ import annotations
 
@@ -40,18 +40,16 @@ async def release(
     name: str = "",
     allow: Sequence[str] = (),
 ) -> Release:
-    """Makes a network of the weights after a step, which nobody can change.
-
-    If there is one already, that is it.
+    """Creates a frozen network from the weights committed at a step, unless it already exists.
 
     Args:
-        access: who may use it, as in a spec.
-        name: by default the network's with `-STEP`.
+        access: who may use the release, as in a spec.
+        name: by default the network's name plus `-STEP`.
         allow: the peers that may orchestrate it; by default those that may orchestrate `network`.
 
     Raises:
-        NotFoundError: no peer keeps these weights; says which there are.
-        UsageError: the name is taken by something else, or the swarm is too small.
+        NotFoundError: peers no longer keep that commit. The message lists those that they keep.
+        UsageError: a different network has that name, or the swarm is too small.
     """
     status = await session.status(network)
     graph = from_json(status.graph)
@@ -88,11 +86,11 @@ async def release(
 
 
 async def check_proposed(session: Session, proposed: Release) -> None:
-    """Verifies a release before a governor signs it, as far as peers keep what it was made of.
+    """Verifies a release before a governor signs it, including its origin if peers still keep it.
 
     Raises:
-        ForgedError: it is not what its proposal says.
-        RefusedError: this user may not have its weights.
+        ForgedError: the release differs from what the proposal states.
+        RefusedError: this user may not download its weights.
         NotFoundError: there is no such network.
     """
     trained, graph = await session.look_up(proposed.of), None
@@ -118,7 +116,7 @@ async def check_proposed(session: Session, proposed: Release) -> None:
 
 
 async def verify(session: Session, network: NetworkInfo, of: CompiledGraph | None = None) -> None:
-    """Raises ForgedError unless a release is frozen, with the signed digest and the layers `of`."""
+    """Raises ForgedError unless a release is frozen, has the signed digest and `of`'s layers."""
     graph = await frozen_graph(session, network)
     if of is not None and _layers(graph) != _layers(of):
         raise ForgedError(
@@ -128,34 +126,34 @@ async def verify(session: Session, network: NetworkInfo, of: CompiledGraph | Non
 
 
 async def _verify_new(session: Session, made: Release, of: CompiledGraph | None) -> None:
-    """As `verify`, for a release that no charter has yet."""
+    """Like `verify`, for a release that is not in a charter yet."""
     network = await session.look_up(made.network_id)
     if network is None:
         raise NotFoundError(
-            f"nobody who is here has the release {made.name}, so it cannot be verified: try again "
+            f"no online peer has the release {made.name}, so it cannot be verified: try again "
             "when its hosts are back"
         )
     await verify(session, replace(network, release=made), of)
 
 
 def _layers(graph: CompiledGraph) -> CompiledGraph:
-    """What a release has in common with the network that was trained."""
+    """Strips a graph to what a release shares with the network that it was made from."""
     return with_access(frozen(graph, "release"), Access().shown())
 
 
 def _orchestrators(network: NetworkInfo) -> list[str]:
-    """The peers that may orchestrate a network; none: any peer."""
+    """Returns the peers that may orchestrate a network; empty for any peer."""
     return [] if network.manifest is None else list(open_manifest(network.manifest).orchestrators)
 
 
-_KEPT = (  # of a network's settings; the others say how it is trained
+_KEPT = (  # the settings that a release keeps; the others only concern training
     "learning", "seed", "micro_batches", "batch_max", "codec", "may_train", "may_infer",
     "may_export", "context", "weights", "tokenizer",
 )  # fmt: skip
 
 
 def frozen(graph: CompiledGraph, name: str) -> CompiledGraph:
-    """The same network under another name, which nobody can train. Raises SpecError."""
+    """Returns the same graph under another name, made untrainable. Raises SpecError."""
     experts = FORWARD if graph.experts == TRAIN else graph.experts
     kept = {name: getattr(graph, name) for name in _KEPT}
     nodes = [replace(draft_of(node), frozen=False) for node in graph.nodes]

@@ -1,6 +1,6 @@
 """Reads and writes services as JSON files that people can read, sign and pass on.
 
-What is signed is not the text, but the protobuf message made from it, so whitespace and order do
+Signatures cover the protobuf message that is built from the JSON, so whitespace and key order do
 not matter.
 
     {"name": "digits club", "version": 1, "threshold": 2,
@@ -43,17 +43,17 @@ _FIELDS = {
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """The service that a node must serve, and its manifest if the file has enough signatures."""
+    """The service that a node is restricted to, and its manifest if that is sufficiently signed."""
 
     service_id: str
     signed: records_pb2.SignedService | None = None
 
 
 def read_pin(text: str) -> Pin:
-    """Reads the argument of `join --service FILE|ID`.
+    """Parses the argument of `join --service FILE|ID`.
 
     Raises:
-        UsageError: neither a service's id nor a valid file; the message says what is wrong.
+        UsageError: it is neither a service id nor a valid file.
     """
     if _ID.fullmatch(text):
         return Pin(text)
@@ -72,10 +72,10 @@ def read_pin(text: str) -> Pin:
 
 
 def read(path: Path) -> records_pb2.SignedService:
-    """Reads a service's manifest from a file, with unchecked signatures.
+    """Reads a service's manifest from a file, without verifying its signatures.
 
     Raises:
-        UsageError: the file cannot be read, or is not a service; the message says where.
+        UsageError: the file cannot be read, or does not describe a service.
     """
     try:
         data = read_whole(path, FILE_BYTES_MAX)
@@ -95,7 +95,7 @@ def read(path: Path) -> records_pb2.SignedService:
 
 
 def write(path: Path, signed: records_pb2.SignedService) -> None:
-    """Writes a file for `read`; raises ResourceError, and as `service.open_draft`."""
+    """Writes a file for `read`. Raises ResourceError, and the errors of `service.open_draft`."""
     service = core.open_draft(signed)
     shown = to_json(service)
     for derived in ("id", "valid", "signatures"):
@@ -176,4 +176,4 @@ def _get(file: dict[str, Any], field: str, kind: type[T], default: T) -> T:
     return value
 
 
-_WORDS: dict[type, str] = {str: "a string", int: "a whole number", list: "a list"}
+_WORDS: dict[type, str] = {str: "a string", int: "an integer", list: "a list"}

@@ -1,4 +1,4 @@
-"""`p2pnet charter`, `propose`, `proposals`, `sign`, `object`, `fork`: people who govern a model."""
+"""The commands `p2pnet charter`, `propose`, `proposals`, `sign`, `object` and `fork`."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ from p2pnet.errors import NotFoundError, UsageError
 
 charter_option = click.option(
     "--charter", "charter_id", default="", metavar="ID",
-    help="Default: the one that you last began, signed, forked to, or named to `charter show`.",
+    help="Default: the charter that you last created, signed, forked to or showed.",
 )  # fmt: skip
 why_option = click.option(
-    "--why", default="", metavar="TEXT", help="Shown to everybody; up to 200 characters."
+    "--why", default="", metavar="TEXT", help="A public reason, up to 200 characters."
 )
 
 
 @click.group(cls=CommandGroup)
 def charter() -> None:
-    """Govern a model together: some of its governors decide for all (docs/governance.md).
+    """Govern a model: m of n governors must sign each decision (docs/governance.md).
 
     KEY is a governor's public key, as `p2pnet charter key` prints it.
     """
@@ -47,9 +47,9 @@ def charter() -> None:
 @data_dir_option
 @json_option
 def key(data_dir: Path, as_json: bool) -> None:
-    """Show your public key, by which others name you as a governor; creates it if it is missing.
+    """Show your public key as a governor; creates the key if it is missing.
 
-    It is the one that signs the networks that you submit. JSON: {"governor", "file"}.
+    The same key signs the networks that you submit. JSON: {"governor", "file"}.
     """
     show_key(data_dir / "owner", "governor", as_json)
 
@@ -58,7 +58,7 @@ def key(data_dir: Path, as_json: bool) -> None:
 @click.argument("name")
 @click.option(
     "--governor", "governors", multiple=True, required=True, metavar="KEY",
-    help="Who decides; repeatable, up to 16.",
+    help="A governor's public key; repeatable, up to 16.",
 )  # fmt: skip
 @click.option("--threshold", type=Integer(1), required=True, help="How many governors must sign.")
 @may_train_option
@@ -76,9 +76,9 @@ def new(
     why: str,
     common: CommonOptions,
 ) -> None:
-    """Begin a charter. It holds once enough governors have signed it.
+    """Create a charter. It takes effect once enough governors have signed it.
 
-    JSON: as of `proposals`.
+    JSON: one item of `proposals`.
     """
     access = access_of(may_train, may_infer, may_export)
     with common.connect() as client:
@@ -102,12 +102,12 @@ def new(
 )  # fmt: skip
 @client_options
 def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
-    """Show what holds. Other verbs mean this charter from then on.
+    """Show a charter's current terms, and make it the default for other commands.
 
-    JSON: {"id", "name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
-    "governors", "threshold", "train", "infer", "export", "datasets", "release", "networks",
-    "owners", "release_key", "contradiction"}; `contradiction`: another decision that cannot hold
-    beside this one, or null.
+    JSON: {"id", "name", "decision", "proposed_at_ms", "proposer", "why", "signatures", "governors",
+    "threshold", "train", "infer", "export", "datasets", "release", "networks", "owners",
+    "release_key", "contradiction"}. `contradiction` is a signed decision that conflicts with this
+    one, or null.
     """
     from p2pnet.features.governance.charters import WORDS
 
@@ -121,7 +121,7 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
     lines = [
         f"{row['name']}  {row['id']}",
         f"  decided    {_decision(row)}",
-        f"  governors  {row['threshold']} of {len(row['governors'])} decide",
+        f"  governors  {row['threshold']} of {len(row['governors'])} must sign",
         *(f"             {governor}" for governor in row["governors"]),
     ]
     for what in ("train", "infer", "export", "datasets", "release", "networks"):
@@ -138,10 +138,10 @@ def show(charter_id: str, only_key: bool, common: CommonOptions) -> None:
 @charter_option
 @client_options
 def history(charter_id: str, common: CommonOptions) -> None:
-    """Show all decisions, also those before a fork.
+    """Show all decisions, including those before a fork.
 
     JSON: a list of {"name", "decision", "proposed_at_ms", "proposer", "why", "signatures",
-    "changes"}; `changes`: {"is", "would_be"} by what they change.
+    "changes"}. `changes` has {"is", "would_be"} for each changed term.
     """
     with common.connect() as client:
         rows = client.charter_history(charter_id)
@@ -155,9 +155,9 @@ def history(charter_id: str, common: CommonOptions) -> None:
 
 @click.command()
 @click.option("--release", "step", type=Integer(1), metavar="STEP",
-              help="Release the weights after this step, for who names the charter.")  # fmt: skip
+              help="Release the weights of this step under the charter's id.")  # fmt: skip
 @click.option("--of", default="", metavar="NETWORK",
-              help="For --release and --train-on. Default: as last time.")  # fmt: skip
+              help="The network for --release and --train-on. Default: as last time.")  # fmt: skip
 @click.option("--as", "name", default="", metavar="NAME",
               help="With --release: its name. Default: NETWORK-STEP.")  # fmt: skip
 @click.option("--allow", multiple=True, metavar="PEER",
@@ -165,24 +165,24 @@ def history(charter_id: str, common: CommonOptions) -> None:
               "NETWORK.")  # fmt: skip
 @click.option("--add-governor", "add", multiple=True, metavar="KEY", help="Repeatable.")
 @click.option("--remove-governor", "remove", multiple=True, metavar="KEY", help="Repeatable.")
-@click.option("--threshold", type=Integer(1), help="How many governors must sign from then on.")
+@click.option("--threshold", type=Integer(1), help="How many governors must sign from now on.")
 @click.option("--train-on", "datasets", multiple=True, metavar="DATA",
-              help="Allow training only on this data, instead of that before; repeatable. A "
-              "dataset, or as for `train --data`.")  # fmt: skip
+              help="Allow training only on this data, replacing the old list; repeatable. A "
+              "registered dataset, or as for `train --data`.")  # fmt: skip
 @click.option("--train-on-any", "any_data", is_flag=True, help="Allow training on any data again.")
 @click.option("--host", "networks", multiple=True, metavar="NETWORK",
               help="Have volunteers host this network, too; repeatable.")  # fmt: skip
-@click.option("--drop", multiple=True, metavar="NETWORK", help="No longer; repeatable.")
+@click.option("--drop", multiple=True, metavar="NETWORK", help="Stop hosting it; repeatable.")
 @click.option(
     "--release-key", "key_file", type=AnyPath(dir_okay=False, exists=True, path_type=Path),
-    metavar="FILE", help="The public P-256 key, as PEM, of who signs exported releases.",
+    metavar="FILE", help="The public P-256 key, as PEM, that signs exported releases.",
 )  # fmt: skip
 @may_train_option
 @may_infer_option
 @may_export_option
 @why_option
 @click.option("--for", "for_s", type=Parsed("duration", parse_duration), default="14d",
-              show_default=True, metavar="DURATION", help="When it lapses, up to 90d.")  # fmt: skip
+              show_default=True, metavar="DURATION", help="Time to expiry, up to 90d.")  # fmt: skip
 @charter_option
 @client_options
 def propose(
@@ -206,13 +206,13 @@ def propose(
     charter_id: str,
     common: CommonOptions,
 ) -> None:
-    """Propose a change of a charter, and sign it.
+    """Propose a change to a charter, and sign it.
 
-    It holds once enough governors have signed it. New governors must sign, too: enough of those
-    until then, and enough of those from then on. JSON: as of `proposals`.
+    It takes effect once enough governors have signed it. A change of governors needs a quorum of
+    both the old and the new ones. JSON: one item of `proposals`.
     """
     if datasets and any_data:
-        raise UsageError("--train-on-any allows all data: leave it out, or --train-on")
+        raise UsageError("--train-on-any allows all data: use either it or --train-on")
     with common.connect() as client:
         row = client.propose(
             charter_id,
@@ -237,14 +237,14 @@ def propose(
 @charter.command()
 @click.argument("path", metavar="[FILE|DIRECTORY]", required=False,
                 type=AnyPath(exists=True, path_type=Path))  # fmt: skip
-@click.option("--step", type=Integer(1), help="Of an earlier release. Default: the last one.")
+@click.option("--step", type=Integer(1), help="An earlier release's step. Default: the latest.")
 @charter_option
 @client_options
 def verify(path: Path | None, step: int | None, charter_id: str, common: CommonOptions) -> None:
-    """Verify weights against the digest that governors signed.
+    """Verify weights against the digest that the governors signed.
 
-    FILE (.safetensors) or DIRECTORY is what `p2pnet export CHARTER` wrote; by default the weights
-    in the swarm are verified. Exits with 1 if they differ.
+    FILE (.safetensors) or DIRECTORY is the output of `p2pnet export CHARTER`. By default, the
+    weights in the swarm are verified. Exits with 1 if they differ.
 
     JSON: the release, {"name", "network_id", "step", "of", "model_digest"}.
     """
@@ -258,10 +258,10 @@ def verify(path: Path | None, step: int | None, charter_id: str, common: CommonO
 @charter_option
 @client_options
 def apply(name: str, charter_id: str, common: CommonOptions) -> None:
-    """Let the governors decide who may use your network, for good.
+    """Permanently hand control of your network's access to the governors.
 
-    Later decisions reach its hosts by themselves; if they could not, anybody can do this again.
-    JSON: {"train", "infer", "export"}.
+    Later decisions reach its hosts automatically. If one did not, anyone can run this again. JSON:
+    {"train", "infer", "export"}.
     """
     from p2pnet.features.governance.charters import WORDS
 
@@ -272,15 +272,15 @@ def apply(name: str, charter_id: str, common: CommonOptions) -> None:
 
 @click.command()
 @charter_option
-@click.option("--all", "whole", is_flag=True, help="Also those that can no longer be decided.")
+@click.option("--all", "whole", is_flag=True, help="Include proposals that are closed.")
 @client_options
 def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
-    """Show what governors are asked to sign: what would change, beside what is.
+    """Show the open proposals, each with the current and the proposed terms.
 
-    JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms",
-    "lapses_at_ms", "proposer", "why", "signatures", "missing", "objections", "changes"}; `stage`:
-    open, decided, rejected, overtaken or lapsed; `missing`: which signatures; `objections`: reasons
-    by governor.
+    JSON: a list of {"id", "charter", "name", "decision", "stage", "proposed_at_ms", "lapses_at_ms",
+    "proposer", "why", "signatures", "missing", "objections", "changes"}. `stage` is open, decided,
+    rejected, overtaken or lapsed. `missing` describes the signatures that are still needed.
+    `objections` has each objecting governor's reason.
     """
     with common.connect() as client:
         rows = client.proposals(charter_id, closed=whole)
@@ -288,7 +288,7 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
             lines = [f"{rows[0]['name']}  {rows[0]['charter']}"]
         else:
             lines = ["There is nothing to decide."]
-            with suppress(NotFoundError):  # its first list has lapsed
+            with suppress(NotFoundError):  # its first version has expired
                 holds = client.charter(charter_id)
                 lines.insert(0, f"{holds['name']}  {holds['id']}")
     common.print(rows, chain(lines, *map(_proposal_text, rows)))
@@ -299,9 +299,9 @@ def proposals(charter_id: str, whole: bool, common: CommonOptions) -> None:
 @charter_option
 @client_options
 def sign(proposal: str, charter_id: str, common: CommonOptions) -> None:
-    """Sign a proposal, as a governor. A signature cannot be taken back.
+    """Sign a proposal, as a governor. A signature cannot be withdrawn.
 
-    The weights of a release are fetched and verified first. JSON: as of `proposals`.
+    A release's weights are downloaded and verified first. JSON: one item of `proposals`.
     """
     with common.connect() as client:
         row = client.sign(proposal, charter_id)
@@ -315,9 +315,10 @@ def sign(proposal: str, charter_id: str, common: CommonOptions) -> None:
 @charter_option
 @client_options
 def object_(proposal: str, why: str, charter_id: str, common: CommonOptions) -> None:
-    """Say why a proposal should not be signed, as a governor.
+    """Object to a proposal, as a governor.
 
-    If so many object that too few are left to sign, it is rejected. JSON: as of `proposals`.
+    It is rejected once too few governors remain to reach the threshold. JSON: one item of
+    `proposals`.
     """
     with common.connect() as client:
         row = client.object_to(proposal, why, charter_id)
@@ -328,24 +329,24 @@ def object_(proposal: str, why: str, charter_id: str, common: CommonOptions) -> 
 @click.argument("name")
 @click.option("--of", default="", metavar="NETWORK", help="Default: the one that was trained for "
               "the last release.")  # fmt: skip
-@click.option("--step", type=Integer(1), help="Begin with this commit. Default: the last one.")
+@click.option("--step", type=Integer(1), help="Start from this commit. Default: the latest.")
 @charter_option
 @client_options
 def fork(name: str, of: str, step: int | None, charter_id: str, common: CommonOptions) -> None:
-    """Go on with a model on your own, under a charter of your own.
+    """Copy a model and continue it under a charter of your own.
 
-    NAME is that of the new network and of the new charter, which keeps the history and the credits
-    of the old one. Whoever may export a network can do this; nobody needs to agree. Other verbs
-    mean the new charter from then on.
+    NAME names both the new network and the new charter, which keeps the old one's history and
+    credits. Anyone who may export a network can fork it without approval. The new charter becomes
+    the default for other commands.
 
     JSON: {"charter", "network_id", "name", "step", "forked_from"}.
     """
     with common.connect() as client:
         row = client.fork(name, charter_id, of=of, step=step)
     lines = [
-        f"{name} ({row['network_id']}) goes on from step {row['step']}, under your charter "
+        f"{name} ({row['network_id']}) continues from step {row['step']}, under your charter "
         f"{row['charter']}.",
-        "`proposals`, `propose` and `sign` mean that charter from now on. `p2pnet charter show "
+        "`proposals`, `propose` and `sign` now default to that charter. `p2pnet charter show "
         f"{row['forked_from']}` returns to the one that you forked.",
     ]
     common.print(row, lines)
@@ -368,15 +369,15 @@ def _changes_text(changes: dict[str, Any]) -> Iterator[str]:
         is_, would_be = change["is"], change["would_be"]
         if isinstance(is_, list) and isinstance(would_be, list):
             for sign, some, others in (("-", is_, would_be), ("+", would_be, is_)):
-                for it in some:
-                    if it not in others:
-                        yield f"    {WORDS.get(what, what)} {sign} {it}"
+                for item in some:
+                    if item not in others:
+                        yield f"    {WORDS.get(what, what)} {sign} {item}"
         else:
             yield f"    {WORDS.get(what, what)}: {_plain(is_)} -> {_plain(would_be)}"
 
 
 def _term(what: str, value: Any) -> str:
-    """What a term of a charter means."""
+    """Formats one term of a charter for people."""
     if what in ("train", "infer", "export") and value != "anyone":
         return ", ".join(["the governors", *([] if value == "owner" else value)])
     return "any data" if what == "datasets" and not value else _plain(value)

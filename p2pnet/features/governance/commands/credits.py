@@ -12,23 +12,24 @@ from p2pnet.errors import UsageError
 @click.argument("name")
 @click.option(
     "--call-me", "called", metavar="TEXT",
-    help="Sign, as the local node, by which name it wants to be credited from now on.",
+    help="Publish the name under which the local node is credited from now on.",
 )  # fmt: skip
-@click.option("--leave-me-out", is_flag=True, help="Likewise, that it wants to be left out.")
-@click.option("--csv", "as_csv", is_flag=True, help="Print a table for spreadsheets.")
+@click.option("--leave-me-out", is_flag=True, help="Omit the local node from all credits.")
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV.")
 @client_options
 def credits(
     name: str, called: str | None, leave_me_out: bool, as_csv: bool, common: CommonOptions
 ) -> None:
-    """Show how much each host has computed for a network, by its log.
+    """Show how much each host has computed for a network, according to its log.
 
-    `steps`: in how many it took part. `flops_per_sample`: the operations that it has done, if each
-    step had one sample; copies of a VNode share them. `stored_bytes`: all states that it has saved.
-    Only committed steps count. A fork counts what was done before, too.
+    `steps` is the number of steps that the host took part in. `flops_per_sample` is its total
+    operations, assuming one sample per step; replicas of a VNode share them. `stored_bytes` is the
+    size of all states that it has saved. Only committed steps count. A fork includes the work done
+    before it.
 
-    JSON: a list, the most first, of {"peer_id", "steps", "flops_per_sample", "stored_bytes",
-    "name"}; `name`: as the host wants to be called, or null. Who wants to be left out is not in the
-    list, but stays in the network's log.
+    JSON: a list of {"peer_id", "steps", "flops_per_sample", "stored_bytes", "name"}, largest first.
+    `name` is the host's display name, or null. Hosts that opted out are omitted, but remain in the
+    network's log.
     """
     from p2pnet.base.keys import short
     from p2pnet.features.governance import credits as credited
@@ -45,8 +46,8 @@ def credits(
         return
     lines = (
         (f"{row['name']} ({short(row['peer_id'])})" if row["name"] else row["peer_id"])
-        + f"  {row['steps']} steps, {row['flops_per_sample'] / 1e9:.3g} GFLOP a sample, "
+        + f"  {row['steps']} steps, {row['flops_per_sample'] / 1e9:.3g} GFLOP per sample, "
         f"{row['stored_bytes'] / 1e6:.3g} MB stored"
         for row in rows
     )
-    common.print(rows, lines, f"No host has computed for {name} yet: the first commit counts.")
+    common.print(rows, lines, f"No host has computed for {name} yet: only commits count.")

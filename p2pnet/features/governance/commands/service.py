@@ -26,13 +26,13 @@ _FILE = AnyPath(dir_okay=False, path_type=Path)
 
 @click.group(cls=CommandGroup)
 def service() -> None:
-    """Create, sign, publish and show lists of the networks that a service serves.
+    """Create, sign, publish and show services: signed lists of networks to host.
 
     KEY is a peer id, as `p2pnet service key` prints it, or 64 hexadecimal digits.
 
     JSON of a list: {"id", "name", "version", "threshold", "governors", "networks", "owners",
-    "signatures", "valid"}; `valid`: enough governors have signed. A node that has not found its
-    list yet says {"id", "version": 0}.
+    "signatures", "valid"}. `valid` is true if enough governors have signed. A node that has not
+    found its list yet reports {"id", "version": 0}.
     """
 
 
@@ -72,7 +72,7 @@ def key(file: Path | None, data_dir: Path, as_json: bool) -> None:
     type=Integer(1),
     default=1,
     show_default=True,
-    help="Must grow with each published list.",
+    help="Must increase with each published list.",
 )
 @json_option
 def new(
