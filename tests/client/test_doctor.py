@@ -76,8 +76,8 @@ def test_systems(name: str, release: str, says: str, advice: str) -> None:
 
 def test_a_peer_of_the_other_ip_version_is_no_puzzle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_ips", lambda: [ip_address("fd00::7")])
-    assert "this machine has no IPv4" in doctor._why_not(parse("/ip4/192.0.2.9/tcp/4001"))
-    assert "firewalls" in doctor._why_not(parse("/ip6/fd00::9/tcp/4001"))
+    assert "this machine has no IPv4" in doctor._advice_for(parse("/ip4/192.0.2.9/tcp/4001"))
+    assert "firewalls" in doctor._advice_for(parse("/ip6/fd00::9/tcp/4001"))
 
 
 def test_peers_to_start_from_are_tried(tmp_path: Path) -> None:
