@@ -154,7 +154,7 @@ def test_adapters_that_are_refused(tmp_path: Path) -> None:
     settings.write_text(settings.read_text().replace('"none"', '"all"'))
     with pytest.raises(SpecError, match="adapters with bias='all' are not supported"):
         AdapterFile(tmp_path / "adapter")
-    with pytest.raises(UsageError, match="gpt2 is no adapter that can be read"):
+    with pytest.raises(UsageError, match="gpt2 is not a readable adapter"):
         AdapterFile(tmp_path / "gpt2")
 
 

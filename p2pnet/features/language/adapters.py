@@ -1,7 +1,7 @@
-"""Low-rank adapters of language models: networks of their own, which `peft` can read.
+"""LoRA adapters of language models as networks, and their import from and export to PEFT.
 
-Such a network has the frozen weights of the one that it adapts. Peers have these already, so only
-its description is sent.
+An adapter's network includes its base model's frozen weights. Peers already store those, so only
+the graph is uploaded.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -44,10 +45,10 @@ from p2pnet.vnode.state import OPTIMIZER, PARAM, decode_state, encode_state
 logger = logging.getLogger(__name__)
 
 _WEIGHTS = "adapter_model.safetensors"
-_PEFT = "base_model.model."  # in front of the names of layers
+_PEFT = "base_model.model."  # PEFT's prefix for layer names
 _MATRIX = re.compile(r"(.+)\.lora_([AB])\.weight")
 _MULTIMODAL = "model.language_model."  # the text model within a multimodal one
-# What a layer's name may begin with, depending on the class that has loaded the model.
+# Prefixes of layer names, which depend on the class that loaded the model.
 _MODEL = re.compile(r"(?:(?:model|language_model|transformer|bert|roberta|mpnet)\.)*")
 _NOT_FOR_TEXT = re.compile(r"vision_|visual\.|audio_|embed_vision\.|embed_audio\.|multi_modal_")
 
@@ -57,30 +58,30 @@ async def adapt(
     owner: KeyPair,
     network: NetworkInfo,
     graph: CompiledGraph,
-    how: Adaptation,
+    adaptation: Adaptation,
     learned: Callable[[CompiledGraph], Mapping[str, bytes]] = lambda adapted: {},
 ) -> NetworkInfo:
-    """Finds the network that adapts another one in this way, or submits it.
+    """Finds the network with this adapter configuration, or submits it.
 
     Args:
-        learned: the first states of its adapters, if they are not new.
+        learned: returns the adapters' initial states, if they are already trained.
 
     Raises:
-        SpecError: it cannot be adapted so.
-        UsageError: the name is taken by something else, or the swarm is too small.
+        SpecError: the network cannot be adapted with these settings.
+        UsageError: the name is taken by a different network, or the swarm is too small.
     """
     access = access_of(await session.status(network), graph)
-    wanted = with_access(with_adapters(graph, how), access.shown())
-    begun = learned(wanted)
+    wanted = with_access(with_adapters(graph, adaptation), access.shown())
+    initial = learned(wanted)
     known = await session.look_up(wanted.name)
     if known is not None:
         theirs = from_json((await session.status(known)).graph)
         if with_access(theirs, access.shown()) != wanted or not await has_states(
-            session, known, begun
+            session, known, initial
         ):
             raise UsageError(
                 f"there is a network {wanted.name!r} already, with other settings: choose another "
-                f"name with --adapter r={how.rank},name=NAME"
+                f"name with --adapter r={adaptation.rank},name=NAME"
             )
         return known
     _, cut = await committed(session, network, graph)
@@ -88,7 +89,7 @@ async def adapt(
     guarded = access.export != ANYONE
     states, kept = await frozen_states(session, network, graph, cut, guarded=guarded)
     return await submission.submit(
-        session, wanted, owner, {**states, **begun}, kept=kept, kept_in=network.state_url
+        session, wanted, owner, {**states, **initial}, kept=kept, kept_in=network.state_url
     )
 
 
@@ -100,27 +101,29 @@ async def frozen_states(
     *,
     guarded: bool,
 ) -> tuple[States, dict[str, BlobRef]]:
-    """The states of a commit as a network has them that does not change them.
+    """Converts a commit's states for a network in which they are frozen.
 
-    Returns those that are new, and those that peers have already. `guarded`: not everybody may have
-    them.
+    Returns the states to upload, and references to those that peers already store. `guarded` means
+    that access to the weights is restricted.
     """
     nodes = map(graph.node, cut)
     kept = {node.id: cut[node.id] for node in nodes if node.param_shapes or node.buffers}
     states: dict[str, bytes | Callable[[], Awaitable[bytes]]] = {}
     for vnode in sorted(kept):
-        if not graph.is_frozen(vnode):  # its state has what the optimizer knows, too
+        if not graph.is_frozen(vnode):  # strip the optimizer state
             tensors, _ = decode_state(await session.fetch(kept.pop(vnode), network.state_url))
-            weights = {name: it for name, it in tensors.items() if not name.startswith(OPTIMIZER)}
+            weights = {
+                name: array for name, array in tensors.items() if not name.startswith(OPTIMIZER)
+            }
             states[vnode] = encode_state(weights, 0)
-        elif guarded:  # peers give it only to this network's hosts
+        elif guarded:  # peers serve it only to the base network's hosts
             states[vnode] = partial(session.fetch, kept.pop(vnode), network.state_url)
     return states, kept
 
 
 @dataclass(frozen=True, slots=True)
-class _Place:
-    """The matrices of an adapter that change some rows of a layer of a checkpoint."""
+class _LoraSlice:
+    """The LoRA matrices for some rows of a checkpoint's (possibly fused) layer."""
 
     adapter: str
     number: int
@@ -132,26 +135,26 @@ class _Place:
         return f"{self.adapter}.{matrix}.{self.number}"
 
 
-def _layers(graph: CompiledGraph, config: Mapping[str, Any]) -> dict[str, list[_Place]]:
-    """What changes each layer of the checkpoint that a network came from, by `_bare` names."""
+def _layers(graph: CompiledGraph, config: Mapping[str, Any]) -> dict[str, list[_LoraSlice]]:
+    """The LoRA matrices of each layer in the base checkpoint, by `_bare` name."""
     sources = design(config).sources
-    found: dict[str, list[_Place]] = {}
+    found: dict[str, list[_LoraSlice]] = {}
     for node, adapter in adapters_of(graph).items():
         sizes = matrices(graph.node(node).param_shapes)
         for number, (weight, (columns, rows)) in enumerate(sizes.items()):
             source = sources[f"{node}.{weight}"]
-            place = _Place(adapter.id, number, source.begin or 0, rows, columns)
+            place = _LoraSlice(adapter.id, number, source.begin or 0, rows, columns)
             found.setdefault(_bare(source.tensor.removesuffix(".weight")), []).append(place)
     return found
 
 
 def _bare(layer: str) -> str:
-    """A layer's name within the text model, which is the same for all classes of transformers."""
+    """A layer's name within the text model, whichever transformers class loaded it."""
     return _MODEL.sub("", layer, count=1)
 
 
 def _prefixes(config: Mapping[str, Any]) -> tuple[str, ...]:
-    """The path of the text model in each class of transformers that loads the checkpoint."""
+    """The text model's path in each transformers class that can load the checkpoint."""
     family, classes = config["model_type"], config.get("architectures")
     if family in ENCODERS or (classes and not str(classes[0]).endswith(("LM", "LMHeadModel"))):
         return ("",)  # AutoModel, for embeddings
@@ -159,39 +162,40 @@ def _prefixes(config: Mapping[str, Any]) -> tuple[str, ...]:
         return ("transformer.",)
     if classes:
         return ("model.",)
-    # Only `text_part` names no class. Of Qwen 3.5, AutoModelForCausalLM loads just that part.
+    # Only configs from `text_part` lack a class. For Qwen 3.5, AutoModelForCausalLM loads just the
+    # text model.
     return (_MULTIMODAL, "model.") if family.startswith("qwen3_5") else (_MULTIMODAL,)
 
 
 def write_adapter(
     directory: Path, graph: CompiledGraph, weights: Mapping[str, Array], files: Mapping[str, str]
 ) -> None:
-    """Writes an adapter as `peft` does: `PeftModel.from_pretrained(model, directory)` loads it.
+    """Writes an adapter that `PeftModel.from_pretrained(model, directory)` can load.
 
     Args:
-        weights: of the adapters, by VNODE.NAME.
-        files: of the model's checkpoint.
+        weights: the adapters' weights, by VNODE.NAME.
+        files: the base checkpoint's text files.
 
     Raises:
-        UsageError: the network was not imported, or the directory has other files.
+        UsageError: the network was not imported, or the directory is not empty.
     """
     from safetensors.numpy import save
 
     check_directory(directory)
     check_imported(graph, files)
-    how = next(iter(adapters_of(graph).values())).config
-    rank, alpha = as_int(how["rank"]), float(how["alpha"])  # type: ignore[arg-type]
+    adaptation = next(iter(adapters_of(graph).values())).config
+    rank, alpha = as_int(adaptation["rank"]), float(adaptation["alpha"])  # type: ignore[arg-type]
     tensors: dict[str, Array] = {}
-    layers: dict[str, int] = {}  # by their names in each block, of how many parts they are
+    layers: dict[str, int] = {}  # by name within a block: the number of fused parts
     config = parse_object(CONFIG, files[CONFIG])
     prefixes = _prefixes(config)
     for layer, places in _layers(graph, config).items():
         layers[re.sub(r".*\.\d+\.", "", layer)] = len(places)
-        # Several parts of a layer have changes of their own: so its rank is theirs together.
-        up = np.zeros((sum(it.rows for it in places), rank * len(places)), np.float32)
-        for number, it in enumerate(places):
+        # Each part of a fused layer has its own update, so their ranks add up.
+        up = np.zeros((sum(place.rows for place in places), rank * len(places)), np.float32)
+        for number, place in enumerate(places):
             columns = slice(number * rank, (number + 1) * rank)
-            up[it.begin : it.begin + it.rows, columns] = weights[it.name("lora_B")]
+            up[place.begin : place.begin + place.rows, columns] = weights[place.name("lora_B")]
         down = np.concatenate([weights[place.name("lora_A")] for place in places])
         for prefix in prefixes:
             tensors[f"{_PEFT}{prefix}{layer}.lora_A.weight"] = down
@@ -221,14 +225,14 @@ def write_adapter(
 
 
 class AdapterFile:
-    """An adapter as `peft` writes it.
+    """A PEFT LoRA adapter on disk.
 
     Attributes:
-        rank, alpha: of all layers; those of a smaller rank have zeros.
+        rank, alpha: common to all layers; those of lower rank are padded with zeros.
 
     Raises:
         UsageError: the files cannot be read.
-        SpecError: it changes a model in another way than p2pnet can.
+        SpecError: it is not plain LoRA of linear layers.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -249,35 +253,37 @@ class AdapterFile:
         self.alpha = self.rank * next(iter(self._pairs.values()))[2]
 
     def states(self, graph: CompiledGraph, files: Mapping[str, str]) -> dict[str, bytes]:
-        """The states of a network's adapters.
+        """The states of the adapter VNodes in `graph`.
 
         Raises:
-            SpecError: the adapter is one of another model.
+            SpecError: the adapter belongs to another model.
         """
         layers, made = _layers(graph, parse_object(CONFIG, files[CONFIG])), {}
         random = np.random.default_rng(0)
-        for it in (place for places in layers.values() for place in places):
-            # Where it changes nothing, it can still learn to, as a new adapter does.
-            reach = it.columns**-0.5
-            down = random.uniform(-reach, reach, (self.rank, it.columns)).astype(np.float32)
-            made[it.name("lora_A")] = down
-            made[it.name("lora_B")] = np.zeros((it.rows, self.rank), np.float32)
+        for place in chain.from_iterable(layers.values()):
+            # Layers without an update are initialized like a new adapter, so they can be trained.
+            reach = place.columns**-0.5
+            down = random.uniform(-reach, reach, (self.rank, place.columns)).astype(np.float32)
+            made[place.name("lora_A")] = down
+            made[place.name("lora_B")] = np.zeros((place.rows, self.rank), np.float32)
         for layer, (down, up, scale) in self._pairs.items():
             if layer == "lm_head":
                 raise SpecError(
                     "the adapter changes the output layer (lm_head), which is not supported: merge "
                     "it into the model with peft's merge_and_unload(), and import that model"
                 )
-            rows = max((it.begin + it.rows for it in layers.get(layer, ())), default=0)
+            rows = max((place.begin + place.rows for place in layers.get(layer, ())), default=0)
             if len(up) != rows or any((pair.columns,) != down.shape[1:] for pair in layers[layer]):
                 raise SpecError(
                     f"the adapter changes {layer}, {list(up.shape[:1])} x {list(down.shape[1:])}, "
-                    f"which {graph.name} does not have: is it one of another model?"
+                    f"which {graph.name} does not have: is it for another model?"
                 )
             up = up * np.float32(scale * self.rank / self.alpha)
-            for it in layers[layer]:
-                made[it.name("lora_A")][: len(down)] = down
-                made[it.name("lora_B")][:, : len(down)] = up[it.begin : it.begin + it.rows]
+            for place in layers[layer]:
+                made[place.name("lora_A")][: len(down)] = down
+                made[place.name("lora_B")][:, : len(down)] = up[
+                    place.begin : place.begin + place.rows
+                ]
         return {
             node.id: encode_state(
                 {PARAM + name: made[f"{node.id}.{name}"] for name in node.param_shapes}, 0
@@ -296,7 +302,7 @@ def _read(directory: Path) -> tuple[dict[str, Any], dict[str, Array]]:
             tensors = {name: file.get_tensor(name).float().numpy() for name in file.offset_keys()}
     except (OSError, ValueError, MalformedError, SafetensorError) as error:
         raise UsageError(
-            f"{directory} is no adapter that can be read ({error}): it needs {ADAPTER_CONFIG} "
+            f"{directory} is not a readable adapter ({error}): it needs {ADAPTER_CONFIG} "
             f"and {_WEIGHTS}, as peft writes them"
         ) from None
     return parse_object(ADAPTER_CONFIG, text), tensors

@@ -1,7 +1,7 @@
-"""Makes networks of published language models, and checkpoints of such networks.
+"""Imports language-model checkpoints as networks, and exports such networks again.
 
-The small files of a checkpoint (config, tokenizer, chat template) are kept by peers as a dataset,
-whose id is in the network's graph: so nobody can replace them.
+A checkpoint's text files (config, tokenizer, chat template) are stored by peers as a dataset. Its
+id is in the network's graph, so they cannot be replaced.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from p2pnet.vnode.state import PARAM, encode_state
 
 logger = logging.getLogger(__name__)
 
-_ROW = 4096  # bytes of a sample in the dataset
+_ROW = 4096  # bytes per sample in that dataset
 FILES_BYTES_MAX = 256 << 20
 
 
 class States(Mapping[str, bytes]):
-    """The initial states of a network's VNodes, each read from a checkpoint when it is needed.
+    """The initial states of a network's VNodes, read from a checkpoint on demand.
 
     Raises:
-        SpecError: a tensor is missing, has another shape, or would be ignored.
+        SpecError: a tensor is missing, has the wrong shape, or would be ignored.
     """
 
     def __init__(self, graph: CompiledGraph, checkpoint: Checkpoint, plan: Design) -> None:
@@ -73,7 +73,7 @@ class States(Mapping[str, bytes]):
                         f"{source.tensor} has the shape {list(found)}, but by config.json "
                         f"{vnode}.{name} is {list(shape)}"
                     )
-        unused = (*plan.unused, "lm_head.weight")  # a copy of the Embedding, if it is not read
+        unused = (*plan.unused, "lm_head.weight")  # if tied, a copy of the embedding
         known = [*self._sources.values(), *(checkpoint.locate("", Source(name)) for name in unused)]
         if unread := checkpoint.unread({source.tensor for source in known}):
             more = f" and {len(unread) - 1} more tensors" if unread[1:] else ""
@@ -120,15 +120,15 @@ def network_of(
     train: Sequence[str] = (),
     optimizer: Mapping[str, Any] | None = None,
 ) -> tuple[CompiledGraph, Design]:
-    """The network for a checkpoint, and which tensors it needs.
+    """Compiles the network for a checkpoint; also returns the sources of its weights.
 
     Args:
-        context: the longest text in tokens; 0: the model's own.
-        weights: see `Settings.weights`; "": as the checkpoint has them.
-        train, optimizer: see `trained_in_part`; by default nothing can be trained.
+        context: the context length in tokens; 0: the model's own.
+        weights: see `Settings.weights`; "": the checkpoint's format.
+        train, optimizer: see `trained_in_part`; by default everything is frozen.
 
     Raises:
-        SpecError: names what is not supported.
+        SpecError: the model is not supported.
     """
     from p2pnet.graph.spec import load_spec
 
@@ -149,7 +149,7 @@ async def has_states(
     states: Mapping[str, bytes],
     compared: Callable[[str], object] = lambda vnode: None,
 ) -> bool:
-    """Whether the last commit of a network has these states; `compared`: called with each VNode."""
+    """Whether a network's last commit has these states. Calls `compared` after each VNode."""
     cut = await session.cut(network) if states else {}
     for vnode in states:
         if vnode not in cut or cut[vnode].digest != await asyncio.to_thread(_digest, states, vnode):
@@ -161,7 +161,7 @@ async def has_states(
 async def is_import(
     session: Session, network: NetworkInfo, graph: CompiledGraph, files: Mapping[str, str]
 ) -> bool:
-    """Whether a network has the layers and small files that an import would give it."""
+    """Whether a network has the graph and text files that this import would give it."""
     theirs = CompiledGraph.from_json((await session.status(network)).graph)
     return replace(theirs, tokenizer="") == graph and await files_of(session, theirs) == dict(files)
 
@@ -173,9 +173,9 @@ def _digest(states: Mapping[str, bytes], vnode: str) -> bytes:
 async def prepare_files(
     session: Session, owner: KeyPair, files: Mapping[str, str]
 ) -> tuple[str, Callable[[], Awaitable[None]] | None]:
-    """The id of the dataset with a checkpoint's small files, and the function that uploads it.
+    """The id of the dataset with a checkpoint's text files, and a function that uploads it.
 
-    That is None if peers have the same files already. Raises as `kept_datasets.register`.
+    The function is None if peers already store these files. Raises like `datasets.prepare`.
     """
     content = json.dumps(files, sort_keys=True).encode()
     name = f"tokenizer-{sha256(owner.public_key + content).hex()[:16]}"
@@ -193,11 +193,11 @@ async def prepare_files(
 
 
 async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
-    """The small files of the checkpoint that a network came from; empty if it came from none.
+    """Downloads the text files of a network's checkpoint; empty if it was not imported.
 
     Raises:
-        NotFoundError: nobody keeps them any more.
-        ForgedError: they are something else.
+        NotFoundError: no peer stores them any more.
+        ForgedError: the dataset is too large or has other contents.
     """
     if not graph.tokenizer:
         return {}
@@ -217,7 +217,7 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
 
 
 def with_guesser(files: Mapping[str, str], name: str) -> dict[str, str]:
-    """A checkpoint's small files, that name the network which guesses for this one; "": none."""
+    """A checkpoint's text files with this draft model in the generation config; "": none."""
     settings = parse_object(GENERATION, files.get(GENERATION, "{}"))
     if settings.get(GUESSER, "") == name:
         return dict(files)
@@ -225,7 +225,7 @@ def with_guesser(files: Mapping[str, str], name: str) -> dict[str, str]:
 
 
 async def tokenizer_of(session: Session, graph: CompiledGraph) -> Tokenizer:
-    """What a language model's texts are made of. Raises the same errors as `files_of`."""
+    """A language model's tokenizer. Raises the same errors as `files_of`."""
     files = await files_of(session, graph)
     return await asyncio.to_thread(Published, files) if files else Bytes()
 
@@ -233,10 +233,10 @@ async def tokenizer_of(session: Session, graph: CompiledGraph) -> Tokenizer:
 def write_checkpoint(
     directory: Path, weights: Mapping[str, Array], files: Mapping[str, str]
 ) -> None:
-    """Writes a directory that transformers can load.
+    """Writes a checkpoint directory that transformers can load.
 
     Raises:
-        UsageError: the directory has other files.
+        UsageError: the directory is not empty.
     """
     from safetensors.numpy import save
 
@@ -287,6 +287,6 @@ def _is_design(graph: CompiledGraph, config: Mapping[str, Any]) -> bool:
 
 
 def check_directory(directory: Path) -> None:
-    """Raises UsageError if there is something else."""
+    """Raises UsageError unless the directory is absent or empty."""
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise UsageError(f"{directory} is not empty: give a new directory")

@@ -98,7 +98,7 @@ def test_ctrl_c_clears_the_line_and_ctrl_d_ends_the_chat(lm: HostedModel) -> Non
     node = lm.swarm.nodes[0]
     window = Terminal(lm.swarm.directory, *given, "--data-dir", str(node.data_dir))
     try:
-        window.shows("You talk to lm.")
+        window.shows("Chatting with lm.")
         window.type("Good\x03")
         window.shows("(Ctrl-D ends the conversation.)")
         window.type("Hello\r")
@@ -197,7 +197,7 @@ def test_adapter_trains_on_the_imported_model(lm: HostedModel, tmp_path: Path) -
     assert json.loads((output / "adapter_config.json").read_text())["r"] == 2
     given = ("--message", "Hello", "--temperature", "0", "--tokens", "9", "--json")
     first = lm.swarm.cli("chat", "lm-adapter", *given, node=node).json
-    back = lm.swarm.cli("import", str(output), "--adapts", "lm", "--name", "back", node=node)
+    back = lm.swarm.cli("import", str(output), "--base-model", "lm", "--name", "back", node=node)
     assert back.rc == 0, back
     assert lm.swarm.cli("chat", "back", *given, node=node).json == first
     assert lm.chat("Hello") == lm.answer("Hello")
@@ -218,7 +218,7 @@ def test_draft_model_runs_in_the_users_node(
     monkeypatch.setattr(SmallModel, "guess", counted)
     with p2pnet.Client(data_dir=node.data_dir) as client:
         client.import_model(lm.checkpoint, name="small", context=256)
-        guessed = client.import_model(lm.checkpoint, name="guessed", guesser="small")
+        guessed = client.import_model(lm.checkpoint, name="guessed", draft_model="small")
         wanted = lm.answer("Hello")
 
         def says() -> bool:

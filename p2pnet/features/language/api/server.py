@@ -1,7 +1,7 @@
-"""An HTTP server with the protocols of OpenAI and Anthropic, for the language models of a swarm.
+"""An OpenAI- and Anthropic-compatible HTTP server for the language models of a swarm.
 
-Whoever hangs up ends his answer. Parsing, rendering and tokenizing run in threads, so that a long
-request delays no other.
+A client that disconnects cancels its generation. Parsing, rendering and tokenizing run in threads,
+so that a long request delays no other.
 """
 
 from __future__ import annotations
@@ -42,9 +42,9 @@ __all__ = ["Api", "listen", "serve", "url_of"]
 logger = logging.getLogger(__name__)
 
 BODY_BYTES_MAX = 16 << 20
-LIST_S = 10.0  # the list of models is that old at most
+LIST_S = 10.0  # how long the model list is cached
 NETWORKS_MAX = 256
-NOTICES_MAX = 256  # different lines about unused hints that are remembered
+NOTICES_MAX = 256  # distinct warnings about unused hints that are remembered
 NOTICE_CHARACTERS_MAX = 500
 
 A = TypeVar("A", bound=BaseModel)
@@ -66,7 +66,7 @@ class Api:
         app.on_response_prepare.append(self._access.add_cors_headers)
         app.router.add_get("/", _page)
         app.router.add_get("/health", _health)
-        for base in ("/v1", "", "/v1/v1"):  # of the address, some programs want one without /v1
+        for base in ("/v1", "", "/v1/v1"):  # clients differ in whether the base URL includes /v1
             app.router.add_get(f"{base}/models", self.models)
             app.router.add_get(f"{base}/models/{{name}}", self.model)
             app.router.add_post(f"{base}/chat/completions", self.chat)
@@ -83,7 +83,7 @@ class Api:
         request: web.Request,
         handler: Callable[[web.Request], Awaitable[web.StreamResponse]],
     ) -> web.StreamResponse:
-        """Refuses strangers, and says every error as the protocol has it."""
+        """Checks access, and converts every error to the protocol's format."""
         if refused := self._access.refusal(request):
             status, sentence = refused
             code = "invalid_api_key" if status == 401 else None
@@ -95,7 +95,7 @@ class Api:
         except web.HTTPException as error:
             return _failed(request, Failure(error.status, f"{request.path}: {error.reason}"))
         except Exception as error:
-            if request.transport is None:  # the caller has gone
+            if request.transport is None:  # the client has disconnected
                 raise
             return _failed(request, failure_of(error))
 
@@ -120,7 +120,7 @@ class Api:
         return rows
 
     async def _model(self, name: str) -> dict[str, Any]:
-        """As the protocol has it; empty for what is no language model."""
+        """A model's entry in the list; empty if the network is not a language model."""
         with suppress(P2PNetError):
             return _model(name, (await self._writer(name)).tokenizer)
         return {}
@@ -130,11 +130,12 @@ class Api:
             return self._networks[name]
         try:
             found = await self._client.network(name)
-        except NotFoundError:  # programs come with the names of models that are elsewhere
+        except NotFoundError:  # clients default to other providers' model names
             known = ", ".join(row["id"] for row in await self._models())
             there = f"there are {known}" if known else "add one with `p2pnet import`"
             raise NotFoundError(f"there is no model {name!r} in this swarm: {there}") from None
-        if is_network_id(name):  # a charter's is looked up each time: it may release something else
+        # a charter's name is looked up each time, as its release may change
+        if is_network_id(name):
             name = found.info.network_id
         found = self._networks.setdefault(name, found)
         while len(self._networks) > NETWORKS_MAX:
@@ -145,8 +146,10 @@ class Api:
         network = await self._network(name)
         try:
             return cast(Writer, await network.writer())
-        except P2PNetError:  # it may have been submitted anew
-            self._networks = {key: it for key, it in self._networks.items() if it is not network}
+        except P2PNetError:  # it may have been resubmitted
+            self._networks = {
+                key: cached for key, cached in self._networks.items() if cached is not network
+            }
             raise
 
     async def embed(self, request: web.Request) -> web.Response:
@@ -167,7 +170,7 @@ class Api:
             {"object": "list", "data": rows, "model": asked.model, "usage": usage}
         )
 
-    # Answers
+    # Generation
 
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
@@ -184,12 +187,16 @@ class Api:
     async def respond(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/responses."""
         asked = await _read(request, ResponseAsked)
-        return await self._say(request, await asyncio.to_thread(asked.chat), Response(asked))
+        return await self._reply_in_blocks(
+            request, await asyncio.to_thread(asked.chat), Response(asked)
+        )
 
     async def message(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/messages."""
         asked = await _read(request, MessageAsked)
-        return await self._say(request, await asyncio.to_thread(asked.chat), Message(asked.model))
+        return await self._reply_in_blocks(
+            request, await asyncio.to_thread(asked.chat), Message(asked.model)
+        )
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """POST /v1/messages/count_tokens."""
@@ -198,10 +205,10 @@ class Api:
         count = await asyncio.to_thread(lambda: inference.count_tokens(writer, asked.chat()))
         return web.json_response({"input_tokens": count})
 
-    async def _say(
+    async def _reply_in_blocks(
         self, request: web.Request, asked: ChatAsked, protocol: Protocol
     ) -> web.StreamResponse:
-        """Answers a conversation in another protocol."""
+        """Generates a chat reply, and encodes it for /v1/responses or /v1/messages."""
         generation = await self._generation(request, asked)
         (answer,) = generation.answers
 
@@ -226,7 +233,7 @@ class Api:
         return web.json_response(protocol.whole())
 
     async def _generation(self, request: web.Request, asked: ChatAsked | TextAsked) -> Generation:
-        """Prepares the answers, and raises every error that can be known before they begin."""
+        """Prepares the replies, and raises every error that is known before generation."""
         generation = await asyncio.to_thread(Generation, await self._writer(asked.model), asked)
         await generation.check()
         if generation.unused:
@@ -234,7 +241,7 @@ class Api:
         return generation
 
     def _log_unused(self, path: str, model: str, hints: Iterable[str]) -> None:
-        """Says it once, as agents send the same hints with every request."""
+        """Warns only once, as agents send the same hints with every request."""
         line = f"{path} with {model} does not use: {', '.join(dict.fromkeys(hints))}"
         line = " ".join(line[:NOTICE_CHARACTERS_MAX].split())
         if line not in self._notices:
@@ -269,7 +276,7 @@ def _model(name: str, tokenizer: Tokenizer) -> dict[str, Any]:
     }
     return {
         "id": name, "object": "model", "created": 0, "owned_by": "p2pnet",
-        "capabilities": [it for it, can in able.items() if can],
+        "capabilities": [capability for capability, can in able.items() if can],
     }  # fmt: skip
 
 
@@ -292,7 +299,7 @@ async def _page(request: web.Request) -> web.Response:
 
 
 async def serve(
-    client: AsyncClient, door: socket.socket, access: Access, stop: asyncio.Event
+    client: AsyncClient, listener: socket.socket, access: Access, stop: asyncio.Event
 ) -> None:
-    """Answers requests at a listening socket until `stop`."""
-    await run_app(Api(client, access).app(), door, stop)
+    """Serves requests on a listening socket until `stop` is set."""
+    await run_app(Api(client, access).app(), listener, stop)

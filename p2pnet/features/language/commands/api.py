@@ -1,4 +1,4 @@
-"""`p2pnet api`: language models for every program that knows OpenAI's API."""
+"""`p2pnet api`: an OpenAI- and Anthropic-compatible HTTP API for language models."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from p2pnet.cli.terminal import stop_event
 @click.command()
 @click.option(
     "--listen", "address", default="127.0.0.1:8000", show_default=True, metavar="HOST:PORT",
-    help="Where programs reach it; port 0 picks a free one.",
+    help="The address to listen on; port 0 picks a free one.",
 )  # fmt: skip
 @click.option(
     "--token", default="", envvar="P2PNET_API_TOKEN", show_envvar=True, metavar="SECRET",
-    help="The API key that programs must give; needed where others can reach the address.",
+    help="The API key that clients must send; required unless the address is loopback.",
 )  # fmt: skip
 @allow_origin_option()
 @client_options
 def api(address: str, token: str, origins: tuple[str, ...], common: CommonOptions) -> None:
-    """Serve the swarm's language models over HTTP, with the protocol of OpenAI's API.
+    """Serve language models over an OpenAI-compatible HTTP API.
 
-    Chat programs take the printed address as their base URL. It also shows a page to chat with.
+    Give clients the printed base URL. Anthropic's Messages API and a chat page are served too.
     JSON: {"event": "ready", "url", "base_url"}.
     """
     import asyncio
@@ -43,13 +43,13 @@ def api(address: str, token: str, origins: tuple[str, ...], common: CommonOption
             common.bootstrap, data_dir=common.data_dir, kad_protocol=AskedDht.kad_protocol
         )
         async with client:
-            with listen(address, token) as door:
-                url = url_of(door)
+            with listen(address, token) as listener:
+                url = url_of(listener)
                 if common.as_json:
                     print_json({"event": "ready", "url": url, "base_url": f"{url}/v1"})
                 else:
                     click.echo(f"Chat at {url}, or give programs the base URL {url}/v1")
                     click.echo("Ctrl-C ends it.")
-                await serve(client, door, access, stop)
+                await serve(client, listener, access, stop)
 
     asyncio.run(run())

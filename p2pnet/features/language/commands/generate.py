@@ -1,4 +1,4 @@
-"""`p2pnet generate`: text from a language model."""
+"""`p2pnet generate`: text completion with a language model."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from p2pnet.cli.output import print_json
 @click.option("--prompt", required=True, metavar="TEXT", help="The text to continue.")
 @click.option(
     "--tokens", type=Integer(1, 1_000_000), default=200, show_default=True, metavar="N",
-    help="Number of bytes to generate (UTF-8).",
+    help="The maximum number of tokens to generate.",
 )  # fmt: skip
 @click.option(
     "--temperature", type=FiniteFloat(0, 100), default=0.8, show_default=True, metavar="T",
-    help="0 picks the likeliest byte, 1 samples as the model predicts; higher is more random.",
+    help="0 is greedy, 1 samples from the model's distribution; higher is more random.",
 )  # fmt: skip
 @click.option(
     "--top-k", type=Integer(0), default=0, show_default="any", metavar="K",
-    help="Choose among the K likeliest bytes.",
+    help="Sample from the K most likely tokens.",
 )  # fmt: skip
 @click.option(
     "--seed", type=Integer(0), default=0, show_default=True,
@@ -50,9 +50,10 @@ def generate(
 ) -> None:
     """Continue a text with a language model.
 
-    The model reads bytes of UTF-8 (examples/char_transformer.py trains one): its input is
-    int64[context], and its output has 256 values for each. When its context is full, it continues
-    with the last half of it. JSON: {"prompt", "text", "tokens", "seconds"}.
+    The model is either imported, or a byte-level model whose tokens are UTF-8 bytes, with an input
+    int64[context] and 256 logits per position (examples/char_transformer.py trains one). When the
+    context is full, generation continues from its last half. JSON: {"prompt", "text", "tokens",
+    "seconds"}.
     """
     with common.connect() as client:
         network = client.network(name)

@@ -1,4 +1,4 @@
-"""`p2pnet import` and `p2pnet chat`: published language models."""
+"""`p2pnet import` and `p2pnet chat`: importing a language model, and chatting with it."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from p2pnet.cli.options import (
     FiniteFloat,
     Integer,
     client_options,
+    option,
     release_option,
 )
 from p2pnet.cli.output import ProgressBar, print_json
@@ -30,8 +31,8 @@ if TYPE_CHECKING:
     from p2pnet.client import Network
     from p2pnet.features.language.text.tokenizer import Tokenizer
 
-_Talk = list[Mapping[str, str]]
-_TALK_BYTES_MAX = 64 << 20
+_History = list[Mapping[str, str]]
+_HISTORY_BYTES_MAX = 64 << 20
 
 
 @click.command("import")
@@ -39,17 +40,17 @@ _TALK_BYTES_MAX = 64 << 20
 @click.option("--name", required=True, help="The network's name.")
 @click.option(
     "--context", type=Integer(1), default=None, metavar="TOKENS", show_default="the model's own",
-    help="The longest text, for which hosts keep memory.",
+    help="The context length, for which hosts reserve KV cache memory.",
 )  # fmt: skip
 @click.option(
     "--weights", type=click.Choice(["float32", "bfloat16", "int8", "int4"]), default=None,
-    show_default="as the files have them",
-    help="Fewer bits need less memory and time, and are less exact.",
+    show_default="the checkpoint's format",
+    help="Quantization: fewer bits need less memory and time, and are less accurate.",
 )  # fmt: skip
 @click.option(
     "--train", multiple=True, metavar="NODES",
-    help="Let `p2pnet train` change these, such as layers.29 or norm; repeatable. All others are "
-    "frozen.",
+    help="Nodes that `p2pnet train` fine-tunes, such as layers.29 or norm; repeatable. "
+    "All others are frozen.",
 )  # fmt: skip
 @click.option(
     "--lr", type=FiniteFloat(0), default=1e-4, show_default=True, metavar="RATE",
@@ -57,21 +58,21 @@ _TALK_BYTES_MAX = 64 << 20
 )  # fmt: skip
 @click.option(
     "--chat-template", type=AnyPath(exists=True, dir_okay=False, path_type=Path), metavar="FILE",
-    help="How conversations are written, in jinja, instead of the model's own way.",
+    help="A Jinja chat template that replaces the model's own.",
 )  # fmt: skip
-@click.option(
-    "--guesser", default="", metavar="NETWORK",
-    help="A small model of the same family, which guesses the next words, so that slow lines are "
-    "passed less often. The answers stay the same.",
+@option(
+    "--draft-model", alias="--guesser", default="", metavar="NETWORK",
+    help="A small model with the same tokenizer, for speculative decoding: it saves round "
+    "trips, and does not change the output.",
 )  # fmt: skip
-@click.option(
-    "--adapts", default="", metavar="NETWORK",
-    help="PATH is an adapter (LoRA) of this network, as `p2pnet export` or peft wrote it.",
+@option(
+    "--base-model", alias="--adapts", default="", metavar="NETWORK",
+    help="PATH is a LoRA adapter for this network, written by `p2pnet export` or PEFT.",
 )  # fmt: skip
 @click.option(
     "--progress", is_flag=True,
     help='With --json, first print lines such as {"event": "stored", "bytes": 1, "total": 4, '
-    '"share": 0.25, "seconds_left": 3.0}; of a download with "downloaded".',
+    '"share": 0.25, "seconds_left": 3.0}; for a download, "downloaded".',
 )  # fmt: skip
 @click.option("--orchestrator", default="", metavar="PEER", help="The first orchestrator.")
 @client_options
@@ -83,29 +84,29 @@ def import_model(
     train: tuple[str, ...],
     lr: float,
     chat_template: Path | None,
-    guesser: str,
-    adapts: str,
+    draft_model: str,
+    base_model: str,
     progress: bool,
     orchestrator: str,
     common: CommonOptions,
 ) -> None:
-    """Make a network of a published language model, which `chat` and `api` can use.
+    """Import a language model as a network, for `chat` and `api`.
 
-    PATH is the directory of a checkpoint (config.json, safetensors, tokenizer.json), a GGUF
-    file, or the name of a model on the Hugging Face hub: owner/name or owner/name/FILE.gguf, with
-    @REVISION if you like. Families: Llama, Mistral, Phi, Gemma 3 and 4, Qwen 2 to 3.5, SmolLM,
-    GPT-2, gpt-oss, and BERT for embeddings. If an import breaks off, the same command resumes it.
+    PATH is a checkpoint directory (config.json, safetensors, tokenizer.json), a GGUF file, or a
+    model on the Hugging Face Hub: owner/name or owner/name/FILE.gguf, optionally with @REVISION.
+    Families: Llama, Mistral, Phi, Gemma 3 and 4, Qwen 2 to 3.5, SmolLM, GPT-2, gpt-oss, and BERT
+    for embeddings. If an import is interrupted, the same command resumes it.
 
     JSON: {"network_id", "name", "vnodes", "parameters", "context", "orchestrator"}.
     """
     from p2pnet.features.language.checkpoints import hub
 
-    told = progress and common.as_json
+    events = progress and common.as_json
     template = "" if chat_template is None else decode_text(chat_template.read_bytes())
     if chat_template is not None and not template.strip():
-        raise UsageError(f"{chat_template} is empty: it needs a template in jinja")
-    if hub.is_name(path):  # before anybody waits for us
-        path = hub.download(path.as_posix(), _lines("downloaded") if told else None)
+        raise UsageError(f"{chat_template} is empty: it must contain a Jinja template")
+    if hub.is_name(path):  # before joining the swarm
+        path = hub.download(path.as_posix(), _progress_events("downloaded") if events else None)
     with (
         common.connect() as client,
         ProgressBar(not common.as_json, "Sending weights (MiB)") as bar,
@@ -114,8 +115,8 @@ def import_model(
         def show(done: int, total: int) -> None:
             bar.update(completed=done >> 20, total=max(1, total >> 20))
 
-        if adapts:
-            network = client.network(adapts).adapter(path=path, name=name, lr=lr)
+        if base_model:
+            network = client.network(base_model).adapter(path=path, name=name, lr=lr)
         else:
             network = client.import_model(
                 path,
@@ -126,13 +127,13 @@ def import_model(
                 optimizer={"type": "AdamW", "lr": lr},
                 orchestrator=orchestrator,
                 chat_template=template,
-                draft_model=guesser,
-                stored=_lines("stored") if told else show,
+                draft_model=draft_model,
+                stored=_progress_events("stored") if events else show,
             )
         graph = network.graph
         tokenizer = cast("Tokenizer", network.tokenizer())
     info = network.info
-    size = sum(math.prod(it) for node in graph.nodes for it in node.param_shapes.values())
+    size = sum(math.prod(shape) for node in graph.nodes for shape in node.param_shapes.values())
     if common.as_json:
         print_json(
             {
@@ -154,11 +155,11 @@ def import_model(
         )
 
 
-def _lines(event: str) -> Callable[[int, int], None]:
-    """Prints how much of something is done, a line for each hundredth."""
+def _progress_events(event: str) -> Callable[[int, int], None]:
+    """A callback that prints a JSON progress event for each percent."""
     began, shown = time.monotonic(), -1
 
-    def say(done: int, total: int) -> None:
+    def report(done: int, total: int) -> None:
         nonlocal shown
         share = done / max(total, 1)
         if int(100 * share) > shown:
@@ -167,116 +168,116 @@ def _lines(event: str) -> Callable[[int, int], None]:
             numbers = {"bytes": done, "total": total, "share": share, "seconds_left": left_s}
             print_json({"event": event, **numbers})
 
-    return say
+    return report
 
 
 @click.command()
 @click.argument("name")
-@click.option("--system", default="", metavar="TEXT", help="What the model is told first.")
-@click.option("--message", default=None, metavar="TEXT", help="Say only this, and end.")
+@click.option("--system", default="", metavar="TEXT", help="The system prompt.")
+@click.option("--message", default=None, metavar="TEXT", help="Send one message and exit.")
 @click.option(
-    "--continue", "goes_on", is_flag=True, help="Go on with the last conversation with this model."
+    "--continue", "resume", is_flag=True, help="Resume the last conversation with this model."
 )
 @click.option(
     "--tokens", type=Integer(1, 1_000_000), default=1000, show_default=True, metavar="N",
-    help="The longest answer.",
+    help="The maximum length of a reply.",
 )  # fmt: skip
 @click.option(
     "--temperature", type=FiniteFloat(0, 100), default=None, metavar="T",
-    show_default="as the model's makers advise, or 0.7",
-    help="0 always picks the likeliest word; higher is more random.",
+    show_default="the model's default, or 0.7",
+    help="0 is greedy; higher is more random.",
 )  # fmt: skip
-@click.option(
-    "--seed", type=Integer(0), default=0, show_default=True, help="Another gives other answers."
-)
+@click.option("--seed", type=Integer(0), default=0, show_default=True, help="The random seed.")
 @release_option
 @client_options
 def chat(
     name: str,
     system: str,
     message: str | None,
-    goes_on: bool,
+    resume: bool,
     tokens: int,
     temperature: float | None,
     seed: int,
     common: CommonOptions,
 ) -> None:
-    """Talk to a language model.
+    """Chat with a language model in the terminal.
 
-    Each line is a message; Ctrl-C ends an answer or clears the line, and Ctrl-D ends the
-    conversation. When it becomes too long for the model, the oldest messages are forgotten. The
-    last conversation with each model stays in the data dir, for --continue. JSON: {"message",
+    Each line is a message. Ctrl-C stops a reply or clears the line, and Ctrl-D ends the
+    conversation. When it exceeds the model's context, the oldest messages are dropped. The last
+    conversation with each model is saved in the data dir, for --continue. JSON: {"message",
     "answer"}.
     """
     terminal = sys.stdin.isatty() and message is None
     with common.connect() as client:
         network = client.network(name)
         kept = common.data_dir.expanduser() / "chats" / f"{network.info.network_id}.json"
-        talk = _load(kept, name) if goes_on else []
-        if system:  # instead of what it was told before
-            talk = [it for it in talk if it["role"] != "system"]
-            talk.insert(0, {"role": "system", "content": system})
+        history = _load(kept, name) if resume else []
+        if system:  # replaces an earlier system prompt
+            history = [earlier for earlier in history if earlier["role"] != "system"]
+            history.insert(0, {"role": "system", "content": system})
         if terminal:
-            click.echo(f"You talk to {name}. Ctrl-D ends the conversation.", err=True)
-            for said_before in talk[-2:] if goes_on else ():
-                mark = "> " if said_before["role"] == "user" else ""
-                click.echo(f"{mark}{said_before['content']}")
+            click.echo(f"Chatting with {name}. Ctrl-D ends the conversation.", err=True)
+            for previous in history[-2:] if resume else ():
+                mark = "> " if previous["role"] == "user" else ""
+                click.echo(f"{mark}{previous['content']}")
         while True:
             try:
-                said = message if message is not None else _line(terminal)
-            except KeyboardInterrupt:  # perhaps meant for an answer that has just ended
+                text = message if message is not None else _read_line(terminal)
+            except KeyboardInterrupt:  # perhaps meant for a reply that has just ended
                 if not terminal:
                     raise
                 click.echo("\n(Ctrl-D ends the conversation.)", err=True)
                 continue
-            if said is None:
+            if text is None:
                 return
-            if not said.strip():
+            if not text.strip():
                 continue
-            talk.append({"role": "user", "content": said})
+            history.append({"role": "user", "content": text})
             try:
-                talk = _recent(network, talk)
-                # Whoever asks the same again wants to hear something else.
-                draw = seed + sum(it["role"] == "user" for it in talk) - 1
-                answer = _answer(network, talk, tokens, temperature, draw, shown=not common.as_json)
+                history = _recent(network, history)
+                # Vary the seed, so that a repeated question gets a new reply.
+                draw = seed + sum(earlier["role"] == "user" for earlier in history) - 1
+                answer = _stream_reply(
+                    network, history, tokens, temperature, draw, shown=not common.as_json
+                )
             except (KeyboardInterrupt, TooLongError) as error:
                 if not terminal:
                     raise
                 click.echo(f"\n{error}" if str(error) else "", err=True)
-                talk.pop()  # as if it had not been said
+                history.pop()  # take the message back
                 continue
-            talk.append({"role": "assistant", "content": answer})
-            _save(kept, talk)
+            history.append({"role": "assistant", "content": answer})
+            _save(kept, history)
             if common.as_json:
-                print_json({"message": said, "answer": answer})
+                print_json({"message": text, "answer": answer})
             if message is not None:
                 return
 
 
-def _load(path: Path, name: str) -> _Talk:
+def _load(path: Path, name: str) -> _History:
     """The last conversation with a model. Raises UsageError if there is none."""
     try:
-        data = read_whole(path, _TALK_BYTES_MAX)
-        talk: _Talk = json.loads(data)["messages"] if data else []
+        data = read_whole(path, _HISTORY_BYTES_MAX)
+        history: _History = json.loads(data)["messages"] if data else []
     except (KeyError, TypeError, ValueError):
-        raise UsageError(f"{path} is damaged: begin anew without --continue") from None
-    if not talk:
+        raise UsageError(f"{path} is damaged: start over without --continue") from None
+    if not history:
         raise UsageError(f"there was no conversation with {name} yet: leave out --continue")
-    return talk
+    return history
 
 
-def _save(path: Path, talk: _Talk) -> None:
-    """Keeps a conversation; one that cannot be kept goes on."""
+def _save(path: Path, history: _History) -> None:
+    """Saves a conversation; a failure only prints a warning."""
     try:
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(mode=0o700, exist_ok=True)
-        write_whole(path, json.dumps({"messages": talk}, ensure_ascii=False).encode())
+        write_whole(path, json.dumps({"messages": history}, ensure_ascii=False).encode())
     except (OSError, ResourceError) as error:
-        click.echo(f"(--continue will not know this conversation: {error})", err=True)
+        click.echo(f"(this conversation could not be saved for --continue: {error})", err=True)
 
 
-def _line(terminal: bool) -> str | None:
-    """The next message; None at the end."""
+def _read_line(terminal: bool) -> str | None:
+    """Reads the next message; None at the end of the input."""
     if terminal and sys.stdout.isatty():
         with suppress(ImportError):
             import readline  # noqa: F401  so that arrows move in the line, and bring back earlier ones
@@ -293,23 +294,23 @@ def _line(terminal: bool) -> str | None:
     return line.rstrip("\n") if line else None
 
 
-def _recent(network: Network, talk: _Talk) -> _Talk:
-    """The conversation as far as the model can still read it."""
+def _recent(network: Network, history: _History) -> _History:
+    """Drops the oldest messages that do not fit the model's context."""
     from p2pnet.features.language.generation.generator import recent
 
-    kept = recent(talk, cast("Tokenizer", network.tokenizer()), network.graph.context_tokens)
-    if len(kept) < len(talk):
+    kept = recent(history, cast("Tokenizer", network.tokenizer()), network.graph.context_tokens)
+    if len(kept) < len(history):
         click.echo(
-            f"({network.name} cannot read such a long conversation: it has forgotten the first "
-            f"{len(talk) - len(kept)} messages.)",
+            f"(The conversation exceeds the context of {network.name}: dropped the first "
+            f"{len(history) - len(kept)} messages.)",
             err=True,
         )
     return kept
 
 
-def _answer(
+def _stream_reply(
     network: Network,
-    talk: _Talk,
+    history: _History,
     tokens: int,
     temperature: float | None,
     seed: int,
@@ -318,7 +319,7 @@ def _answer(
 ) -> str:
     pieces: list[str] = []
     try:
-        for piece in network.chat(talk, tokens=tokens, temperature=temperature, seed=seed):
+        for piece in network.chat(history, tokens=tokens, temperature=temperature, seed=seed):
             pieces.append(piece)
             if shown:
                 click.echo(piece, nl=False)
