@@ -13,7 +13,7 @@ import torch
 from memory_client import MemorySession
 from memory_swarm import MemorySwarm
 from memory_wire import keypair_of
-from test_families import MODELS, TOKENS, outputs, saved
+from model_families import MODELS, TOKENS, outputs, saved
 from test_tuning import batch
 
 from p2pnet.client import submission

@@ -4,8 +4,8 @@ import copy
 from typing import Any
 
 import pytest
+from model_families import ENCODERS, LLAMA, LONGROPE, MODELS
 from scale import first
-from test_families import ENCODERS, LLAMA, LONGROPE, MODELS
 
 from p2pnet.features.language.models.config_json import DEFAULTS
 from p2pnet.features.language.models.families import design, text_part

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 from decoding import decoder_of
+from model_families import MODELS, TOKENS, outputs, saved
 from other_device import DEVICE, OnDevice, other_device
-from test_families import MODELS, TOKENS, outputs, saved
 
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from model_families import MODELS, TOKENS, saved
 from test_adapters import LR, Tuned
-from test_families import MODELS, TOKENS, saved
 
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.adapters import Adaptation

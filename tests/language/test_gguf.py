@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 import torch
 from gguf import GGMLQuantizationType as Type
+from model_families import ENCODERS, LONGROPE, MODELS, TOKENS, outputs, runner, saved
 from scale import first
-from test_families import ENCODERS, LONGROPE, MODELS, TOKENS, outputs, runner, saved
-from test_tokenizer import KINDS, WORDS, files
-from test_tokenizer import TEXT as LONG
+from tokenizer_files import KINDS, WORDS, files
+from tokenizer_files import TEXT as LONG
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 
 from p2pnet.errors import SpecError, UsageError

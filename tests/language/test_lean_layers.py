@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from decoding import decoder_of
-from test_families import MODELS, TOKENS, outputs, runner, saved
+from model_families import MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import MalformedError
 from p2pnet.features.language.inference.graph_capture import CapturedGraph, run_eagerly

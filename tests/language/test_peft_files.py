@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from model_families import ENCODERS, LLAMA, MODELS, TOKENS, saved
 from safetensors.torch import load_file, save_file
 from test_adapters import Tuned
-from test_families import ENCODERS, LLAMA, MODELS, TOKENS, saved
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.adapters import AdapterFile

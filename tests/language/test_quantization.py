@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from model_families import LLAMA, MODELS, TOKENS, outputs, runner, saved
 from safetensors.torch import load_file, save_file
-from test_families import LLAMA, MODELS, TOKENS, outputs, runner, saved
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from model_families import MODELS, saved
 from talkative import config, tokenizer_files
-from test_families import MODELS, saved
 
 from p2pnet.client.training import data_sources
 from p2pnet.client.training.data_sources import TrainingData

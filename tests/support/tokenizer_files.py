@@ -1,0 +1,112 @@
+"""Tiny tokenizers of each kind, and the checkpoint files that describe them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from tokenizers import (
+    Regex,
+    Tokenizer,
+    decoders,
+    models,
+    normalizers,
+    pre_tokenizers,
+    processors,
+    trainers,
+)
+
+TEXT = "The quick brown fox isn't 42 years old; größer als 7 Bäume!\n\n  Ja? 東京 🦊"
+SPACE = "\u2581"
+LLAMA_3 = (
+    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}"
+    r"| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+)
+TEMPLATE = (
+    "{{ bos_token }}{% for m in messages %}"
+    "{% if m.role == 'assistant' %}{% generation %}{{ m.content }}</a>{% endgeneration %}"
+    "{% else %}<u>{{ m.content }}{% endif %}{% endfor %}"
+    "{% if add_generation_prompt %}<a>{% endif %}"
+)
+WORDS = ("<unk>", "<s>", "</s>", "<u>", "<a>", "</a>")
+
+
+def _trained(tokenizer: Tokenizer, letters: list[str]) -> tuple[dict[str, int], list[Any]]:
+    """A vocabulary behind the special words, and its merges."""
+    trainer = trainers.BpeTrainer(
+        vocab_size=500, special_tokens=list(WORDS), initial_alphabet=letters, show_progress=False
+    )
+    tokenizer.train_from_iterator([TEXT[:60]] * 9, trainer)
+    model = json.loads(tokenizer.to_str())["model"]
+    return model["vocab"], [tuple(pair) for pair in model["merges"]]
+
+
+def _sentence_pieces(*, old: bool) -> Tokenizer:
+    """As those of Llama 2 (`old`) and Mistral."""
+    first = Tokenizer(models.BPE())
+    first.pre_tokenizer = pre_tokenizers.Metaspace(SPACE, "always")
+    words, merges = _trained(first, [])
+    words |= {f"<0x{byte:02X}>": len(words) + byte for byte in range(256)}
+    made = Tokenizer(
+        models.BPE(words, merges, unk_token="<unk>", fuse_unk=True, byte_fallback=True)
+    )
+    if old:
+        made.normalizer = normalizers.Sequence(
+            [normalizers.Prepend(SPACE), normalizers.Replace(" ", SPACE)]
+        )
+    else:
+        made.pre_tokenizer = pre_tokenizers.Metaspace(SPACE, "first", split=False)
+    made.decoder = decoders.Sequence(
+        [
+            decoders.Replace(SPACE, " "), decoders.ByteFallback(), decoders.Fuse(),
+            decoders.Strip(" ", 1, 0),
+        ]
+    )  # fmt: skip
+    return made
+
+
+def _bytes(*, whole: bool) -> Tokenizer:
+    """As those of Llama 3 (`whole`: words that are tokens are not split) and GPT-2."""
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    first = Tokenizer(models.BPE())
+    first.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    words, merges = _trained(first, alphabet)
+    words["Ġunmerged"] = len(words)
+    made = Tokenizer(models.BPE(words, merges, ignore_merges=whole))
+    made.pre_tokenizer = (
+        pre_tokenizers.Sequence(
+            [
+                pre_tokenizers.Split(Regex(LLAMA_3), "isolated"),
+                pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
+            ]
+        )
+        if whole
+        else pre_tokenizers.ByteLevel(add_prefix_space=False)
+    )
+    made.decoder = decoders.ByteLevel()
+    return made
+
+
+KINDS = {
+    "Llama 2": lambda: _sentence_pieces(old=True),
+    "Mistral": lambda: _sentence_pieces(old=False),
+    "Llama 3": lambda: _bytes(whole=True),
+    "GPT-2": lambda: _bytes(whole=False),
+}
+
+
+def files(model: Tokenizer, **settings: Any) -> dict[str, str]:
+    """A checkpoint's small files."""
+    model.add_special_tokens(list(WORDS))
+    model.post_processor = processors.TemplateProcessing(
+        single=["<s>", "$A"], special_tokens=[("<s>", 1)]
+    )
+    usual = {
+        "tokenizer_class": "PreTrainedTokenizerFast", "bos_token": "<s>", "eos_token": "</s>",
+        "unk_token": "<unk>", "chat_template": TEMPLATE,
+    }  # fmt: skip
+    return {
+        "config.json": json.dumps({"model_type": "llama", "bos_token_id": 1, "eos_token_id": 2}),
+        "tokenizer.json": model.to_str(),
+        "tokenizer_config.json": json.dumps({**usual, **settings}),
+    }
