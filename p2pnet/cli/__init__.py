@@ -100,10 +100,16 @@ def main() -> None:
     except Exception as error:
         if Debug.on:
             raise
-        print_error(
-            str(error)
-            if isinstance(error, P2PNetError)
-            else f"internal error ({type(error).__name__}: {error}); "
-            "run `p2pnet --debug …` for a traceback"
-        )
+        print_error(_message(error))
         sys.exit(1)
+
+
+def _message(error: Exception) -> str:
+    if isinstance(error, P2PNetError):
+        return str(error)
+    library = (error.name or "").split(".")[0] if isinstance(error, ModuleNotFoundError) else ""
+    if library not in ("", "p2pnet"):  # as in a light install
+        return f"this command needs {library}: run `pip install .` in the p2pnet clone"
+    return (
+        f"internal error ({type(error).__name__}: {error}); run `p2pnet --debug …` for a traceback"
+    )

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from p2pnet.cli.options import CommandGroup, CommonOptions, client_options
+from p2pnet.cli.options import CommandGroup, CommonOptions, client_options, query
 
 
 @click.group(cls=CommandGroup)
@@ -30,7 +30,7 @@ def find_peer(peer_id: str, common: CommonOptions) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with common.connect() as client:
+    with query(common.data_dir, common.bootstrap) as client:
         found = client.run(ask.find_peer(client.session, peer_id))
     common.print(found, _peer_text(found))
 
@@ -53,7 +53,7 @@ def get(key: str, common: CommonOptions) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with common.connect() as client:
+    with query(common.data_dir, common.bootstrap) as client:
         records = client.run(ask.get(client.session, key))
     common.print(records, _records_text(records))
 
@@ -80,7 +80,7 @@ def providers(key: str, common: CommonOptions) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with common.connect() as client:
+    with query(common.data_dir, common.bootstrap) as client:
         peers = client.run(ask.providers(client.session, key))
     lines = chain.from_iterable(map(_peer_text, peers))
     common.print(peers, lines, f"No peer provides {key}.")
@@ -96,7 +96,7 @@ def stats(common: CommonOptions) -> None:
     """
     from p2pnet.client.inspection import dht as ask
 
-    with common.connect() as client:
+    with query(common.data_dir, common.bootstrap) as client:
         counts = client.run(ask.stats(client.session))
     lines = (f"{_label(name):24}  {_amount(name, count)}" for name, count in counts.items())
     common.print(counts, lines)

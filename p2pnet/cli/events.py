@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import CommonOptions, NewFile, client_options, connect, data_dir_option
+from p2pnet.cli.options import CommonOptions, NewFile, client_options, data_dir_option, query
 from p2pnet.cli.output import print_json
 from p2pnet.errors import UsageError
 
@@ -55,7 +55,7 @@ def events(data_dir: Path, follow: bool, since: str, network: str, as_json: bool
                     words = ask.fields_text(event.fields)
                     click.echo(f"{when}  {event.event:14}  {words}".rstrip())
 
-    with connect(data_dir, ()) as client:
+    with query(data_dir) as client:
         client.run(show(), ask.FOLLOW_TIMEOUT_S)
     if network and not shown:
         click.echo(f"p2pnet: this node has no events of a network {network!r}", err=True)

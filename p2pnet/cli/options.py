@@ -20,6 +20,7 @@ from p2pnet.errors import UsageError
 
 if TYPE_CHECKING:
     from p2pnet.client import Client
+    from p2pnet.client.query_client import QueryClient
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -355,6 +356,19 @@ def connect(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Client:
     from p2pnet.client import Client
 
     return Client(bootstrap, data_dir=data_dir, kad_protocol=AskedDht.kad_protocol)
+
+
+@contextmanager
+def query(data_dir: Path, bootstrap: tuple[str, ...] = ()) -> Iterator[QueryClient]:
+    """Like `connect`, for commands that handle no tensors and so work in a light install."""
+    from p2pnet.client.inspection.node_health import advising_restart
+    from p2pnet.client.query_client import open_query_client
+
+    with (
+        open_query_client(data_dir, bootstrap, AskedDht.kad_protocol) as client,
+        advising_restart(client),
+    ):
+        yield client
 
 
 def client_options(verb: Callable[..., Any]) -> Callable[..., Any]:

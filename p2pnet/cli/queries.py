@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from p2pnet.base.text import counted
+from p2pnet.base.text import counted, printable
 from p2pnet.cli.jobs import scores_of
-from p2pnet.cli.options import CommonOptions, client_options, connect, data_dir_option, json_option
+from p2pnet.cli.options import CommonOptions, client_options, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import P2PNetError
 
@@ -33,10 +33,11 @@ MOVES_LISTED_MAX = 5
 def members(common: CommonOptions) -> None:
     """List the members of the swarm.
 
-    JSON: a list, which is empty if the swarm cannot be reached, of {"peer_id", "state", "addrs",
-    "grpc", "capabilities", "trust", "authorities", "vnodes", "round_trip_s"}.
+    JSON: a list, which is empty if the swarm cannot be reached, of {"peer_id", "name", "state",
+    "addrs", "grpc", "capabilities", "trust", "authorities", "vnodes", "round_trip_s"}.
 
     \b
+    name: from `join --name`, or ""; chosen by the peer and not verified
     state: alive, suspect, left or failed
     trust: registered, if it has a credential from one of the authorities, else untrusted
     round_trip_s: from the local node; null if unknown
@@ -52,8 +53,10 @@ def members(common: CommonOptions) -> None:
     up_bytes_per_s, down_bytes_per_s: its internet bandwidth; 0 until measured
     near_bytes_per_s: its bandwidth on the local network
     """
-    with common.connect() as client:
-        rows = client.members()
+    from p2pnet.client.inspection.describe import member_json
+
+    with query(common.data_dir, common.bootstrap) as client:
+        rows = [member_json(row) for row in client.run(client.session.members())]
     common.print(rows, _members_text(rows))
 
 
@@ -61,16 +64,22 @@ def _members_text(rows: list[dict[str, Any]]) -> Iterator[str]:
     from p2pnet.base.units import format_size
 
     # Plain lines rather than a table fitted to the terminal, so that ids are not truncated.
-    line = "{:52}  {:7}  {:>4}  {:>9}  {:>12}  {:>6}  {}"
-    yield line.format("Peer", "State", "CPUs", "Memory", "Speed", "VNodes", "Address")
-    for row in rows:
+    names = [printable(row["name"]) for row in rows]
+    width = max(map(len, ("Name", *names))) + 2 if any(names) else 0
+    line = "{:52}  {}{:7}  {:>4}  {:>9}  {:>12}  {:>6}  {}"
+    yield line.format(
+        "Peer", "Name".ljust(width)[:width], "State", "CPUs", "Memory", "Speed", "VNodes", "Address"
+    )
+    for row, name in zip(rows, names, strict=True):
         capabilities = row["capabilities"]
         gflops = capabilities["matmul_gflops"]
         speed = f"{gflops:.0f} GFLOP/s" if gflops else ""
         cpus, memory = f"{capabilities['cpus']:g}", format_size(capabilities["memory_bytes"])
         addr = row["addrs"][0] if row["addrs"] else ""
         state = "paused" if row["state"] == "alive" and capabilities["paused"] else row["state"]
-        yield line.format(row["peer_id"], state, cpus, memory, speed, row["vnodes"], addr)
+        yield line.format(
+            row["peer_id"], name.ljust(width), state, cpus, memory, speed, row["vnodes"], addr
+        )
 
 
 @click.command("networks")
@@ -109,9 +118,13 @@ def whereis(name: str, common: CommonOptions) -> None:
     is the claim's term; `role` is primary, or standby for a further replica; `cid` is the provider
     key for other libp2p tools.
     """
+    from p2pnet.client.inspection.describe import where_json
+
     name, _, vnode = name.partition("/")
-    with common.connect() as client:
-        rows = client.network(name).locate(vnode or None)
+    with query(common.data_dir, common.bootstrap) as client:
+        network = client.run(client.session.find(name))
+        found = client.run(client.session.where_is(network, (vnode,) if vnode else ()))
+    rows = [where_json(row) for row in found]
     lines = (
         f"{row['vnode']:16} {row['peer_id']}  claim {row['epoch']}, expires in "
         f"{row['expires_in_s']:.0f} s{', replica' * (row['role'] == 'standby')}"
@@ -264,7 +277,7 @@ def drain(data_dir: Path, as_json: bool) -> None:
     """
     from p2pnet.v1 import control_pb2
 
-    with connect(data_dir, ()) as client:
+    with query(data_dir) as client:
         reply = client.run(client.session.ask_node(control_pb2.DrainRequest(), DRAIN_TIMEOUT_S))
     drained = json.loads(reply.json)
     lines = [f"{drained['moved']} VNodes moved away. The node accepts no new ones."]
@@ -288,6 +301,6 @@ def leave(data_dir: Path) -> None:
     """
     from p2pnet.v1 import control_pb2
 
-    with connect(data_dir, ()) as client:
+    with query(data_dir) as client:
         client.run(client.session.ask_node(control_pb2.LeaveRequest()))
     click.echo("The node is leaving.")

@@ -44,7 +44,8 @@ class MemberWatcher:
             if was_live:  # without delay, so that nothing is placed on a dead member
                 node.peers.update(node.gossip.members())
             event = "member_came" if change.new.live else f"member_{change.new}"
-            node.events.emit(event, peer=change.peer_id)
+            name = change.member_record.capabilities.name
+            node.events.emit(event, peer=change.peer_id, **({"peer_name": name} if name else {}))
             why = "has left" if change.new is State.LEFT else "has failed"
             node.bridge.thread.start_soon(self._notify_roles, change.peer_id, change.new.live, why)
 

@@ -37,6 +37,7 @@ from p2pnet.storage.garbage_collector import GarbageCollector
 from p2pnet.storage.retention import BlobRetention
 from p2pnet.storage.transfers import BLOB_BYTES_MAX as BLOB_BYTES_MAX
 from p2pnet.storage.transfers import (
+    CAN_COMPRESS,
     CHUNK_BYTES,
     TRANSFER_TIMEOUT_S,
     chunks_of,
@@ -428,8 +429,9 @@ class BlobService:
             data = await asyncio.to_thread(self._store.get, request.digest.hex())
         except NotFoundError as error:
             raise _lost(str(error)) from None
+        compress = request.unpacks and CAN_COMPRESS
         for chunk in chunks_of(data, request.digest, ""):
-            yield await asyncio.to_thread(packed, chunk) if request.unpacks else chunk
+            yield await asyncio.to_thread(packed, chunk) if compress else chunk
 
     async def _retain(
         self, request: vnode_pb2.RetainRequest, caller: Caller

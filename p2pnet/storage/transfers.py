@@ -6,6 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from importlib.util import find_spec
 from typing import TypeVar
 
 from google.protobuf.message import Message
@@ -22,6 +23,7 @@ M = TypeVar("M", bound=Message)
 CHUNK_BYTES = 512 << 10  # the fastest of 256 KiB to 1 MiB, measured
 BLOB_BYTES_MAX = 4 << 30
 TRANSFER_TIMEOUT_S = 20.0  # and the time for the state over the slowest line
+CAN_COMPRESS = all(map(find_spec, ("numpy", "zstandard")))  # not in a light install
 SLOWEST_BYTES_S = 64 << 10
 
 
@@ -187,7 +189,9 @@ class Transfers(ABC):
         """
         data = bytearray()
         async with self._transfer(peer_id, "Blob/Get", vnode_pb2.BlobChunk, timeout_s) as stream:
-            request = vnode_pb2.BlobGetRequest(digest=digest, network_id=network_id, unpacks=True)
+            request = vnode_pb2.BlobGetRequest(
+                digest=digest, network_id=network_id, unpacks=CAN_COMPRESS
+            )
             await stream.write(request)
             await stream.done_writing()
             while (chunk := await stream.read(timeout_s=timeout_s)) is not None:

@@ -119,8 +119,8 @@ class Told:
 def told(monkeypatch: pytest.MonkeyPatch) -> Told:
     session = Told()
     verb = importlib.import_module("p2pnet.cli.events")
-    for module in (verb, options):
-        monkeypatch.setattr(module, "connect", lambda data_dir, bootstrap: session)
+    monkeypatch.setattr(verb, "query", lambda data_dir: session)
+    monkeypatch.setattr(options, "connect", lambda data_dir, bootstrap: session)
     bus = session.bus
     bus.emit("claimed", network="digits", network_id=ID, epoch=1, slot=1, reason="submitted")
     bus.emit("allocated", network="digits", network_id=ID, epoch=1, vnodes=["fc1"], peer=A)

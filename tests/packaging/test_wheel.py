@@ -15,9 +15,13 @@ import sys
 import sysconfig
 import venv
 import zipfile
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
+
+from p2pnet.base.keys import sha256
+from p2pnet.client import Client
 
 pytestmark = pytest.mark.more
 
@@ -26,6 +30,7 @@ SOURCES = (
     "pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE", "bootstrap_peers.txt",
     "proto", "p2pnet",
 )  # fmt: skip
+LIGHT_BYTES_MAX = 150_000_000
 RUN_S = 120.0  # a deadline that only a bug meets
 
 
@@ -127,3 +132,58 @@ def test_join_and_members_from_the_wheel(home: Path, installed: Path) -> None:
         finally:
             if node.poll() is None:
                 node.kill()
+
+
+@pytest.fixture(scope="module")
+def light(home: Path, wheel: Path) -> Path:
+    """A virtual environment with the wheel and only the packages of requirements-light.txt."""
+    place = home / "light"
+    venv.create(place, with_pip=False)
+    pip = (sys.executable, "-m", "pip", "--python", place / "bin" / "python", "install", "--quiet")
+    run(home, *pip, "--no-deps", "--no-index", "--no-compile", wheel)
+    packages = place / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
+    lines = (ROOT / "requirements-light.txt").read_text().splitlines()
+    for name in (line for line in lines if line[:1].isalpha()):
+        for file in distribution(name).files or ():
+            if file.suffix != ".pyc" and ".." not in file.parts:
+                (packages / file).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(file.locate(), packages / file)
+    return place
+
+
+def test_a_light_install_joins_stores_and_says_what_it_lacks(home: Path, light: Path) -> None:
+    command, data_dir = light / "bin" / "p2pnet", home / "light-node"
+    here = ("--data-dir", data_dir)
+    (home / "nobody.txt").touch()
+    join = (
+        command, "join", *here, "--listen", "/ip4/127.0.0.1/tcp/0", "--no-lan", "--no-port-mapping",
+        "--bootstrap", "nobody.txt", "--until-eof", "--json",
+    )  # fmt: skip
+
+    def error_of(*args: str | Path) -> str:
+        done = subprocess.run(
+            args, env=environment(home), cwd=home, capture_output=True, text=True, timeout=RUN_S
+        )
+        assert done.returncode == 1
+        (line,) = done.stderr.splitlines()
+        return line
+
+    assert "`pip install .`" in error_of(*join, "--memory", "1GiB")
+    with subprocess.Popen(
+        join, env=environment(home), cwd=home, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as node:
+        assert node.stdout is not None
+        peer_id = json.loads(node.stdout.readline())["peer_id"]
+        (row,) = json.loads(run(home, command, "members", "--json", *here))
+        assert (row["peer_id"], row["capabilities"]["memory_bytes"]) == (peer_id, 0)
+        assert "there is no network 'digits'" in error_of(command, "whereis", "digits", *here)
+        for needs_more in (("submit", "digits"), ("top", "--json")):
+            assert "`pip install .`" in error_of(command, *needs_more, *here)
+        with Client(data_dir=data_dir) as client:
+            blob, session = bytes(100_000), client.session
+            client.run(session.put_blob(peer_id, blob, network_id="0" * 32, timeout_s=RUN_S))
+            assert client.run(session.get_blob(peer_id, sha256(blob), timeout_s=RUN_S)) == blob
+        node.communicate(timeout=RUN_S)  # closes its stdin, so that it leaves
+    assert node.returncode == 0
+    files = (path for path in (light / "lib").rglob("*") if path.is_file())
+    assert sum(path.stat().st_size for path in files) <= LIGHT_BYTES_MAX

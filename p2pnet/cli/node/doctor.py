@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from p2pnet.cli.options import CommonOptions, client_options, connect
+from p2pnet.cli.options import CommonOptions, client_options, query
 from p2pnet.errors import P2PNetError, RefusedError, UsageError
 
 
@@ -23,13 +23,15 @@ def doctor(common: CommonOptions) -> None:
     JSON: a list of {"check", "ok", "fatal", "detail", "advice"}.
     """
     from p2pnet.client.inspection import doctor as examine
+    from p2pnet.client.inspection.describe import member_json
     from p2pnet.v1.control_pb2 import CheckReachReply, CheckReachRequest
 
     found = examine.of_machine(common.data_dir)
     sources, alive = None, []
     try:
-        with connect(common.data_dir, ()) as client:
-            info, members = client.run(client.session.info()), client.members()
+        with query(common.data_dir) as client:
+            info = client.run(client.session.info())
+            members = [member_json(row) for row in client.run(client.session.members())]
             found += examine.of_program(info)
             alive = [row["peer_id"] for row in members if row["state"] == "alive"]
             try:

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from p2pnet.base.units import parse_duration
-from p2pnet.cli.options import Parsed, connect, data_dir_option, json_option
+from p2pnet.cli.options import Parsed, data_dir_option, json_option, query
 from p2pnet.cli.output import print_result
 from p2pnet.errors import UsageError
 
@@ -34,7 +34,7 @@ def pause(for_s: float | None, data_dir: Path, as_json: bool) -> None:
     if for_s == 0:
         raise UsageError("a pause lasts some time: use for example --for 2h, or leave --for out")
     request = control_pb2.PauseRequest(for_s=for_s or 0)
-    with connect(data_dir, ()) as client:
+    with query(data_dir) as client:
         reply = client.run(client.session.ask_node(request, TIMEOUT_S))
     drained = json.loads(reply.json)
     text = f"Paused. {drained['moved']} VNodes moved away; `p2pnet resume` lends again."
@@ -53,6 +53,6 @@ def resume(data_dir: Path, as_json: bool) -> None:
     """
     from p2pnet.v1 import control_pb2
 
-    with connect(data_dir, ()) as client:
+    with query(data_dir) as client:
         client.run(client.session.ask_node(control_pb2.ResumeRequest(), TIMEOUT_S))
     print_result({"paused": False}, as_json, "The node takes VNodes again.")

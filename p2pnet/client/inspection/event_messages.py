@@ -81,6 +81,8 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
     if not told:
         return f"{event.replace('_', ' ')}: {fields_text(fields)}"
     words = _Words({**fields, "who": who})
+    if "peer_name" in fields:
+        words["peer"] = f"{fields['peer_name']} {words['peer']}"
     if fields.get("vnodes") == []:  # those that live elsewhere are not named
         words["vnodes"] = "copies"
     text = told.format_map(words)
@@ -89,7 +91,7 @@ def sentence(event: str, fields: Mapping[str, Any], who: str = "this node") -> s
     if reason := fields.get("reason"):
         text = f"{text}: {value_text(reason)}"
     text = printable(text)
-    return text[:1].upper() + text[1:] if not network else text
+    return text if network or "peer_name" in fields else text[:1].upper() + text[1:]
 
 
 class _Words(dict[str, str]):

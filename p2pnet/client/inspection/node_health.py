@@ -11,6 +11,7 @@ from p2pnet.errors import NotFoundError, P2PNetError, SpecError
 
 if TYPE_CHECKING:
     from p2pnet.client.api import Client
+    from p2pnet.client.query_client import QueryClient
     from p2pnet.v1.control_pb2 import InfoReply
 
 RESTART = "restart it with `p2pnet leave`, then `p2pnet join`"
@@ -27,7 +28,7 @@ def why_restart(node: InfoReply) -> str:
 
 
 @contextmanager
-def advising_restart(client: Client) -> Iterator[None]:
+def advising_restart(client: Client | QueryClient) -> Iterator[None]:
     """Adds to the message of an error that the local node needs a restart, if it does."""
     try:
         yield

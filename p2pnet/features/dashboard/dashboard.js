@@ -26,7 +26,8 @@ function hue(peer) {
   return hues.get(peer);
 }
 
-const name = id => "…" + id.slice(-8);
+let labels = new Map();  // by peer id: the machine's name, if any, and its short id
+const name = id => labels.get(id) ?? "…" + id.slice(-8);
 let here = new Set();  // ids of live members
 const isGone = id => !here.has(id);
 
@@ -59,6 +60,7 @@ async function read(path) {
 function drawMembers() {
   const rows = picture.members ?? [], me = rows.find(it => it.me);
   here = new Set(rows.filter(it => ["alive", "suspect"].includes(it.state)).map(it => it.id));
+  labels = new Map(rows.map(it => [it.id, it.name]));
   if (me) say($("about"), `This node is ${me.name}, in a swarm of ${here.size}`);
   keep($("members"), rows, it => it.id, copyOf("a-member"), (row, it) => {
     const cell = (kind, text) => say(row.querySelector(`.${kind}`), text);
@@ -191,7 +193,7 @@ const MANY = 60;  // VNodes; then they are small, and without text
 
 function drawGraph(box, network, graph) {
   const gone = graph.flatMap(vnode => network.hosts[vnode.id] ?? []).filter(isGone);
-  const shown = JSON.stringify([box.clientWidth, network.hosts, network.errors, gone]);
+  const shown = JSON.stringify([box.clientWidth, network.hosts, network.errors, gone, Object.values(network.hosts).flat().map(name)]);
   if (box.shown == shown) return;  // a step changes nothing here, and there may be hundreds of VNodes
   box.shown = shown;
   const small = graph.length > MANY;

@@ -14,7 +14,6 @@ from p2pnet.base.keys import short
 from p2pnet.client.inspection.describe import status_json
 from p2pnet.client.inspection.event_messages import ROUTINE, sentence
 from p2pnet.client.inspection.timeline import Happening
-from p2pnet.client.training.jobs import export_of, job_json
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.draft import TARGET
 from p2pnet.log.jobs import begun
@@ -38,7 +37,8 @@ def members_of(rows: Iterable[Mapping[str, Any]], me: str) -> list[dict[str, Any
     shown = [
         {
             "id": row["peer_id"],
-            "name": short(row["peer_id"]),
+            "name": f"{row['name']} {short(row['peer_id'])}".lstrip(),
+            "machine": row["name"],
             "me": row["peer_id"] == me,
             "state": row["state"],
             "reach": REACH.get(row["capabilities"]["reach"], ""),
@@ -128,6 +128,8 @@ def network_of(reply: orchestrator_pb2.StatusReply, graph: CompiledGraph) -> dic
 
 def _training_of(reply: orchestrator_pb2.StatusReply) -> dict[str, Any] | None:
     """The last job or run with terms of its own, and how the network did on unseen data."""
+    from p2pnet.client.training.jobs import export_of, job_json  # loads numpy
+
     job = job_json(reply)
     if job is None:
         return None

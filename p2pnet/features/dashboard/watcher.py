@@ -104,6 +104,8 @@ class Watch:
         self, session: Session, *, networks: bool = True, every_s: float = MEMBERS_EVERY_S
     ) -> None:
         self._session = session
+        if networks:  # in a light install, fail here rather than in a background task
+            import p2pnet.client.training.jobs  # noqa: F401
         self._networks = networks
         self._every_s = every_s
         self._board = Board()

@@ -130,3 +130,13 @@ def test_help_needs_no_valid_file(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["join", "--data-dir", str(tmp_path), "--help-all"])
     assert result.exit_code == 0
     assert "--config" in result.output
+
+
+def test_help_fits_one_screen() -> None:
+    result = CliRunner().invoke(cli, ["join", "--help"], terminal_width=78)
+    assert len(result.output.splitlines()) <= 30
+
+
+def test_the_name_can_be_in_the_file(tmp_path: Path) -> None:
+    (tmp_path / "config.toml").write_text('name = "attic"')
+    assert join.make_context("join", ["--data-dir", str(tmp_path)]).params["name"] == "attic"

@@ -11,7 +11,7 @@ A, B, GONE = ("12D3KooW" + letter * 44 for letter in "ABG")
 def member(peer_id: str, **more: Any) -> dict[str, Any]:
     """A member that does nothing special."""
     return {
-        "id": peer_id, "name": "…" + peer_id[-8:], "me": False, "state": "alive",
+        "id": peer_id, "name": "…" + peer_id[-8:], "machine": "", "me": False, "state": "alive",
         "reach": "directly", "round_trip_ms": None, "paused": False, "vnodes": 0, "cpus": 2.0,
         "memory_bytes": 4 << 30, "memory_used_bytes": 0, **more,
     }  # fmt: skip

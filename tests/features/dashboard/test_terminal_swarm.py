@@ -89,6 +89,7 @@ def test_a_history_says_what_and_by_whom() -> None:
 def test_programs_get_the_keys_of_other_verbs() -> None:
     told = swarm.snapshot(PICTURE)
     assert told["members"][1] == {
+        "name": "",
         "peer_id": B, "state": "alive", "reach": "relayed", "round_trip_s": 0.012, "vnodes": 0,
         "paused": True,
     }  # fmt: skip

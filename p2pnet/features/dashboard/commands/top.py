@@ -31,7 +31,7 @@ def top(data_dir: Path, as_json: bool) -> None:
 
     \b
     JSON: one snapshot, after at most 15 s:
-    members: {"peer_id", "state", "reach", "round_trip_s", "vnodes", "paused"}, as of
+    members: {"peer_id", "name", "state", "reach", "round_trip_s", "vnodes", "paused"}, as of
         `p2pnet members`; the local node is first
     networks: up to 32 {"network_id", "name", "state", "detail", "step", "committed_step",
         "orchestrator", "vnodes", "steps", "traffic", "quarantine", "scores", "best"}

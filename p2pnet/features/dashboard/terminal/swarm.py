@@ -56,8 +56,9 @@ def headline(picture: Mapping[str, Any]) -> str:
     return f"This node is {me}, in a swarm of {len(_here(picture))}"
 
 
-def _here(picture: Mapping[str, Any]) -> set[str]:
-    return {it["id"] for it in picture.get("members", ()) if it["state"] in _HERE}
+def _here(picture: Mapping[str, Any]) -> dict[str, str]:
+    """The labels of the live members, by peer id."""
+    return {it["id"]: it["name"] for it in picture.get("members", ()) if it["state"] in _HERE}
 
 
 def networks(picture: Mapping[str, Any]) -> list[Network]:
@@ -73,7 +74,7 @@ def _network(picture: Mapping[str, Any], network_id: str) -> Network:
     said = [f"{it['name']}  {it['state']}, step {it['step']:,}"]
     said += [_curve("loss", [loss for _, loss, _ in steps])]
     said += [_curve("accuracy", [right for _, _, right in steps], 1.0)]
-    by = f"Orchestrated by {short(it['orchestrator'])}"
+    by = f"Orchestrated by {here.get(it['orchestrator'], short(it['orchestrator']))}"
     if it["orchestrator"] not in here:
         by += ", which is gone"
     by += f"; safe up to step {it['committed_step']:,}"
@@ -107,9 +108,9 @@ def _scores(training: Mapping[str, Any]) -> Iterator[str]:
             yield f"Its best weights: {training['export']}"
 
 
-def _where(network: Mapping[str, Any], vnode: str, here: set[str]) -> str:
+def _where(network: Mapping[str, Any], vnode: str, here: Mapping[str, str]) -> str:
     host, *copies = network["hosts"].get(vnode) or [""]
-    where = short(host) if host in here else "its host is gone"
+    where = here.get(host, "its host is gone")
     return f"{where} and {len(copies)} more" if copies else where
 
 
@@ -130,19 +131,20 @@ def members(picture: Mapping[str, Any]) -> list[str]:
     """A line for each member: who, its state, how others reach it, round trip, and what it does."""
     rows = picture.get("members", ())
     more = len(rows) - MEMBERS_SHOWN
-    lines = [_member(it) for it in rows[:MEMBERS_SHOWN]]
+    width = max(16, *(len(it["name"]) + 6 * it["me"] for it in rows[:MEMBERS_SHOWN]), 0)
+    lines = [_member(it, width) for it in rows[:MEMBERS_SHOWN]]
     return [*lines, f"and {more:,} more"] if more > 0 else lines
 
 
-def _member(it: Mapping[str, Any]) -> str:
+def _member(it: Mapping[str, Any], width: int) -> str:
     name = f"{it['name']} (you)" if it["me"] else it["name"]
     if it["state"] not in _HERE:
-        return f"{name:16} {it['state']}"
+        return f"{name:{width}} {it['state']}"
     state = "paused" if it["paused"] else it["state"]
     trip = "" if it["round_trip_ms"] is None else f"{it['round_trip_ms']:g} ms"
     used = f"{counted(it['vnodes'], 'VNode')}, {format_size(it['memory_used_bytes'])}"
     hosts = used if it["vnodes"] else ""
-    return f"{name:16} {state:8} {it['reach']:14} {trip:>8}  {hosts}".rstrip()
+    return f"{name:{width}} {state:8} {it['reach']:14} {trip:>8}  {hosts}".rstrip()
 
 
 def events(picture: Mapping[str, Any]) -> list[str]:
@@ -176,6 +178,7 @@ def snapshot(picture: Mapping[str, Any]) -> dict[str, Any]:
         "members": [
             {
                 "peer_id": it["id"],
+                "name": it["machine"],
                 "state": it["state"],
                 "reach": _REACH.get(it["reach"], ""),
                 "round_trip_s": None if it["round_trip_ms"] is None else it["round_trip_ms"] / 1000,
