@@ -20,7 +20,7 @@ from torch import Tensor, nn
 import p2pnet
 from benchmarks.peers import talk
 from benchmarks.peers.language import CONTEXT, VOCABULARY, Language
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from tests.support.talkative import config, tokenizer_files
 
 RATE, WARMUP, STEPS = 1e-2, 2, 6  # learning rate; warm-up steps; timed steps
@@ -105,7 +105,7 @@ class _Peer:
         took_s = time.perf_counter() - began
         used_bytes = free_bytes - self._free_bytes()
         model.to(self._device)
-        tokenizer = Published(tokenizer_files())
+        tokenizer = PretrainedTokenizer(tokenizer_files())
         prompt = torch.tensor([tokenizer.encode(PROMPT)], device=self._device)
         options = {"do_sample": False, "pad_token_id": 0}
         model.generate(prompt, max_new_tokens=1, **options)

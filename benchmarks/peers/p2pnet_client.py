@@ -22,9 +22,9 @@ from benchmarks.peers import talk, timing
 from p2pnet.client import Network
 from p2pnet.client.inference.routing import STANDBY
 from p2pnet.client.inference.serving import Serving
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.speculative_decoding import Guess, Guesser
+from p2pnet.features.language.generation.speculative_decoding import Guess, Speculator
 from p2pnet.graph.colocation import regrouped
 from p2pnet.graph.spec import load_spec
 from p2pnet.v1 import control_pb2
@@ -33,11 +33,11 @@ _WRITE_S = 200.0
 _WAIT_S = 60.0  # only reached if something hangs
 
 
-_guess = Guesser.guess
+_guess = Speculator.guess
 
 
 def _no_guess(
-    self: Guesser, text: Any, room: int, *, small: bool = False, host: bool = False
+    self: Speculator, text: Any, room: int, *, small: bool = False, host: bool = False
 ) -> Guess:
     return _guess(self, text, 0, host=host)
 
@@ -120,10 +120,10 @@ class _Peer:
         The prompt is `text`, or `prompt` random tokens. `guess` enables speculative decoding.
         """
         begin = self._rng.integers(100, 10_000, (texts, prompt)).tolist()
-        Guesser.guess = _guess if guess else _no_guess  # type: ignore[method-assign]
+        Speculator.guess = _guess if guess else _no_guess  # type: ignore[method-assign]
         sampling = Sampling(tokens=tokens, temperature=temperature, seed=1)
 
-        async def one(writer: Writer, text: Any) -> int:
+        async def one(writer: TextGenerator, text: Any) -> int:
             async with aclosing(writer.write(text, sampling)) as pieces:
                 return [piece.tokens async for piece in pieces][-1]
 

@@ -56,7 +56,7 @@ def can_quantize(shape: tuple[int, ...], kind: str) -> bool:
     return len(shape) == 2 and (kind != INT4 or not (shape[0] % ROWS or shape[1] % GROUP))
 
 
-def unpack(parts: Mapping[str, Array]) -> Array:
+def dequantize(parts: Mapping[str, Array]) -> Array:
     """Dequantizes a matrix to float32."""
     if BFLOAT16 in parts:
         return (parts[BFLOAT16].astype(np.uint32) << 16).view(np.float32)
@@ -109,5 +109,5 @@ def plain(tensors: Mapping[str, Array]) -> dict[str, Array]:
             found[name] = array
         elif suffix in KINDS:
             scales = tensors.get(f"{stem}:{SCALES}")
-            found[stem] = unpack({suffix: array} | ({} if scales is None else {SCALES: scales}))
+            found[stem] = dequantize({suffix: array} | ({} if scales is None else {SCALES: scales}))
     return found

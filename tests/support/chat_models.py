@@ -13,11 +13,11 @@ from talkative import config, tokenizer_files
 from tokenizers import Tokenizer as Model
 
 from p2pnet.errors import UnreachableError
-from p2pnet.features.language.generation.generator import Piece, Writer
+from p2pnet.features.language.generation.generator import Piece, TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.models.families import design
 from p2pnet.features.language.text.channels import GEMMA_MARKS, MARKS
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
@@ -86,7 +86,7 @@ SINGLE_CALLS = """\
 {{ m.content }}{{ m.tool_calls | tojson if m.tool_calls }}<|im_end|>{% endfor %}"""
 
 
-def tokenizer_with(template: str) -> Published:
+def tokenizer_with(template: str) -> PretrainedTokenizer:
     """A byte-level tokenizer with this template and the special tokens that it needs."""
     files = tokenizer_files()
     model = Model.from_str(files["tokenizer.json"])
@@ -94,10 +94,10 @@ def tokenizer_with(template: str) -> Published:
     ends = [model.token_to_id(end) for end in ("<|im_end|>", "<|return|>", "<|call|>")]
     advice = {"do_sample": False, "eos_token_id": [end for end in ends if end]}
     changed = {"chat_template.jinja": template, "generation_config.json": json.dumps(advice)}
-    return Published({**files, **changed, "tokenizer.json": model.to_str()})
+    return PretrainedTokenizer({**files, **changed, "tokenizer.json": model.to_str()})
 
 
-def text_of(tokenizer: Published, tokens: Sequence[int]) -> str:
+def text_of(tokenizer: PretrainedTokenizer, tokens: Sequence[int]) -> str:
     """Decodes tokens, including special ones."""
     return b"".join(map(tokenizer.spell, tokens)).decode()
 
@@ -108,7 +108,7 @@ def _graph() -> CompiledGraph:
     return load_spec({"name": "lm", "tokenizer": "00" * 16, **spec})
 
 
-class Reciter(Writer):
+class Reciter(TextGenerator):
     """A real generator whose network predicts the tokens of `reply` after any prompt.
 
     Attributes:

@@ -13,7 +13,7 @@ from tokenizers import Tokenizer as Model
 from tokenizers import decoders, models, pre_tokenizers
 
 from p2pnet.features.language.models.families import design
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
 from p2pnet.hops.tensors import Array
@@ -90,7 +90,7 @@ class Script:
         self.stuck = ""
         self.doubt = 3.0
         self.free = False
-        self.tokenizer = Published(tokenizer_files())
+        self.tokenizer = PretrainedTokenizer(tokenizer_files())
         self._asked: list[tuple[list[int], list[int]]] = []  # (prompt, continuation)
         for asked, answer in answers.items():
             conversation = self.tokenizer.converse([{"role": "user", "content": asked}])

@@ -25,9 +25,13 @@ from p2pnet.features.language.adapters import AdapterFile, adapt, write_adapter
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.checkpoints.model_files import TEMPLATE
 from p2pnet.features.language.generation import generator
-from p2pnet.features.language.generation.draft_model import SmallModel, find_guesser, in_own_node
+from p2pnet.features.language.generation.draft_model import (
+    DraftModel,
+    find_draft_model,
+    serve_locally,
+)
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.text.tokenizer import Published, Tokenizer
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer, Tokenizer
 from p2pnet.graph.adapters import Adaptation, adapters_of
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import with_access
@@ -64,11 +68,11 @@ class CheckpointImporter(ModelImporter):
         graph, plan = import_export.network_of(checkpoint, name, context, weights, train, optimizer)
         states = import_export.States(graph, checkpoint, plan)
         files = checkpoint.files | ({TEMPLATE: chat_template} if chat_template else {})
-        files = import_export.with_guesser(files, draft_model)
-        tokenizer = await asyncio.to_thread(Published, files)
+        files = import_export.with_draft_model(files, draft_model)
+        tokenizer = await asyncio.to_thread(PretrainedTokenizer, files)
         tokenizer.check()
         if draft_model:
-            await limited(find_guesser(session, draft_model, tokenizer))
+            await limited(find_draft_model(session, draft_model, tokenizer))
         sizes = {node.id: node.param_bytes for node in graph.nodes if node.id in states}
         uploaded: list[int] = []
 
@@ -105,8 +109,8 @@ class NetworkLanguageModel(LanguageModel):
         self._network, self._steps = trainer.network, trainer.steps
         self._inference, self._weights = inference, weights
         self._tokenizer = tokenizer  # None until it is downloaded
-        self._writer: generator.Writer | None = None
-        self._draft_model: SmallModel | None = None
+        self._writer: generator.TextGenerator | None = None
+        self._draft_model: DraftModel | None = None
 
     async def generate(
         self,
@@ -157,18 +161,20 @@ class NetworkLanguageModel(LanguageModel):
             self._tokenizer = await import_export.tokenizer_of(self._network.session, graph)
         return self._tokenizer
 
-    async def writer(self) -> generator.Writer:
+    async def writer(self) -> generator.TextGenerator:
         if self._writer is None:
             self._writer = await self._new_writer(together=True)
         return self._writer
 
-    async def _new_writer(self, *, together: bool = False) -> generator.Writer:
+    async def _new_writer(self, *, together: bool = False) -> generator.TextGenerator:
         tokenizer = await self.tokenizer()
         if self._draft_model is None and tokenizer.guesser:
-            load = in_own_node(self._network.session, tokenizer.guesser, tokenizer)
-            self._draft_model = SmallModel(tokenizer.guesser, load)
+            load = serve_locally(self._network.session, tokenizer.guesser, tokenizer)
+            self._draft_model = DraftModel(tokenizer.guesser, load)
         passes = await self._inference.passes()
-        return generator.Writer(passes, tokenizer, together=together, small=self._draft_model)
+        return generator.TextGenerator(
+            passes, tokenizer, together=together, small=self._draft_model
+        )
 
     async def export_checkpoint(self, directory: Path, step: int | None) -> dict[str, Array]:
         import_export.check_directory(directory)  # before anything is downloaded

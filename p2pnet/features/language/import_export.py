@@ -26,10 +26,16 @@ from p2pnet.errors import ForgedError, SpecError, UsageError
 from p2pnet.features.language.checkpoints import dequantization
 from p2pnet.features.language.checkpoints.checkpoint import Checkpoint
 from p2pnet.features.language.checkpoints.model_files import FILES
-from p2pnet.features.language.models.architecture import Design, Source, whole_tensors
+from p2pnet.features.language.models.architecture import Design, Source, reassemble_tensors
 from p2pnet.features.language.models.config_json import CONFIG, parse_object
-from p2pnet.features.language.models.families import design, trained_in_part
-from p2pnet.features.language.text.tokenizer import GENERATION, GUESSER, Bytes, Published, Tokenizer
+from p2pnet.features.language.models.families import design, with_trainable_nodes
+from p2pnet.features.language.text.tokenizer import (
+    DRAFT_MODEL_KEY,
+    GENERATION,
+    ByteTokenizer,
+    PretrainedTokenizer,
+    Tokenizer,
+)
 from p2pnet.graph.adapters import adapters_of
 from p2pnet.graph.catalogue.components import find_component
 from p2pnet.graph.compiled import CompiledGraph
@@ -125,7 +131,7 @@ def network_of(
     Args:
         context: the context length in tokens; 0: the model's own.
         weights: see `Settings.weights`; "": the checkpoint's format.
-        train, optimizer: see `trained_in_part`; by default everything is frozen.
+        train, optimizer: see `with_trainable_nodes`; by default everything is frozen.
 
     Raises:
         SpecError: the model is not supported.
@@ -137,7 +143,7 @@ def network_of(
         logger.warning(plan.warning)
     spec, kept = plan.spec, weights or checkpoint.weights
     if train:
-        spec = trained_in_part(spec, train, optimizer)
+        spec = with_trainable_nodes(spec, train, optimizer)
         if not weights and all(node.get("trainable", True) for node in spec["nodes"]):
             kept = "float32"
     return load_spec({"name": name, "weights": kept, **spec}), plan
@@ -216,18 +222,18 @@ async def files_of(session: Session, graph: CompiledGraph) -> dict[str, str]:
     return files
 
 
-def with_guesser(files: Mapping[str, str], name: str) -> dict[str, str]:
+def with_draft_model(files: Mapping[str, str], name: str) -> dict[str, str]:
     """A checkpoint's text files with this draft model in the generation config; "": none."""
     settings = parse_object(GENERATION, files.get(GENERATION, "{}"))
-    if settings.get(GUESSER, "") == name:
+    if settings.get(DRAFT_MODEL_KEY, "") == name:
         return dict(files)
-    return {**files, GENERATION: json.dumps({**settings, GUESSER: name})}
+    return {**files, GENERATION: json.dumps({**settings, DRAFT_MODEL_KEY: name})}
 
 
 async def tokenizer_of(session: Session, graph: CompiledGraph) -> Tokenizer:
     """A language model's tokenizer. Raises the same errors as `files_of`."""
     files = await files_of(session, graph)
-    return await asyncio.to_thread(Published, files) if files else Bytes()
+    return await asyncio.to_thread(PretrainedTokenizer, files) if files else ByteTokenizer()
 
 
 def write_checkpoint(
@@ -243,7 +249,7 @@ def write_checkpoint(
     check_directory(directory)
     config = parse_object(CONFIG, files[CONFIG])
     sources = design(config).sources
-    tensors = whole_tensors([(sources[param], array) for param, array in weights.items()])
+    tensors = reassemble_tensors([(sources[param], array) for param, array in weights.items()])
     directory.mkdir(parents=True, exist_ok=True)
     config = {key: config[key] for key in config if key not in dequantization.KEYS}
     config |= {"torch_dtype": "float32"} if "dtype" not in config else {"dtype": "float32"}

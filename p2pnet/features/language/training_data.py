@@ -16,7 +16,7 @@ from p2pnet.data.fitting import sequence_length
 from p2pnet.data.references import files_of, is_pattern
 from p2pnet.errors import UsageError
 from p2pnet.features.language.import_export import tokenizer_of
-from p2pnet.features.language.text.conversations import LINES, Talks, is_talks
+from p2pnet.features.language.text.conversations import LINES, Talks, has_conversations
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.hops.tensors import Array
 
@@ -38,7 +38,7 @@ class TokenizedData(LanguageData):
                 raise UsageError(f"{place}: name one file of conversations, or download them first")
             return partial(_samples, Talks(list(map(Path, files_of(place, LINES)))))
         path = Path(place).expanduser()
-        return partial(_samples, Talks([path])) if is_talks(path) else None
+        return partial(_samples, Talks([path])) if has_conversations(path) else None
 
     async def tokenize(self, session: Session, graph: CompiledGraph, text: Array) -> Array:
         """See `LanguageData`."""

@@ -12,7 +12,7 @@ from talkative import config, tokenizer_files
 
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import network_of
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 SETTINGS = {
     "num_hidden_layers": 6, "layer_types": ["sliding_attention", "full_attention"] * 3,
@@ -36,7 +36,7 @@ def test_output_matches_transformers(tmp_path: Path) -> None:
     model.save_pretrained(path := tmp_path / "model")
     for name, text in tokenizer_files().items():
         (path / name).write_text(text)
-    tokenizer = Published(tokenizer_files())
+    tokenizer = PretrainedTokenizer(tokenizer_files())
     prompt = tokenizer.converse([{"role": "user", "content": "Hello"}])
     made = model.generate(torch.tensor([prompt]), max_new_tokens=20, do_sample=False)
     decoder = tokenizer.decoder()

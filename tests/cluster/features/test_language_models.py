@@ -19,9 +19,9 @@ import p2pnet
 from p2pnet.errors import UsageError
 from p2pnet.features.language.checkpoints import hub
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
-from p2pnet.features.language.generation.draft_model import SmallModel
+from p2pnet.features.language.generation.draft_model import DraftModel
 from p2pnet.features.language.import_export import network_of
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 openai = later("openai")
 
@@ -39,7 +39,7 @@ class HostedModel:
     def answer(self, *messages: str) -> str:
         """transformers' greedy answer to a conversation."""
         model = as_published(self.checkpoint)
-        tokenizer = Published(tokenizer_files())
+        tokenizer = PretrainedTokenizer(tokenizer_files())
         roles = ("user", "assistant") * len(messages)
         conversation = [
             {"role": role, "content": content}
@@ -147,7 +147,7 @@ def test_node_serves_the_http_api(lm: HostedModel) -> None:
         assert listed.headers["Access-Control-Allow-Origin"] == origin
         (row,) = client.embeddings.create(model="lm", input="It means something. " * 9).data
     with torch.no_grad():
-        tokens = Published(tokenizer_files()).encode("It means something. " * 9)
+        tokens = PretrainedTokenizer(tokenizer_files()).encode("It means something. " * 9)
         model = as_published(lm.checkpoint)
         said = model(torch.tensor([tokens]), output_hidden_states=True).hidden_states[-1]
     mean = torch.nn.functional.normalize(said[0].mean(0), dim=0)
@@ -208,14 +208,14 @@ def test_draft_model_runs_in_the_users_node(
     lm: HostedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, guesses = lm.swarm.join("--memory", "1GiB"), list[int]()
-    guess = SmallModel.guess
+    guess = DraftModel.guess
 
     async def counted(*given: Any) -> Any:
         found = await guess(*given)
         guesses.append(len(found))
         return found
 
-    monkeypatch.setattr(SmallModel, "guess", counted)
+    monkeypatch.setattr(DraftModel, "guess", counted)
     with p2pnet.Client(data_dir=node.data_dir) as client:
         client.import_model(lm.checkpoint, name="small", context=256)
         guessed = client.import_model(lm.checkpoint, name="guessed", draft_model="small")

@@ -10,7 +10,7 @@ from tiny_language import language_graph
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.import_export import check_imported
-from p2pnet.features.language.models.families import design, trained_in_part
+from p2pnet.features.language.models.families import design, with_trainable_nodes
 from p2pnet.graph.adapters import Adaptation, with_adapters
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
@@ -27,7 +27,7 @@ def llama(**changes: Any) -> CompiledGraph:
 
 
 def test_imported_networks_and_their_adapters_are_accepted() -> None:
-    trained = load_spec({"name": "own", **trained_in_part(design(CONFIG, 32).spec, ["norm"])})
+    trained = load_spec({"name": "own", **with_trainable_nodes(design(CONFIG, 32).spec, ["norm"])})
     for graph in (llama(), trained, with_adapters(trained, Adaptation())):
         check_imported(graph, FILES)
 

@@ -17,8 +17,8 @@ from p2pnet.client.training.data_sources import TrainingData
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of
-from p2pnet.features.language.models.families import design, trained_in_part
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.models.families import design, with_trainable_nodes
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.features.verification.replay import Replay
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.spec import load_spec
@@ -86,17 +86,17 @@ def test_a_part_of_a_model_learns(name: str, trained: list[str], tmp_path: Path)
 
 def test_what_is_not_there_cannot_be_trained() -> None:
     with pytest.raises(SpecError, match=r"has no 'layer.1' to train: it has embed_tokens, layers"):
-        trained_in_part(design(config()).spec, ["layer.1"])
+        with_trainable_nodes(design(config()).spec, ["layer.1"])
 
 
 def speaker(**more: Any) -> CompiledGraph:
-    spec = trained_in_part(design(config()).spec, ["norm"])
+    spec = with_trainable_nodes(design(config()).spec, ["norm"])
     return load_spec({"name": "lm", "tokenizer": "00" * 16, **spec, **more})
 
 
 def test_it_reads_a_text_in_its_own_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tokenizer_of(session: Any, graph: CompiledGraph) -> Published:
-        return Published(tokenizer_files())
+    async def tokenizer_of(session: Any, graph: CompiledGraph) -> PretrainedTokenizer:
+        return PretrainedTokenizer(tokenizer_files())
 
     monkeypatch.setattr(data_sources, "tokenizer_of", tokenizer_of)
     monkeypatch.setattr(data_sources, "_PART", 100)  # characters that are read at a time
@@ -104,7 +104,7 @@ def test_it_reads_a_text_in_its_own_tokens(tmp_path: Path, monkeypatch: pytest.M
     path = tmp_path / "text"
     path.write_text("größer " * 60)
     x, y = asyncio.run(TrainingData(f"text:{path}").samples(nobody, speaker()))
-    tokenizer = Published(tokenizer_files())
+    tokenizer = PretrainedTokenizer(tokenizer_files())
     assert x.shape == y.shape == (4, 128)
     assert np.array_equal(x.flatten()[1:], y.flatten()[:-1])
     decoder = tokenizer.decoder()

@@ -24,7 +24,7 @@ from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.graph.compiler import from_json
 from p2pnet.graph.spec import load_spec
 from p2pnet.records.manifest import Terms
-from p2pnet.vnode.quantization import quantize, unpack
+from p2pnet.vnode.quantization import dequantize, quantize
 from p2pnet.vnode.state import decode_state, encode_state, model_digest, weights_of
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -207,7 +207,7 @@ def test_packed_weights_are_trained_through_as_if_they_were_whole() -> None:
     graph = load_spec(spec({"a": True, "b": False}, weights="int8"))
     matrix = np.random.default_rng(1).standard_normal((32, 32)).astype(np.float32)
     bias, packed = np.zeros(32, np.float32), quantize(matrix, "int8")
-    whole = {"param.weight": unpack(packed), "param.bias": bias}
+    whole = {"param.weight": dequantize(packed), "param.bias": bias}
     parts = {f"param.weight:{name}": part for name, part in packed.items()} | {"param.bias": bias}
     results = []
     for state in (whole, parts):

@@ -13,10 +13,10 @@ from pydantic import Field
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.chat_messages import tool_output
-from p2pnet.features.language.api.content_blocks import Block, Protocol
+from p2pnet.features.language.api.content_blocks import Block, BlockEncoder
 from p2pnet.features.language.api.errors import Failure
-from p2pnet.features.language.api.fields import Given
-from p2pnet.features.language.api.openai import NO_THOUGHTS, ChatAsked
+from p2pnet.features.language.api.fields import RequestModel
+from p2pnet.features.language.api.openai import NO_REASONING, ChatRequest
 from p2pnet.features.language.api.sse import Event
 from p2pnet.features.language.generation.generator import LENGTH
 
@@ -26,7 +26,7 @@ _BILLING_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
 _SERVER_BLOCKS = ("_tool_use", "_tool_result")  # suffixes of the block types of server tools
 
 
-class _Block(Given):
+class _Block(RequestModel):
     """A content block of any type."""
 
     type: str = "text"
@@ -40,16 +40,16 @@ class _Block(Given):
     content: Any = ""
 
 
-class _Result(Given):
+class _Result(RequestModel):
     content: str | list[_Block] = ""
 
 
-class _InputMessage(Given):
+class _InputMessage(RequestModel):
     role: Literal["user", "assistant", "system"]
     content: str | list[_Block]
 
 
-class _Tool(Given):
+class _Tool(RequestModel):
     """A function tool; other types exist only on Anthropic's servers or in its models."""
 
     type: str = "custom"
@@ -65,7 +65,7 @@ class _Tool(Given):
         return {"type": "function", "function": function}
 
 
-class _Choice(Given):
+class _Choice(RequestModel):
     type: Literal["auto", "any", "tool", "none"]
     name: str = ""
     disable_parallel_tool_use: bool = False
@@ -77,20 +77,20 @@ class _Choice(Given):
         return "required" if self.type == "any" else self.type
 
 
-class _Output(Given):
+class _Output(RequestModel):
     hints = {"task_budget": []}
 
     format: dict[str, Any] = {}
     effort: str = ""
 
 
-class _Thinking(Given):
+class _Thinking(RequestModel):
     hints = {"budget_tokens": [], "display": ["summarized"]}
 
     type: str = ""
 
 
-class CountAsked(Given):
+class CountTokensRequest(RequestModel):
     """A request for /v1/messages/count_tokens."""
 
     hints = {"container": [], "mcp_servers": [[]], "context_management": [{}]}
@@ -103,7 +103,7 @@ class CountAsked(Given):
     output_config: _Output = _Output()
     thinking: _Thinking = _Thinking()
 
-    def chat(self, **more: Any) -> ChatAsked:
+    def chat(self, **more: Any) -> ChatRequest:
         """Translates the request to /v1/chat/completions."""
         unused = [
             *self.unused,
@@ -123,11 +123,11 @@ class CountAsked(Given):
             more["response_format"] = {"type": "json_schema", "json_schema": {"schema": schema}}
         disabled = self.thinking.type == "disabled"
         thinks = bool(self.thinking.type) and not disabled
-        effort = NO_THOUGHTS if disabled else self.output_config.effort
+        effort = NO_REASONING if disabled else self.output_config.effort
         if not thinks and not disabled and effort:  # it would enable thinking blocks
             effort = ""
             unused.append("output_config.effort")
-        chat = ChatAsked.model_validate(
+        chat = ChatRequest.model_validate(
             {
                 "model": self.model,
                 "messages": messages,
@@ -161,7 +161,7 @@ class CountAsked(Given):
         return functions
 
 
-class MessageAsked(CountAsked):
+class MessagesRequest(CountTokensRequest):
     """A request for /v1/messages."""
 
     max_tokens: Annotated[int, Field(ge=1)]
@@ -171,7 +171,7 @@ class MessageAsked(CountAsked):
     top_p: float | None = None
     top_k: int | None = None
 
-    def chat(self, **more: Any) -> ChatAsked:
+    def chat(self, **more: Any) -> ChatRequest:
         same = {"max_tokens", "stream", "temperature", "top_p", "top_k"}
         return super().chat(stop=self.stop_sequences, **self.model_dump(include=same), **more)
 
@@ -224,7 +224,7 @@ def _texts(given: str | list[_Block]) -> str:
     return "\n".join(block.text for block in given)
 
 
-class Message(Protocol):
+class Message(BlockEncoder):
     """Encodes the response to a /v1/messages request."""
 
     def __init__(self, model: str) -> None:

@@ -11,33 +11,33 @@ from pydantic import AliasChoices, Field
 from pydantic_core import from_json
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.api.fields import Given
+from p2pnet.features.language.api.fields import RequestModel
 
 _ID = re.compile(r"[a-zA-Z0-9]{9}")  # the only ids that Mistral's templates accept
 
 
-class _Function(Given):
+class _Function(RequestModel):
     name: str
     arguments: str | dict[str, Any] = ""
 
 
-class _Call(Given):
-    undone = {"custom": []}
+class _Call(RequestModel):
+    unsupported = {"custom": []}
 
     id: str = ""
     function: _Function
 
 
-class _Part(Given):
+class _Part(RequestModel):
     type: str
     text: str = ""
     refusal: str = ""
 
 
-class Message(Given):
+class Message(RequestModel):
     """A message in a conversation."""
 
-    undone = {"audio": [], "function_call": []}
+    unsupported = {"audio": [], "function_call": []}
 
     role: Literal["system", "developer", "user", "assistant", "tool", "function"]
     content: str | list[_Part] = ""

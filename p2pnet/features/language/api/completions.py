@@ -10,9 +10,9 @@ from contextlib import aclosing
 from typing import Any
 
 from p2pnet.base.tasks import all_of
-from p2pnet.features.language.api.inference import Answer, Generation
-from p2pnet.features.language.api.openai import TextAsked
-from p2pnet.features.language.generation.generator import STOP, Chance
+from p2pnet.features.language.api.inference import Generation, Reply
+from p2pnet.features.language.api.openai import CompletionRequest
+from p2pnet.features.language.generation.generator import STOP, TokenLogprob
 from p2pnet.features.language.text.reasoning import Part, Reasoning
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.features.language.text.tool_calls import CallPart
@@ -56,14 +56,14 @@ class Completion(ABC):
         yield "[DONE]"
 
     @abstractmethod
-    async def _choice(self, answer: Answer) -> Choice:
+    async def _choice(self, answer: Reply) -> Choice:
         """Generates a complete choice."""
 
     @abstractmethod
-    def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+    def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
         """Generates a choice, and yields the delta of each chunk."""
 
-    async def _parts(self, answer: Answer) -> list[Part]:
+    async def _parts(self, answer: Reply) -> list[Part]:
         async with aclosing(self._generation.write(answer)) as pieces:
             return [part async for parts in pieces for part in parts]
 
@@ -80,7 +80,7 @@ class ChatCompletion(Completion):
     def __init__(self, generation: Generation) -> None:
         super().__init__(generation, "chat.completion", "chat.completion.chunk", "chatcmpl")
 
-    async def _choice(self, answer: Answer) -> Choice:
+    async def _choice(self, answer: Reply) -> Choice:
         text, reasoning = "", ""
         calls: list[dict[str, Any]] = []
         for part in await self._parts(answer):
@@ -105,7 +105,7 @@ class ChatCompletion(Completion):
             "logprobs": self._logprobs(answer) if asked_for_logprobs else None,
         }
 
-    async def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+    async def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
         def choice(delta: dict[str, Any], end: str | None = None) -> Choice:
             logprobs = {"logprobs": self._logprobs(answer)} if answer.chances else {}
             return {"index": answer.index, "delta": delta, "finish_reason": end, **logprobs}
@@ -119,7 +119,7 @@ class ChatCompletion(Completion):
                     yield choice(_delta(part))
         yield choice({}, _finish_reason(answer, called=called))
 
-    def _logprobs(self, answer: Answer) -> dict[str, Any]:
+    def _logprobs(self, answer: Reply) -> dict[str, Any]:
         """The logprobs of the tokens that have not been reported yet."""
 
         def shown(token: int, logprob: float | None) -> dict[str, Any]:
@@ -129,7 +129,7 @@ class ChatCompletion(Completion):
         content = [
             shown(chance.token, chance.logprob)
             | {"top_logprobs": [shown(*top) for top in chance.top]}
-            for chance in answer.take_chances()
+            for chance in answer.take_logprobs()
             if chance.token not in self._tokenizer.ends
         ]
         return {"content": content, "refusal": None}
@@ -138,18 +138,18 @@ class ChatCompletion(Completion):
 class TextCompletion(Completion):
     """A response of /v1/completions."""
 
-    def __init__(self, generation: Generation, asked: TextAsked) -> None:
+    def __init__(self, generation: Generation, asked: CompletionRequest) -> None:
         super().__init__(generation, "text_completion", "text_completion", "cmpl")
         self._asked = asked
         self._logprobs = [
             _TextLogprobs(self._tokenizer, begins=asked.echo) for _ in generation.answers
         ]
 
-    async def _choice(self, answer: Answer) -> Choice:
+    async def _choice(self, answer: Reply) -> Choice:
         text = await self._echo(answer) + "".join(map(str, await self._parts(answer)))
         return self._with_text(answer, text)
 
-    async def _deltas(self, answer: Answer) -> AsyncGenerator[Choice, None]:
+    async def _deltas(self, answer: Reply) -> AsyncGenerator[Choice, None]:
         if prompt := await self._echo(answer):
             yield self._with_text(answer, prompt)
         async with aclosing(self._generation.write(answer)) as pieces:
@@ -157,7 +157,7 @@ class TextCompletion(Completion):
                 if texts or answer.end:
                     yield self._with_text(answer, "".join(map(str, texts)))
 
-    async def _echo(self, answer: Answer) -> str:
+    async def _echo(self, answer: Reply) -> str:
         """The prompt's text if `echo` is set; also computes its logprobs if requested."""
         if not self._asked.echo:
             return ""
@@ -166,8 +166,8 @@ class TextCompletion(Completion):
         decoder = self._tokenizer.decoder(begins=True)
         return "".join(map(decoder.feed, answer.prompt)) + decoder.finish()
 
-    def _with_text(self, answer: Answer, text: str) -> Choice:
-        chances = answer.take_chances()
+    def _with_text(self, answer: Reply, text: str) -> Choice:
+        chances = answer.take_logprobs()
         return {
             "index": answer.index,
             "text": text,
@@ -183,7 +183,7 @@ class _TextLogprobs:
         self._tokenizer, self._decoder = tokenizer, tokenizer.decoder(begins=begins)
         self._length = 0  # of the text so far
 
-    def of(self, chances: Iterable[Chance]) -> dict[str, Any]:
+    def of(self, chances: Iterable[TokenLogprob]) -> dict[str, Any]:
         """The `logprobs` object for the next tokens."""
         found: dict[str, list[Any]] = {
             "tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": [],
@@ -213,7 +213,7 @@ def _readable(token: bytes, mark: str = "") -> str:
         return mark + "".join(f"\\x{byte:02x}" for byte in token)
 
 
-def _finish_reason(answer: Answer, *, called: bool) -> str:
+def _finish_reason(answer: Reply, *, called: bool) -> str:
     return "tool_calls" if called and answer.end == STOP else answer.end
 
 

@@ -36,7 +36,7 @@ class Ending:
     reasoned: int
 
 
-class Protocol(ABC):
+class BlockEncoder(ABC):
     """Encodes one reply as stream events, and as a complete response."""
 
     def __init__(self) -> None:

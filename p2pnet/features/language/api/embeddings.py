@@ -10,13 +10,13 @@ import numpy as np
 from pydantic import Field
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.api.fields import Given
+from p2pnet.features.language.api.fields import RequestModel
 from p2pnet.hops.tensors import Array
 
 TEXTS_MAX = 2048  # in one request
 
 
-class EmbeddingAsked(Given):
+class EmbeddingRequest(RequestModel):
     """A request for /v1/embeddings."""
 
     model: str

@@ -14,7 +14,7 @@ from pydantic import BaseModel, Field, model_validator
 from pydantic_core import PydanticCustomError
 
 
-class Given(BaseModel):
+class RequestModel(BaseModel):
     """The base class of all objects in a request.
 
     Attributes:
@@ -23,7 +23,7 @@ class Given(BaseModel):
         unused: the names of the hints that were given.
     """
 
-    undone: ClassVar[Mapping[str, Collection[Any]]] = {}
+    unsupported: ClassVar[Mapping[str, Collection[Any]]] = {}
     hints: ClassVar[Mapping[str, Collection[Any]]] = {}
 
     unused: Annotated[list[str], Field(exclude=True)] = []
@@ -34,7 +34,7 @@ class Given(BaseModel):
         if not isinstance(given, Mapping):
             return given
         fields = {name: value for name, value in given.items() if value is not None}
-        for name, neutral in cls.undone.items():
+        for name, neutral in cls.unsupported.items():
             if name in fields and fields[name] not in neutral:
                 raise PydanticCustomError("undone", "", {"field": name, "value": given[name]})
         fields["unused"] = [

@@ -8,8 +8,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pnet.errors import TooLongError
-from p2pnet.features.language.api.openai import ChatAsked, TextAsked
-from p2pnet.features.language.generation.generator import LENGTH, Chance, Piece, Writer, recent
+from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
+from p2pnet.features.language.generation.generator import (
+    LENGTH,
+    Piece,
+    TextGenerator,
+    TokenLogprob,
+    recent,
+)
 from p2pnet.features.language.generation.sampling import Sampling
 from p2pnet.features.language.text.encoding import too_long
 from p2pnet.features.language.text.reasoning import Part, Reasoning, ReplyReader
@@ -19,7 +25,7 @@ COUNTED_TOKENS_MAX = 1 << 18  # or the context, if that is longer
 
 
 @dataclass(slots=True)
-class Answer:
+class Reply:
     """The state of one reply during generation.
 
     Attributes:
@@ -37,7 +43,7 @@ class Answer:
     reasoning_tokens: int = 0
     end: str = ""
     stop: str = ""
-    chances: list[Chance] = field(default_factory=list)
+    chances: list[TokenLogprob] = field(default_factory=list)
 
     def add(self, piece: Piece) -> list[Part]:
         """Takes the next piece; returns the parts that are now known."""
@@ -51,7 +57,7 @@ class Answer:
             self.reasoning_tokens = self.tokens
         return parts
 
-    def take_chances(self) -> list[Chance]:
+    def take_logprobs(self) -> list[TokenLogprob]:
         """Removes and returns the logprobs that have not been sent yet."""
         found, self.chances = self.chances, []
         return found
@@ -68,13 +74,13 @@ class Generation:
         UsageError: the request is invalid for this model.
     """
 
-    def __init__(self, writer: Writer, asked: ChatAsked | TextAsked) -> None:
+    def __init__(self, writer: TextGenerator, asked: ChatRequest | CompletionRequest) -> None:
         self.writer, self.asked = writer, asked
         self.dropped, self.unused = 0, list(asked.unused)
         self._chances = asked.chances
         tokenizer, context = writer.tokenizer, writer.context
-        if isinstance(asked, ChatAsked):
-            form = asked.form_with(tokenizer.calls)
+        if isinstance(asked, ChatRequest):
+            form = asked.grammar_with_tools(tokenizer.calls)
             prompts, tokens = [self._conversation(asked, form)], asked.longest(context, context)
         else:
             form = asked.form()
@@ -83,11 +89,11 @@ class Generation:
                 asked.longest(COMPLETION_TOKENS, context),
             )
         self.answers = [
-            Answer(
+            Reply(
                 index,
                 prompt,
                 asked.sampling(index, tokens, tokenizer.advice, form) if tokens else None,
-                asked.reader() if isinstance(asked, ChatAsked) else None,
+                asked.reader() if isinstance(asked, ChatRequest) else None,
             )
             for index, prompt in enumerate(prompt for prompt in prompts for _ in range(asked.n))
         ]
@@ -97,7 +103,7 @@ class Generation:
         if sampling := self.answers[0].sampling:
             await self.writer.check(sampling)
 
-    async def write(self, answer: Answer) -> AsyncGenerator[list[Part], None]:
+    async def write(self, answer: Reply) -> AsyncGenerator[list[Part], None]:
         """Generates a reply; yields the new parts after each token."""
         if answer.sampling is None:
             answer.end = LENGTH
@@ -107,15 +113,15 @@ class Generation:
         written = self.writer.write(
             answer.prompt,
             answer.sampling,
-            begins=isinstance(asked, ChatAsked),
-            continues=isinstance(asked, ChatAsked) and asked.continue_final_message,
+            begins=isinstance(asked, ChatRequest),
+            continues=isinstance(asked, ChatRequest) and asked.continue_final_message,
             chances=self._chances,
         )
         async with aclosing(written) as pieces:
             async for piece in pieces:
                 yield answer.add(piece)
 
-    def _conversation(self, asked: ChatAsked, form: str) -> list[int]:
+    def _conversation(self, asked: ChatRequest, form: str) -> list[int]:
         tokenizer, context = self.writer.tokenizer, self.writer.context
         messages: Sequence[Mapping[str, Any]] = [message.plain() for message in asked.messages]
         tools, (settings, unused) = asked.offered, asked.settings_for(tokenizer)
@@ -133,7 +139,7 @@ class Generation:
         )
 
 
-def count_tokens(writer: Writer, asked: ChatAsked) -> int:
+def count_tokens(writer: TextGenerator, asked: ChatRequest) -> int:
     """A prompt's length, even beyond the context: agents ask in order to detect that."""
     limit = max(writer.context, COUNTED_TOKENS_MAX)
     messages = [message.plain() for message in asked.messages]

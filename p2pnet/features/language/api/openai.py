@@ -10,8 +10,8 @@ from pydantic import AliasChoices, BeforeValidator, ConfigDict, Field, Json, mod
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.chat_messages import Message
-from p2pnet.features.language.api.fields import Given
-from p2pnet.features.language.generation.sampling import SHOWN_MAX, Sampling
+from p2pnet.features.language.api.fields import RequestModel
+from p2pnet.features.language.generation.sampling import TOP_LOGPROBS_MAX, Sampling
 from p2pnet.features.language.text.encoding import within
 from p2pnet.features.language.text.reasoning import ReplyReader
 from p2pnet.features.language.text.tokenizer import Tokenizer
@@ -20,7 +20,7 @@ from p2pnet.features.language.text.tool_calls import CALLS_MAX, CallFormat, Call
 CHOICES_MAX = 8
 UNLIMITED = -1  # `max_tokens` from llama.cpp's clients
 ANY_SEED = -1
-NO_THOUGHTS = "none"  # a value of `reasoning_effort`
+NO_REASONING = "none"  # a value of `reasoning_effort`
 _EFFORTS = {"minimal": "low", "xhigh": "high", "max": "high"}  # open models have three levels
 
 
@@ -28,30 +28,30 @@ def _texts(given: object) -> object:
     return [given] if isinstance(given, str) else given
 
 
-class _Options(Given):
+class _Options(RequestModel):
     include_usage: bool = False
 
 
-class _Schema(Given):
+class _Schema(RequestModel):
     schema_: Annotated[dict[str, Any], Field(alias="schema")] = {"type": "object"}
 
 
-class _Format(Given):
+class _Format(RequestModel):
     """The `response_format` field."""
 
     type: Literal["text", "json_object", "json_schema"]
     json_schema: _Schema = _Schema()
 
     @property
-    def schema_asked(self) -> dict[str, Any] | None:
+    def reply_schema(self) -> dict[str, Any] | None:
         """The reply's JSON schema; None for plain text."""
         return None if self.type == "text" else self.json_schema.schema_
 
 
-class _Structured(Given):
+class _Structured(RequestModel):
     """vLLM's `structured_outputs` field."""
 
-    undone = {"structural_tag": [], "json_object": [False]}
+    unsupported = {"structural_tag": [], "json_object": [False]}
 
     json_: Annotated[Json[Any] | dict[str, Any] | None, Field(alias="json")] = None
     regex: str = ""
@@ -59,7 +59,7 @@ class _Structured(Given):
     grammar: str = ""
 
 
-class Asked(Given):
+class GenerationRequest(RequestModel):
     """The fields common to chat and text completion requests.
 
     Attributes:
@@ -67,7 +67,7 @@ class Asked(Given):
     """
 
     usual: ClassVar[float] = 1.0
-    undone = {
+    unsupported = {
         "moderation": [],
         # Extensions of other servers, which their clients also send here.
         "min_p": [0],
@@ -112,10 +112,10 @@ class Asked(Given):
     grammar: str = ""
 
     @property
-    def schema_asked(self) -> dict[str, Any] | None:
+    def reply_schema(self) -> dict[str, Any] | None:
         """The reply's JSON schema; None if there is none."""
         given = (
-            self.response_format.schema_asked, self.structured_outputs.json_, self.guided_json,
+            self.response_format.reply_schema, self.structured_outputs.json_, self.guided_json,
             self.json_schema or None,
         )  # fmt: skip
         return next((schema for schema in given if schema is not None), None)
@@ -126,14 +126,14 @@ class Asked(Given):
         from p2pnet.features.language.generation import constrained_decoding
 
         more, found = self.structured_outputs, []
-        if (schema := self.schema_asked) is not None:
-            found.append(constrained_decoding.json_form(schema))
+        if (schema := self.reply_schema) is not None:
+            found.append(constrained_decoding.json_grammar(schema))
         if pattern := more.regex or self.guided_regex:
-            found.append(constrained_decoding.pattern_form(pattern))
+            found.append(constrained_decoding.regex_grammar(pattern))
         if choice := more.choice or self.guided_choice:
-            found.append(constrained_decoding.choice_form(choice))
+            found.append(constrained_decoding.choice_grammar(choice))
         if grammar := more.grammar or self.guided_grammar or self.grammar:
-            found.append(constrained_decoding.grammar_form(grammar))
+            found.append(constrained_decoding.parse_grammar(grammar))
         if len(found) > 1:
             raise UsageError("give only one of a JSON schema, a regex, a choice and a grammar")
         return found[0] if found else ""
@@ -174,7 +174,7 @@ class Asked(Given):
         )
 
 
-class _Function(Given):
+class _Function(RequestModel):
     model_config = ConfigDict(extra="allow")  # other fields go to the template
 
     name: str
@@ -187,22 +187,22 @@ class _Function(Given):
         return self.model_dump(exclude={"strict"}, exclude_unset=True)
 
 
-class _Tool(Given):
+class _Tool(RequestModel):
     type: Literal["function"] = "function"
     function: _Function
 
 
-class _NamedChoice(Given):
+class _NamedChoice(RequestModel):
     type: Literal["function"]
     function: _Function
 
 
-class ChatAsked(Asked):
+class ChatRequest(GenerationRequest):
     """A request for /v1/chat/completions."""
 
     usual = 0.7  # the same as `p2pnet chat`
-    undone = {
-        **Asked.undone,
+    unsupported = {
+        **GenerationRequest.unsupported,
         "functions": [[]],
         "function_call": ["auto", "none"],
         "audio": [],
@@ -211,7 +211,12 @@ class ChatAsked(Asked):
         "chat_template": [],
         "documents": [[]],
     }
-    hints = {**Asked.hints, "verbosity": ["medium"], "web_search_options": [], "store": [False]}
+    hints = {
+        **GenerationRequest.hints,
+        "verbosity": ["medium"],
+        "web_search_options": [],
+        "store": [False],
+    }
 
     messages: Annotated[list[Message], Field(min_length=1)]
     tool_choice: Literal["auto", "none", "required"] | _NamedChoice = "auto"
@@ -224,7 +229,7 @@ class ChatAsked(Asked):
     parallel_tool_calls: bool = True
     truncation: Literal["auto", "disabled"] = "disabled"  # from /v1/responses
     logprobs: bool = False
-    top_logprobs: Annotated[int, Field(ge=0, le=SHOWN_MAX)] = 0
+    top_logprobs: Annotated[int, Field(ge=0, le=TOP_LOGPROBS_MAX)] = 0
 
     @model_validator(mode="after")
     def _can_be_continued(self) -> Self:
@@ -240,12 +245,14 @@ class ChatAsked(Asked):
     def settings_for(self, tokenizer: Tokenizer) -> tuple[dict[str, Any], list[str]]:
         """The chat template's extra variables, and the names of those that it does not use."""
         effort = _EFFORTS.get(self.reasoning_effort, self.reasoning_effort)
-        settings: dict[str, Any] = {"enable_thinking": effort != NO_THOUGHTS} if effort else {}
+        settings: dict[str, Any] = {"enable_thinking": effort != NO_REASONING} if effort else {}
         given = self.chat_template_kwargs
         unused = [name for name, value in given.items() if not tokenizer.accepts(name, value)]
-        if effort and effort != NO_THOUGHTS and tokenizer.accepts("reasoning_effort", effort):
+        if effort and effort != NO_REASONING and tokenizer.accepts("reasoning_effort", effort):
             settings["reasoning_effort"] = effort
-        elif effort and not (effort == NO_THOUGHTS and tokenizer.accepts("enable_thinking", False)):
+        elif effort and not (
+            effort == NO_REASONING and tokenizer.accepts("enable_thinking", False)
+        ):
             unused.append("reasoning effort")
         return settings | given, unused
 
@@ -272,18 +279,18 @@ class ChatAsked(Asked):
         strict = any(tool.function.strict for tool in self.tools)
         return strict and self.tool_choice == "auto" and not self.form()
 
-    def form_with(self, call_format: CallFormat) -> str:
+    def grammar_with_tools(self, call_format: CallFormat) -> str:
         """The reply's grammar, including tool calls in the model's format."""
         must = self.tool_choice not in ("auto", "none")
         offered, form = self.offered, self.form()
-        if offered and (must or self.schema_asked or self.constrains_only_calls):
+        if offered and (must or self.reply_schema or self.constrains_only_calls):
             from p2pnet.features.language.text.tool_call_grammars import (
-                form_of_answers,  # slow to load
+                tool_call_grammar,  # slow to load
             )
 
             many = self.parallel_tool_calls and not isinstance(self.tool_choice, _NamedChoice)
-            form = form_of_answers(
-                offered, call_format, schema=self.schema_asked, must=must, many=many
+            form = tool_call_grammar(
+                offered, call_format, schema=self.reply_schema, must=must, many=many
             )
         if form and self.continue_final_message:
             raise UsageError(
@@ -297,7 +304,7 @@ class ChatAsked(Asked):
         functions = (tool["function"] for tool in self.offered)
         offered = {function["name"]: function.get("parameters", {}) for function in functions}
         most = CALLS_MAX if self.parallel_tool_calls else 1
-        separate = self.include_reasoning or self.reasoning_effort not in ("", NO_THOUGHTS)
+        separate = self.include_reasoning or self.reasoning_effort not in ("", NO_REASONING)
         if not offered and not separate:
             return None
         return ReplyReader(CallReader(offered, most) if offered else None, separate=separate)
@@ -310,15 +317,15 @@ class ChatAsked(Asked):
         return self.top_logprobs if self.logprobs else None
 
 
-class TextAsked(Asked):
+class CompletionRequest(GenerationRequest):
     """A request for /v1/completions."""
 
-    undone = {**Asked.undone, "suffix": [""], "best_of": [1]}
+    unsupported = {**GenerationRequest.unsupported, "suffix": [""], "best_of": [1]}
 
     prompt: str | list[str] | list[int] | list[list[int]] = ""
     echo: bool = False
     logprobs: Annotated[
-        Annotated[int, Field(ge=0, le=SHOWN_MAX)] | None,
+        Annotated[int, Field(ge=0, le=TOP_LOGPROBS_MAX)] | None,
         BeforeValidator(lambda given: None if given is False else given),
     ] = None
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.chat_messages import tool_output
-from p2pnet.features.language.api.fields import Given
+from p2pnet.features.language.api.fields import RequestModel
 
 CUSTOM_INPUT = "input"  # a custom tool is offered as a function with this one parameter
 _CUSTOM_PARAMETERS = {
@@ -24,7 +24,7 @@ _BUILT_IN = ("_call", "_call_output", "_list_tools")  # suffixes of built-in too
 _TEXTS = ("input_text", "output_text", "text")
 
 
-class Tool(Given):
+class Tool(RequestModel):
     """A tool of any type; only functions and custom tools, also in a namespace, are offered."""
 
     type: str
@@ -57,13 +57,13 @@ class Tool(Given):
         return {"type": "function", "function": function}
 
 
-class _Part(Given):
+class _Part(RequestModel):
     type: str
     text: str = ""
     refusal: str = ""
 
 
-class Item(Given):
+class Item(RequestModel):
     """An input item of any type."""
 
     type: str = "message"
@@ -84,7 +84,7 @@ class Item(Given):
         return self.tools if self.type in _TOOL_LISTS else []
 
 
-class _Output(Given):
+class _Output(RequestModel):
     output: str | list[_Part]
 
 

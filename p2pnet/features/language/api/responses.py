@@ -15,10 +15,10 @@ from pydantic import AliasChoices, BeforeValidator, Field
 
 from p2pnet.errors import UsageError
 from p2pnet.features.language.api.chat_messages import parsed_arguments
-from p2pnet.features.language.api.content_blocks import Block, Protocol
+from p2pnet.features.language.api.content_blocks import Block, BlockEncoder
 from p2pnet.features.language.api.errors import Failure
-from p2pnet.features.language.api.fields import Given
-from p2pnet.features.language.api.openai import ChatAsked
+from p2pnet.features.language.api.fields import RequestModel
+from p2pnet.features.language.api.openai import ChatRequest
 from p2pnet.features.language.api.response_items import (
     CUSTOM_INPUT,
     Item,
@@ -35,18 +35,18 @@ _OFFERED = ("function", "custom")  # the tool types that a model can use
 _REASONING, _LOGPROBS = "reasoning.encrypted_content", "message.output_text.logprobs"
 
 
-class _Reasoning(Given):
+class _Reasoning(RequestModel):
     hints = {"summary": [], "generate_summary": [], "context": ["auto"], "mode": ["standard"]}
 
     effort: str = ""
 
 
-class _Allowed(Given):
+class _Allowed(RequestModel):
     mode: Literal["auto", "required"] = "auto"
     tools: list[Tool]
 
 
-class _Text(Given):
+class _Text(RequestModel):
     hints = {"verbosity": ["medium"]}
 
     format: dict[str, Any] = {"type": "text"}
@@ -62,10 +62,10 @@ def _items(given: object) -> object:
     return [{"role": "user", "content": given}] if isinstance(given, str) else given
 
 
-class ResponseAsked(Given):
+class ResponsesRequest(RequestModel):
     """A request for /v1/responses."""
 
-    undone = {
+    unsupported = {
         "previous_response_id": [],
         "conversation": [],
         "prompt": [],
@@ -109,7 +109,7 @@ class ResponseAsked(Given):
         """The tools to offer, by the name that the model sees."""
         return {tool.function_name: tool for tool in self.all_tools if tool.type in _OFFERED}
 
-    def chat(self) -> ChatAsked:
+    def chat(self) -> ChatRequest:
         """Translates the request to /v1/chat/completions."""
         if _LOGPROBS in self.include:
             raise UsageError(f"include: {_LOGPROBS} is not supported: use /v1/chat/completions")
@@ -125,7 +125,7 @@ class ResponseAsked(Given):
                 unused.append(f"enforcing the grammar of {tool.name}")
         first = [{"role": "system", "content": self.instructions}] if self.instructions else []
         tools, choice = self._choice()
-        chat = ChatAsked.model_validate(
+        chat = ChatRequest.model_validate(
             {
                 "model": self.model,
                 "messages": first + messages_of(self.input, unused),
@@ -168,10 +168,10 @@ class ResponseAsked(Given):
         return tools, choice
 
 
-class Response(Protocol):
+class Response(BlockEncoder):
     """Encodes the response to a /v1/responses request."""
 
-    def __init__(self, asked: ResponseAsked) -> None:
+    def __init__(self, asked: ResponsesRequest) -> None:
         super().__init__()
         self._asked = asked
         self._id, self._created = os.urandom(12).hex(), time.time()

@@ -25,15 +25,15 @@ from p2pnet.client.http_server import listen, run_app, url_of
 from p2pnet.errors import NotFoundError, P2PNetError, UsageError
 from p2pnet.features.language.api import inference, sse
 from p2pnet.features.language.api.access import Access, is_preflight
-from p2pnet.features.language.api.anthropic import CountAsked, Message, MessageAsked
+from p2pnet.features.language.api.anthropic import CountTokensRequest, Message, MessagesRequest
 from p2pnet.features.language.api.completions import ChatCompletion, Completion, TextCompletion
-from p2pnet.features.language.api.content_blocks import Ending, Protocol
-from p2pnet.features.language.api.embeddings import EmbeddingAsked
+from p2pnet.features.language.api.content_blocks import BlockEncoder, Ending
+from p2pnet.features.language.api.embeddings import EmbeddingRequest
 from p2pnet.features.language.api.errors import Failure, failure_of
 from p2pnet.features.language.api.inference import Generation
-from p2pnet.features.language.api.openai import ChatAsked, TextAsked
-from p2pnet.features.language.api.responses import Response, ResponseAsked
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.api.openai import ChatRequest, CompletionRequest
+from p2pnet.features.language.api.responses import Response, ResponsesRequest
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.records.manifest import is_network_id
 
@@ -142,10 +142,10 @@ class Api:
             del self._networks[next(iter(self._networks))]
         return found
 
-    async def _writer(self, name: str) -> Writer:
+    async def _writer(self, name: str) -> TextGenerator:
         network = await self._network(name)
         try:
-            return cast(Writer, await network.writer())
+            return cast(TextGenerator, await network.writer())
         except P2PNetError:  # it may have been resubmitted
             self._networks = {
                 key: cached for key, cached in self._networks.items() if cached is not network
@@ -154,7 +154,7 @@ class Api:
 
     async def embed(self, request: web.Request) -> web.Response:
         """POST /v1/embeddings."""
-        asked = await _read(request, EmbeddingAsked)
+        asked = await _read(request, EmbeddingRequest)
         writer = await self._writer(asked.model)
         texts = await asyncio.to_thread(
             lambda: [writer.tokenizer.pieces(text, writer.context) for text in asked.texts()]
@@ -174,39 +174,39 @@ class Api:
 
     async def chat(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/chat/completions."""
-        asked = await _read(request, ChatAsked)
+        asked = await _read(request, ChatRequest)
         completion = ChatCompletion(await self._generation(request, asked))
         return await _send(request, completion, stream=asked.stream)
 
     async def complete(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/completions."""
-        asked = await _read(request, TextAsked)
+        asked = await _read(request, CompletionRequest)
         completion = TextCompletion(await self._generation(request, asked), asked)
         return await _send(request, completion, stream=asked.stream)
 
     async def respond(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/responses."""
-        asked = await _read(request, ResponseAsked)
+        asked = await _read(request, ResponsesRequest)
         return await self._reply_in_blocks(
             request, await asyncio.to_thread(asked.chat), Response(asked)
         )
 
     async def message(self, request: web.Request) -> web.StreamResponse:
         """POST /v1/messages."""
-        asked = await _read(request, MessageAsked)
+        asked = await _read(request, MessagesRequest)
         return await self._reply_in_blocks(
             request, await asyncio.to_thread(asked.chat), Message(asked.model)
         )
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """POST /v1/messages/count_tokens."""
-        asked = await _read(request, CountAsked)
+        asked = await _read(request, CountTokensRequest)
         writer = await self._writer(asked.model)
         count = await asyncio.to_thread(lambda: inference.count_tokens(writer, asked.chat()))
         return web.json_response({"input_tokens": count})
 
     async def _reply_in_blocks(
-        self, request: web.Request, asked: ChatAsked, protocol: Protocol
+        self, request: web.Request, asked: ChatRequest, protocol: BlockEncoder
     ) -> web.StreamResponse:
         """Generates a chat reply, and encodes it for /v1/responses or /v1/messages."""
         generation = await self._generation(request, asked)
@@ -232,7 +232,9 @@ class Api:
                 pass
         return web.json_response(protocol.whole())
 
-    async def _generation(self, request: web.Request, asked: ChatAsked | TextAsked) -> Generation:
+    async def _generation(
+        self, request: web.Request, asked: ChatRequest | CompletionRequest
+    ) -> Generation:
         """Prepares the replies, and raises every error that is known before generation."""
         generation = await asyncio.to_thread(Generation, await self._writer(asked.model), asked)
         await generation.check()

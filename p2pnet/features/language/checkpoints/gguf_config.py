@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.checkpoints.gguf_header import Tensor
-from p2pnet.features.language.models.positions import FAR, NEAR, RECURRENT
+from p2pnet.features.language.models.positions import FULL, RECURRENT, SLIDING
 from p2pnet.hops.tensors import Array
 
 Json = dict[str, Any]
@@ -220,7 +220,7 @@ def _qwen35(meta: Metadata, **overrides: Any) -> Json:
     heads = meta.whole("ssm.time_step_rank")
     recurrent = (f"blk.{number}.ssm_a" in meta.tensors for number in range(meta.layers))
     return _partial_rope(meta, **overrides) | {
-        "layer_types": [RECURRENT if yes else FAR for yes in recurrent],
+        "layer_types": [RECURRENT if yes else FULL for yes in recurrent],
         "linear_conv_kernel_dim": meta.whole("ssm.conv_kernel"),
         "linear_key_head_dim": meta.whole("ssm.state_size"),
         "linear_num_key_heads": meta.whole("ssm.group_count"),
@@ -269,11 +269,11 @@ def _gemma(meta: Metadata, **overrides: Any) -> Json:
     full = config.pop("rope_scaling", {"rope_type": "default"})
     return config | {
         "sliding_window": window or config["max_position_embeddings"],
-        "layer_types": [NEAR if window and yes else FAR for yes in sliding],
+        "layer_types": [SLIDING if window and yes else FULL for yes in sliding],
         "final_logit_softcapping": meta.number("final_logit_softcapping", 0.0) or None,
         "rope_parameters": {
-            NEAR: {"rope_type": "default", "rope_theta": meta.number("rope.freq_base_swa", 1e4)},
-            FAR: {**full, "rope_theta": config.pop("rope_theta")},
+            SLIDING: {"rope_type": "default", "rope_theta": meta.number("rope.freq_base_swa", 1e4)},
+            FULL: {**full, "rope_theta": config.pop("rope_theta")},
         },
     }
 
@@ -298,10 +298,10 @@ def _gemma4(meta: Metadata) -> Json:
         if (divisors[:rotated] != 1).any():
             raise _unknown_scaling()
         share = rotated / len(divisors)
-    config["rope_parameters"][FAR] |= {"rope_type": "proportional", "partial_rotary_factor": share}
+    config["rope_parameters"][FULL] |= {"rope_type": "proportional", "partial_rotary_factor": share}
     head_dim = meta.whole("attention.key_length_swa")
     meta.only("rope.dimension_count_swa", head_dim)
-    first_full = [*config["layer_types"], FAR].index(FAR)
+    first_full = [*config["layer_types"], FULL].index(FULL)
     per_layer = meta.whole("embedding_length_per_layer_input", 0, least=0)
     config |= {
         "global_head_dim": config["head_dim"],

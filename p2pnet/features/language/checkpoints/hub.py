@@ -14,8 +14,8 @@ from p2pnet.features.language.checkpoints.gguf import check_headers, names_of_pa
 from p2pnet.features.language.checkpoints.gguf_header import Header, read_header
 from p2pnet.features.language.checkpoints.model_files import (
     ADAPTER_CONFIG,
-    ELSEWHERE,
-    SMALL,
+    IGNORED_WEIGHTS,
+    TEXT_FILE_PATTERNS,
     check_model,
     listed_weights,
 )
@@ -53,7 +53,9 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
     try:
         if file:
             return _download_gguf(repo, file, revision, progress)
-        path = Path(snapshot_download(repo, revision=revision, allow_patterns=[*SMALL]))
+        path = Path(
+            snapshot_download(repo, revision=revision, allow_patterns=[*TEXT_FILE_PATTERNS])
+        )
         if (path / ADAPTER_CONFIG).exists() and not (path / CONFIG).exists():
             snapshot_download(repo, revision=revision, allow_patterns=["adapter_model.safetensors"])
             return path
@@ -65,7 +67,7 @@ def download(name: str, on_progress: Callable[[int, int], object] | None = None)
             repo,
             revision=revision,
             allow_patterns=sorted(listed_weights(path)) or ["*.safetensors"],
-            ignore_patterns=["*/*", *(f"{name}*" for name in ELSEWHERE)],
+            ignore_patterns=["*/*", *(f"{name}*" for name in IGNORED_WEIGHTS)],
             tqdm_class=progress,
         )
         if not any(path.glob("*.safetensors")):

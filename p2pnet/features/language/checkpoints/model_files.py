@@ -10,7 +10,7 @@ from p2pnet.base.text import decode_text
 from p2pnet.errors import MalformedError, SpecError, UsageError
 from p2pnet.features.language.models.config_json import CONFIG, POOLING, parse_object
 from p2pnet.features.language.models.families import design, text_part
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 TEMPLATE = "chat_template.jinja"
 ADAPTER_CONFIG = "adapter_config.json"  # marks a directory as a LoRA adapter
@@ -27,13 +27,13 @@ FILES = (
 # These are read too, but not stored.
 _INDEX, _TEMPLATES = "model.safetensors.index.json", "additional_chat_templates"
 _MODULES, _PROMPTS = "modules.json", "config_sentence_transformers.json"
-SMALL = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
-ELSEWHERE = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
+TEXT_FILE_PATTERNS = (*FILES, _INDEX, f"{_TEMPLATES}/*.jinja", _MODULES, _PROMPTS, ADAPTER_CONFIG)
+IGNORED_WEIGHTS = ("consolidated", "adapter_model")  # prefixes of weight files to ignore
 FILE_BYTES_MAX = 64 << 20
 _SETTINGS = "tokenizer_config.json"
 
 
-def small_files(path: Path) -> dict[str, str]:
+def read_text_files(path: Path) -> dict[str, str]:
     """Reads a checkpoint directory's text files, by name; raises UsageError."""
     found = {name: text for name in FILES if (text := _read_text(path / name)) is not None}
     if CONFIG not in found:
@@ -75,13 +75,13 @@ def check_model(path: Path) -> None:
         UsageError: there is no config.json.
         SpecError: the model is not supported.
     """
-    check_files(small_files(path))
+    check_files(read_text_files(path))
 
 
 def check_files(files: Mapping[str, str]) -> None:
     """Raises SpecError if the config or the tokenizer is not supported."""
     design(parse_object(CONFIG, files[CONFIG]))
-    Published(files).check()
+    PretrainedTokenizer(files).check()
 
 
 def _check_embedding(path: Path) -> None:

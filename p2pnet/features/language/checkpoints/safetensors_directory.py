@@ -17,7 +17,11 @@ from p2pnet.features.language.checkpoints.dequantization import (
     MXFP4_BLOCKS,
     MXFP4_SCALES,
 )
-from p2pnet.features.language.checkpoints.model_files import ELSEWHERE, listed_weights, small_files
+from p2pnet.features.language.checkpoints.model_files import (
+    IGNORED_WEIGHTS,
+    listed_weights,
+    read_text_files,
+)
 from p2pnet.features.language.models.architecture import Source
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, parse_object
 from p2pnet.hops.tensors import Array
@@ -47,7 +51,7 @@ class Directory:
     """A `Checkpoint` in a directory, whose weights may be sharded over several files."""
 
     def __init__(self, path: Path) -> None:
-        self.files = small_files(path)
+        self.files = read_text_files(path)
         self.config = parse_object(CONFIG, self.files[CONFIG])
         self._files: dict[str, Any] = {}  # by tensor
         listed = listed_weights(path)
@@ -57,7 +61,7 @@ class Directory:
         # Some repositories duplicate the weights for other programs.
         listed = listed or {"model.safetensors"}
         found = [file for file in found if file.name in listed] or [
-            file for file in found if not file.name.startswith(ELSEWHERE)
+            file for file in found if not file.name.startswith(IGNORED_WEIGHTS)
         ]
         if not found:
             others = [

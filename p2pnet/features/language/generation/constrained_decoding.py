@@ -31,7 +31,7 @@ _COMBINE = ("allOf", "anyOf", "oneOf", "if", "$ref", "dependentSchemas")
 _BOUNDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 
 
-def json_form(schema: Mapping[str, Any]) -> str:
+def json_grammar(schema: Mapping[str, Any]) -> str:
     """The grammar of JSON values with this schema; raises UsageError if it is invalid."""
     try:
         return llguidance.LLMatcher.grammar_from_json_schema(_narrowed(schema), overrides=_SPACING)
@@ -39,17 +39,17 @@ def json_form(schema: Mapping[str, Any]) -> str:
         raise UsageError(f"the schema cannot be read: {error}"[:_ERROR_CHARACTERS]) from None
 
 
-def pattern_form(pattern: str) -> str:
+def regex_grammar(pattern: str) -> str:
     """The grammar of texts that fully match a regular expression."""
     return llguidance.LLMatcher.grammar_from_regex(pattern)
 
 
-def choice_form(texts: Sequence[str]) -> str:
+def choice_grammar(texts: Sequence[str]) -> str:
     """The grammar that allows exactly these texts."""
-    return grammar_form("start: " + " | ".join(map(json.dumps, texts)))
+    return parse_grammar("start: " + " | ".join(map(json.dumps, texts)))
 
 
-def grammar_form(grammar: str) -> str:
+def parse_grammar(grammar: str) -> str:
     """Converts a context-free grammar in GBNF (llama.cpp) or Lark notation.
 
     Raises:
@@ -110,7 +110,7 @@ class Vocabulary:
         )
 
 
-class Guide:
+class GrammarMatcher:
     """Tracks one reply's position in its grammar.
 
     Raises:

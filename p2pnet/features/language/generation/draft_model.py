@@ -20,7 +20,7 @@ from p2pnet.client.session import NetworkInfo, Session
 from p2pnet.errors import P2PNetError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
 from p2pnet.features.language.generation.sessions import TOKEN_GIVE_UP_S, TextSession, Writing
-from p2pnet.features.language.generation.speculative_decoding import GUESS_MAX
+from p2pnet.features.language.generation.speculative_decoding import DRAFT_TOKENS_MAX
 from p2pnet.features.language.import_export import tokenizer_of
 from p2pnet.features.language.text.tokenizer import Tokenizer
 from p2pnet.graph.compiled import CompiledGraph
@@ -34,14 +34,14 @@ LOADING_S = 0.5  # between polls while the node loads the model
 FAILED_S = 30.0  # before retrying after a failure
 DRAFT_S = 2.0  # a draft that takes longer is useless
 _TOP_LOGITS = TopLogits(best=256)  # the draft model samples among these
-BEHIND_MAX = 2 * GUESS_MAX  # tokens that it may prefill while drafting
+BEHIND_MAX = 2 * DRAFT_TOKENS_MAX  # tokens that it may prefill while drafting
 
 Load = Callable[[], Awaitable[Passes | None]]
 
 logger = logging.getLogger(__name__)
 
 
-async def find_guesser(
+async def find_draft_model(
     session: Session, name: str, tokenizer: Tokenizer
 ) -> tuple[NetworkInfo, CompiledGraph]:
     """Looks up a draft model, and checks that it has this tokenizer.
@@ -61,7 +61,7 @@ async def find_guesser(
     return info, graph
 
 
-def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
+def serve_locally(session: Session, name: str, tokenizer: Tokenizer) -> Load:
     """A function that makes the user's own node serve a network for another LEASE_S_MAX.
 
     That function returns the route to the network, or None while it is still loading.
@@ -70,7 +70,7 @@ def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
 
     async def load() -> Passes | None:
         nonlocal found
-        found = info, graph = found or await find_guesser(session, name, tokenizer)
+        found = info, graph = found or await find_draft_model(session, name, tokenizer)
         me = (await session.info()).peer_id
         rows = [row for row in await session.where_is(info) if row.role != STANDBY]
         places = {row.vnode: (me, row.epoch) for row in rows if row.peer_id == me}
@@ -85,12 +85,12 @@ def in_own_node(session: Session, name: str, tokenizer: Tokenizer) -> Load:
     return load
 
 
-class SmallModel:
+class DraftModel:
     """Drafts tokens for one sequence at a time. Runs on an asyncio loop.
 
     Args:
         name: the network's name, for log messages.
-        load: called periodically to keep the model served; see `in_own_node`.
+        load: called periodically to keep the model served; see `serve_locally`.
     """
 
     def __init__(self, name: str, load: Load) -> None:

@@ -23,7 +23,7 @@ from p2pnet.errors import SpecError, TooLongError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
 from p2pnet.features.language.generation.sessions import (
     TEXTS_MAX,
-    SessionRoom,
+    KVCacheBudget,
     TextSession,
     Writing,
 )
@@ -39,8 +39,8 @@ from p2pnet.vnode.inference.sessions import SESSION_BYTES_MAX
 from p2pnet.vnode.inference.top_logits import ALL_LOGITS, TopLogits, log_softmax
 
 if TYPE_CHECKING:
-    from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
-    from p2pnet.features.language.generation.draft_model import SmallModel
+    from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
+    from p2pnet.features.language.generation.draft_model import DraftModel
 
 IDLE_MAX = 16  # idle sessions kept for prefix caching
 BATCHED_TOP_K = 1024  # the top-k that limits sampling under continuous batching
@@ -51,7 +51,7 @@ STOP, LENGTH = "stop", "length"
 
 
 @dataclass(frozen=True, slots=True)
-class Chance:
+class TokenLogprob:
     """A token with its logprob, and the top logprobs at its position.
 
     The logprob of a text's first token is None.
@@ -77,11 +77,11 @@ class Piece:
     text: str
     tokens: int
     end: str = ""
-    chance: Chance | None = None
+    chance: TokenLogprob | None = None
     stop: str = ""
 
 
-class Writer:
+class TextGenerator:
     """Generates text, logprobs and embeddings with one network.
 
     Args:
@@ -99,7 +99,7 @@ class Writer:
         tokenizer: Tokenizer,
         *,
         together: bool = False,
-        small: SmallModel | None = None,
+        small: DraftModel | None = None,
     ) -> None:
         self.tokenizer = tokenizer
         self.context = context_of(passes.graph)
@@ -112,7 +112,7 @@ class Writer:
         # recurrent state, in tokens
         self._fixed = sum(map(graph.fixed_bytes, graph.vnodes())) // cached
         # A cache may have allocated twice its length.
-        self._budget = SessionRoom(
+        self._budget = KVCacheBudget(
             self._fixed + self.context + SESSION_BYTES_MAX // cached,
             self._fixed + self.context // 2,
         )
@@ -159,7 +159,7 @@ class Writer:
         finally:
             self._keep(session)
 
-    async def check(self, sampling: Sampling) -> Guide | None:
+    async def check(self, sampling: Sampling) -> GrammarMatcher | None:
         """Validates sampling parameters, and compiles their grammar; raises UsageError."""
         sampling.check()
         self._check_generates()
@@ -179,7 +179,7 @@ class Writer:
         session: TextSession,
         window: Array,
         sampling: Sampling,
-        guide: Guide | None,
+        guide: GrammarMatcher | None,
         decoder: Decoder,
         endless: bool,
         chances: int | None,
@@ -231,7 +231,7 @@ class Writer:
         rest, end = (rest, STOP) if text.found else (rest + text.held, end)
         yield Piece(rest, number, end, chance, text.found)
 
-    async def score(self, text: Sequence[int], count: int) -> list[Chance]:
+    async def score(self, text: Sequence[int], count: int) -> list[TokenLogprob]:
         """The logprob of each token of a text, with the top `count` logprobs at its position.
 
         Raises:
@@ -242,7 +242,7 @@ class Writer:
         self.check_length(text)
         session, found = (
             TextSession(self._passes, self._together, self._budget),
-            [Chance(text[0], None)],
+            [TokenLogprob(text[0], None)],
         )
         await self._budget.reserve(session, len(text))
         try:
@@ -284,12 +284,15 @@ class Writer:
                 f"{name} is an embedding model and cannot generate text: use /v1/embeddings"
             )
 
-    def _guide(self, form: str) -> Guide:
-        from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
+    def _guide(self, form: str) -> GrammarMatcher:
+        from p2pnet.features.language.generation.constrained_decoding import (
+            GrammarMatcher,
+            Vocabulary,
+        )
 
         if self._vocabulary is None:
             self._vocabulary = Vocabulary(self.tokenizer)
-        return Guide(self._vocabulary, form)
+        return GrammarMatcher(self._vocabulary, form)
 
     def check_length(self, text: Sequence[int]) -> None:
         """Raises TooLongError if a text is longer than the model's context."""
@@ -382,11 +385,11 @@ def _effective_top_k(sampling: Sampling) -> int:
     return 1 if sampling.temperature == 0.0 else sampling.top_k or BATCHED_TOP_K
 
 
-def _token_logprob(logprobs: Array, token: int, count: int) -> Chance:
+def _token_logprob(logprobs: Array, token: int, count: int) -> TokenLogprob:
     """A token's logprob and the top `count`, from the logprobs of the vocabulary."""
     first = np.argpartition(-logprobs, min(count, len(logprobs) - 1))[:count]
     first = first[np.argsort(-logprobs[first], kind="stable")]
-    return Chance(
+    return TokenLogprob(
         token,
         float(logprobs[token]),
         tuple((int(index), float(logprobs[index])) for index in first),

@@ -17,11 +17,11 @@ from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
 
 if TYPE_CHECKING:
-    from p2pnet.features.language.generation.constrained_decoding import Guide
+    from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher
 
 
 TEMPERATURE_MAX = REPETITION_MAX = 100.0
-SHOWN_MAX = 20  # top logprobs
+TOP_LOGPROBS_MAX = 20  # top logprobs
 STOPS_MAX = 16
 _RNG_BYTES = 16  # of PCG64's state, and of its increment
 
@@ -84,7 +84,7 @@ class Sampler:
     """
 
     def __init__(
-        self, sampling: Sampling, prompt: Iterable[int] = (), guide: Guide | None = None
+        self, sampling: Sampling, prompt: Iterable[int] = (), guide: GrammarMatcher | None = None
     ) -> None:
         self._sampling, self._guide = sampling, guide
         self._bit_generator = np.random.PCG64(sampling.seed)  # one draw per token

@@ -20,7 +20,7 @@ from p2pnet.client.inference.batched import NO_ACCESS
 from p2pnet.client.inference.routing import REQUEST_ID_BYTES, NotReached, Part, Passes
 from p2pnet.errors import RefusedError, UsageError
 from p2pnet.features.language.generation.sampling import Sampler
-from p2pnet.features.language.generation.speculative_decoding import Guess, Guesser
+from p2pnet.features.language.generation.speculative_decoding import Draft, Speculator
 from p2pnet.hops.tensors import Array
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.inference.sessions import EVICTED
@@ -29,7 +29,8 @@ from p2pnet.vnode.inference.top_logits import TopLogits, log_softmax
 TOKEN_GIVE_UP_S = 60.0  # per token
 TEXTS_MAX = 16  # concurrent sequences; hosts keep a few sessions for each
 CROWDED_S = 60.0
-Small = Callable[[Array, int], Awaitable[Array]]  # drafts up to that many tokens after a text
+# drafts up to that many tokens after a text
+DraftFunction = Callable[[Array, int], Awaitable[Array]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,7 @@ class Writing:
         return self.sampler.told(min(count, self.tokens), self.ends)
 
 
-class SessionRoom:
+class KVCacheBudget:
     """Admission control for KV cache memory, so that sequences do not evict each other's caches.
 
     Sequences are admitted in order of arrival. If their total length is too large, the newest wait
@@ -101,7 +102,7 @@ class SessionRoom:
 class TextSession:
     """Feeds a growing sequence to the network, and restarts the session if it is lost."""
 
-    def __init__(self, passes: Passes, together: bool, room: SessionRoom | None = None) -> None:
+    def __init__(self, passes: Passes, together: bool, room: KVCacheBudget | None = None) -> None:
         self._room = room
         self._is_running = False  # a chunk of the current text has been computed
         # for evictions since it last reached the text's end
@@ -115,7 +116,7 @@ class TextSession:
         self._cached = np.empty(0, np.int64)  # the tokens in the hosts' caches
         self._rows = np.empty((0, 0), np.float32)  # the last reply: logits by position, or tokens
         self._host_samples = True  # false once a host has returned logits instead of sampling
-        self._speculator = Guesser()
+        self._speculator = Speculator()
         self._round_trip = (0, 0, 0.0)  # the last one: text length, extra tokens, seconds
         self._sessions = os.urandom(1)[0]  # a counter; each session uses other replicas
 
@@ -180,7 +181,7 @@ class TextSession:
         choice: TopLogits,
         *,
         ahead: bool,
-        small: Small | None = None,
+        small: DraftFunction | None = None,
         writing: Writing | None = None,
     ) -> Array:
         """The next token's logits, reduced to `choice`; or, as a scalar, the token itself.
@@ -195,15 +196,15 @@ class TextSession:
         known, whole, patience = self.shared(window), window, self._patience()
         before, more, took_s = self._round_trip
         if took_s:
-            self._speculator.judge(more, known - before, took_s)
-        is_decode, began_s, guess = known == len(window) - 1, loop_time(), Guess()
+            self._speculator.record(more, known - before, took_s)
+        is_decode, began_s, guess = known == len(window) - 1, loop_time(), Draft()
         if is_decode:
             room = min(self._graph.context_tokens - len(window), self._graph.part_tokens - 1)
             room = room if ahead and self._can_rewind else 0
             host = writing is not None and self._host_samples
             guess = self._speculator.guess(window, room, small=bool(small and room), host=host)
             if small is not None and guess.small:
-                guess = Guess(await small(window, guess.small))
+                guess = Draft(await small(window, guess.small))
                 began_s = began_s if len(guess.tokens) else loop_time()
             whole = np.append(window, guess.tokens)
         while True:

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pnet.hops.tensors import Array
 
-GUESS_MAX = 16  # tokens
+DRAFT_TOKENS_MAX = 16  # tokens
 _NGRAM_MIN, _NGRAM_MAX = 3, 32  # the n-gram lengths for prompt lookup
 _PROBE_INTERVAL = 24  # round trips between probes, while drafts do not pay off
 _PROBE_TOKENS = 2  # the draft tokens of such a probe
@@ -26,7 +26,7 @@ _HOST_S = 0.1  # the minimum time that it samples; the stream advances at this i
 _LATENCY_FACTOR = 4  # or this multiple of the network latency, if that is longer
 
 
-class Guess(NamedTuple):
+class Draft(NamedTuple):
     """Draft tokens; or else how many the draft model should draft, or the host should sample."""
 
     tokens: Array = np.empty(0, np.int64)
@@ -34,7 +34,7 @@ class Guess(NamedTuple):
     written: int = 0
 
 
-class Source:
+class DraftSource:
     """A source of drafts, with moving averages of its acceptance rate and its time per token."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Source:
         """
         accepted, token_s = self._accepted / self._verified, self._token_s or alone_s / 10
         best, tokens = 0, 1.0
-        for count in range(1, GUESS_MAX + 1):
+        for count in range(1, DRAFT_TOKENS_MAX + 1):
             tokens += accepted**count
             faster = tokens * alone_s / (alone_s + count * token_s)
             if faster > gain:
@@ -60,14 +60,14 @@ class Source:
         self._pauses = (self._pauses + 1) % _PROBE_INTERVAL
         return (0 if self._pauses else _PROBE_TOKENS), gain
 
-    def judge(self, drafted: int, accepted: int, more_s: float) -> None:
+    def record(self, drafted: int, accepted: int, more_s: float) -> None:
         """Records how many draft tokens were accepted, and the extra time that they took."""
         self._accepted = 0.8 * self._accepted + accepted
         self._verified = 0.8 * self._verified + min(accepted + 1, drafted)
         self._token_s += (max(more_s, 0.0) / drafted - self._token_s) / (4 if self._token_s else 1)
 
 
-class Host(Source):
+class HostSampling(DraftSource):
     """Sampling on a host with the whole model: a source whose tokens are always accepted."""
 
     def size(self, alone_s: float, gain: float = 1.0) -> tuple[int, float]:
@@ -82,18 +82,18 @@ class Host(Source):
         return (count if self._pauses else 0), gain
 
 
-class Guesser:
+class Speculator:
     """Chooses the source and length of each draft, across the texts of a session."""
 
     def __init__(self) -> None:
         self._alone_s = 0.0  # the average time for a token without a draft; 0: unknown
-        self._lookup, self._small, self._host = Source(), Source(), Host()
+        self._lookup, self._small, self._host = DraftSource(), DraftSource(), HostSampling()
         self._last = self._lookup  # the source of the last draft
 
-    def guess(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Guess:
+    def guess(self, text: Array, room: int, *, small: bool = False, host: bool = False) -> Draft:
         """Drafts up to `room` tokens by lookup, unless the draft model or the host is faster."""
         if not self._alone_s:
-            return Guess()
+            return Draft()
         place = _prompt_lookup(text) if room else 0
         written, least = self._host.size(self._alone_s) if host else (0, 1.0)
         size, gain = self._lookup.size(self._alone_s, least) if place else (0, least)
@@ -101,19 +101,19 @@ class Guesser:
             other, better = self._small.size(self._alone_s, least)
             if other and (not size or better > gain):
                 self._last = self._small
-                return Guess(small=min(other, room))
+                return Draft(small=min(other, room))
         if not size:
             self._last = self._host
-            return Guess(written=written)
+            return Draft(written=written)
         self._last = self._lookup
         # A continuation shorter than the draft is repeated, as the text is in a loop.
-        return Guess(np.resize(text[place:], min(size, room)))
+        return Draft(np.resize(text[place:], min(size, room)))
 
-    def judge(self, drafted: int, accepted: int, took_s: float) -> None:
+    def record(self, drafted: int, accepted: int, took_s: float) -> None:
         """Records how many draft tokens were accepted, and the time with their verification."""
         if drafted:
             self._alone_s = min(self._alone_s, took_s)  # a longer time included queueing
-            self._last.judge(drafted, accepted, took_s - self._alone_s)
+            self._last.record(drafted, accepted, took_s - self._alone_s)
         else:
             self._alone_s += (took_s - self._alone_s) / (4 if self._alone_s else 1)
 

@@ -194,13 +194,13 @@ class LanguageDecoder(Decoder):
         captured, room_bytes = self._captured, self.captured_bytes_max - self.captured_bytes
         known = captured.get(key)
         if isinstance(known, CapturedGraph):
-            values = dict(zip(query.outputs, known.play(inputs, caches), strict=True))
+            values = dict(zip(query.outputs, known.replay(inputs, caches), strict=True))
             outputs = finite_outputs(values, query.nodes, query.outputs)
         elif known is not None and known <= room_bytes:
             inputs = [array.view() for array in inputs]  # two inputs may be one array only now
             recorder = GraphRecorder(inputs, caches)
             outputs = self._forward(recorder, query, inputs, caches)
-            graph = recorder.tape(outputs)
+            graph = recorder.finish(outputs)
             known = graph if graph.size_bytes <= room_bytes else graph.size_bytes
         else:
             outputs = self._forward(run_eagerly, query, inputs, caches)

@@ -64,7 +64,7 @@ class GraphRecorder:
         self._values.append(found)
         return found
 
-    def tape(self, outputs: Sequence[Array]) -> CapturedGraph:
+    def finish(self, outputs: Sequence[Array]) -> CapturedGraph:
         """The graph of the calls so far, with these outputs."""
         return CapturedGraph(self._calls, self._values, self._numbered(outputs))
 
@@ -75,7 +75,7 @@ class GraphRecorder:
 class CapturedGraph:
     """Recorded calls on preallocated arrays.
 
-    A kernel call has a method `plan(output, *inputs)`. One that takes caches has `plan_for_caches`
+    A kernel call has a method `plan(output, *inputs)`. One that takes caches has `plan_with_caches`
     instead, which also returns a function that binds the plan to each run's caches.
 
     Attributes:
@@ -92,7 +92,7 @@ class CapturedGraph:
         self._inputs, self._outputs = arrays[:given], [arrays[index] for index in outputs]
         self._steps = _steps(calls, arrays, self._caches)
 
-    def play(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> list[Array]:
+    def replay(self, inputs: Sequence[Array], caches: Mapping[str, KVCacheBatch]) -> list[Array]:
         """Replays the graph on inputs of the same shapes and dtypes."""
         for place, array in zip(self._inputs, inputs, strict=True):
             place[...] = array
@@ -130,8 +130,8 @@ def _steps(
     plans: list[Plan] = []
     for record, found in zip(calls, arrays[len(arrays) - len(calls) :], strict=True):
         inputs = [arrays[number] for number in record.inputs]
-        if hasattr(record.call, "plan_for_caches"):
-            plan, bind = record.call.plan_for_caches(found, *inputs)
+        if hasattr(record.call, "plan_with_caches"):
+            plan, bind = record.call.plan_with_caches(found, *inputs)
             steps.append(partial(_bind, bind, caches, record.cached or ""))
             plans.append(plan)
         elif hasattr(record.call, "plan"):

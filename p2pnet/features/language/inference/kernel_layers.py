@@ -216,12 +216,12 @@ class _CachedAttention:
 
     def __call__(self, x: Array, caches: KVCacheBatch) -> Array:
         found = np.empty(self._attention.shape_for(floats(x)), np.float32)
-        plan, bind = self.plan_for_caches(found, np.ascontiguousarray(x))
+        plan, bind = self.plan_with_caches(found, np.ascontiguousarray(x))
         bind(caches)
         plan()
         return found
 
-    def plan_for_caches(
+    def plan_with_caches(
         self, found: Array, x: Array
     ) -> tuple[Plan, Callable[[KVCacheBatch], None]]:
         """See `CapturedGraph`."""
@@ -275,7 +275,7 @@ class _DeltaNet:
 
     def _next(self, cache: KVCache, mixed: Tensor, shares: Tensor) -> Tensor:
         tokens = mixed.shape[1]
-        known = self._module.with_earlier(cache, mixed).numpy()
+        known = self._module.with_conv_state(cache, mixed).numpy()
         taps = (known[:, at : at + tokens] * tap for at, tap in enumerate(self._taps))
         assert cache.values is not None
         found = self._rule(self._silu(reduce(np.add, taps)), shares.numpy(), cache.values.numpy())

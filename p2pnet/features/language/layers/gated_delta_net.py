@@ -52,7 +52,7 @@ class GatedDeltaNet(nn.Module):
         """The input projections."""
         return [self.in_proj_qkv, self.in_proj_z, self.in_proj_b, self.in_proj_a]
 
-    def with_earlier(self, cache: KVCache, mixed: Tensor) -> Tensor:
+    def with_conv_state(self, cache: KVCache, mixed: Tensor) -> Tensor:
         """Prepends the cached convolution inputs to a chunk's, and advances the cache.
 
         The cache's `keys` hold those inputs. Its `values` hold the state, which the caller updates.
@@ -83,7 +83,9 @@ class GatedDeltaNet(nn.Module):
     def _next(self, cache: KVCache, mixed: Tensor, beta: Tensor, decay: Tensor) -> Tensor:
         """The output for the next chunk, [samples, tokens, heads, values]."""
         (samples, tokens, _), (heads, key_heads) = mixed.shape, self.heads
-        mixed = F.silu(self.conv1d(self.with_earlier(cache, mixed).transpose(1, 2))).transpose(1, 2)
+        mixed = F.silu(self.conv1d(self.with_conv_state(cache, mixed).transpose(1, 2))).transpose(
+            1, 2
+        )
         query, key, value = (
             part.reshape(samples, tokens, count, -1).transpose(1, 2)
             for part, count in zip(

@@ -19,7 +19,7 @@ from p2pnet.features.language.layers.shared_kv import KVProjection, SharedKVAtte
 from p2pnet.hops.tensors import Array
 from p2pnet.vnode.layers.layer_types import LayerTypes
 from p2pnet.vnode.layers.modules import Embedding
-from p2pnet.vnode.quantization import unpack
+from p2pnet.vnode.quantization import dequantize
 from p2pnet.vnode.state import PARAM
 
 _TYPES = (
@@ -43,7 +43,7 @@ class _LanguageLayers(LayerTypes):
         for name, parts in quantized.items():
             path, _, last = name.removeprefix(PARAM).rpartition(".")
             if last != "weight":
-                rest[name] = unpack(parts)
+                rest[name] = dequantize(parts)
                 continue
             layer: nn.Module
             bias = rest.pop(f"{name.removesuffix(last)}bias", None)

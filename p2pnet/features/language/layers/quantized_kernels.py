@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from p2pnet.features.language.inference.graph_capture import Call
 from p2pnet.hops.tensors import Array
-from p2pnet.vnode.quantization import unpack
+from p2pnet.vnode.quantization import dequantize
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ class KernelEmbedding(nn.Module):
 
     def forward(self, tokens: Tensor) -> Tensor:
         rows = tokens.flatten().numpy()
-        taken = unpack({suffix: array[rows] for suffix, array in self._parts.items()})
+        taken = dequantize({suffix: array[rows] for suffix, array in self._parts.items()})
         return torch.from_numpy(taken).view(*tokens.shape, -1)
 
     def scores(self, x: Tensor) -> Tensor:

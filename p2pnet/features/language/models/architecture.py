@@ -12,7 +12,7 @@ from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.models.config_json import Config
 from p2pnet.hops.tensors import Array
 
-PART_TOKENS = 128  # per prefill chunk; the logits for all of them must fit in memory
+PREFILL_CHUNK_TOKENS = 128  # per prefill chunk; the logits for all of them must fit in memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Source:
         return array
 
 
-def whole_tensors(params: Sequence[tuple[Source, Array]]) -> dict[str, Array]:
+def reassemble_tensors(params: Sequence[tuple[Source, Array]]) -> dict[str, Array]:
     """Reassembles a checkpoint's tensors from parameters, reversing `Source.taken`.
 
     Raises:
@@ -198,7 +198,7 @@ class NetworkBuilder:
         """The spec of the frozen model. With `whole`, prefill is not chunked."""
         if context > longest:
             raise SpecError(f"the model takes texts of up to {longest} tokens, not {context}")
-        chunk = (context or longest) if whole else min(PART_TOKENS, longest)
+        chunk = (context or longest) if whole else min(PREFILL_CHUNK_TOKENS, longest)
         return {
             "inputs": {"tokens": {"shape": [chunk], "dtype": "int64"}},
             "nodes": self.nodes,

@@ -12,7 +12,7 @@ EXPERTS_VNODES = 4  # per layer; each may cost a round trip
 _MOE_FAMILIES = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss")
 
 
-def mixed_layers(config: Config, layers: int) -> list[bool]:
+def moe_layers(config: Config, layers: int) -> list[bool]:
     """Whether each layer is an MoE layer."""
     if config.family not in _MOE_FAMILIES:
         return [False] * layers

@@ -123,7 +123,7 @@ def _check_task(config: Config) -> None:
         )
 
 
-def trained_in_part(
+def with_trainable_nodes(
     spec: Mapping[str, Any], trained: Sequence[str], optimizer: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
     """Makes some nodes of a spec trainable, and freezes the others.

@@ -7,7 +7,7 @@ from typing import Any
 from p2pnet.errors import SpecError
 from p2pnet.features.language.models.architecture import Design, NetworkBuilder, Source
 from p2pnet.features.language.models.config_json import Config
-from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
+from p2pnet.features.language.models.positions import FULL, SLIDING, layer_kinds, rope_settings
 
 
 def gemma3(config: Config, context: int) -> Design:
@@ -29,7 +29,7 @@ def gemma3(config: Config, context: int) -> Design:
         "hidden": config.whole("intermediate_size"),
         "activation": config.activation("hidden_activation"),
     }
-    placed, kinds = _positions(config, longest), layer_kinds(config, layers, (NEAR, FAR))
+    placed, kinds = _positions(config, longest), layer_kinds(config, layers, (SLIDING, FULL))
     net = NetworkBuilder(config, width, eps, prefix="model.")
     net.embedding("embed_tokens", config.whole("vocab_size"), "tokens")
     x = net.add("embedded", "Scale", {"factor": width**0.5})
@@ -55,9 +55,10 @@ def gemma3(config: Config, context: int) -> Design:
 def _positions(config: Config, longest: int) -> dict[str, dict[str, Any]]:
     """The RoPE settings of sliding-window and of full-attention layers."""
     given = Config(config.mapping("rope_parameters"), config.family)
-    sliding, full = given.mapping(NEAR), given.mapping(FAR) or config.mapping("rope_scaling")
+    sliding, full = given.mapping(SLIDING), given.mapping(FULL) or config.mapping("rope_scaling")
     window = {"window": config.whole("sliding_window")}
     return {
-        NEAR: turns(config, longest, sliding, config.number("rope_local_base_freq", 1e4)) | window,
-        FAR: turns(config, longest, full, config.number("rope_theta", 1e6)),
+        SLIDING: rope_settings(config, longest, sliding, config.number("rope_local_base_freq", 1e4))
+        | window,
+        FULL: rope_settings(config, longest, full, config.number("rope_theta", 1e6)),
     }

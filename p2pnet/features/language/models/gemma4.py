@@ -14,7 +14,7 @@ from p2pnet.errors import SpecError
 from p2pnet.features.language.models.architecture import Design, NetworkBuilder, Source
 from p2pnet.features.language.models.config_json import Config
 from p2pnet.features.language.models.experts import add_experts, expert_places
-from p2pnet.features.language.models.positions import FAR, NEAR, layer_kinds, turns
+from p2pnet.features.language.models.positions import FULL, SLIDING, layer_kinds, rope_settings
 
 _HIDDEN, _EMBEDDED = "hidden", "embedded"
 _PER_LAYER = ("head_dim", "num_key_value_heads")  # settings that may differ between layers
@@ -46,7 +46,7 @@ class _Model(NetworkBuilder):
         self._activation = config.activation("hidden_activation")
         self._per_layer = config.whole("hidden_size_per_layer_input", 0, least=0)
         layers = config.whole("num_hidden_layers")
-        self.kinds = [*layer_kinds(config, layers, (NEAR, FAR))[:-1], FAR]
+        self.kinds = [*layer_kinds(config, layers, (SLIDING, FULL))[:-1], FULL]
         self._first_shared = layers - config.whole("num_kv_shared_layers", 0, least=0)
         if set(self.kinds[: max(self._first_shared, 0)]) != set(self.kinds):
             raise SpecError(
@@ -89,7 +89,7 @@ class _Model(NetworkBuilder):
         self._carried = {_HIDDEN: self.width}
         if self._per_layer and number + 1 < len(self.kinds):
             self._carried[_EMBEDDED] = self.width
-        for kind in (NEAR, FAR):
+        for kind in (SLIDING, FULL):
             source = self._kv_layer(kind)
             if source <= number and kind in self.kinds[max(number + 1, self._first_shared) :]:
                 heads = self._heads(source)
@@ -112,7 +112,7 @@ class _Model(NetworkBuilder):
             layers = config.mapping("per_layer_config")
             keys = (key for key in layers if str(key).isdecimal() and int(key) == number)
             own = dict(Config(layers, config.family).mapping(next(keys, "")))
-        elif self.kinds[number] == FAR:
+        elif self.kinds[number] == FULL:
             own = {"head_dim": config.whole("global_head_dim")}
             if config.get("attention_k_eq_v") and config.get("num_global_key_value_heads"):
                 own["num_key_value_heads"] = config.get("num_global_key_value_heads")
@@ -135,14 +135,14 @@ class _Model(NetworkBuilder):
             for param in ("weight", "bias")
         ]
         if number < self._first_shared:
-            k_eq_v = kind == FAR and bool(config.get("attention_k_eq_v"))
+            k_eq_v = kind == FULL and bool(config.get("attention_k_eq_v"))
             values[kind] = self.add(f"{at}.kv", "KVProjection", {**both, "k_eq_v": k_eq_v}, x)
             self.sources |= {f"{at}.kv.{name}": Source(f"model.{at}.{name}") for name in names}
         else:  # published checkpoints have them, and transformers ignores them too
             self.unused += [f"model.{at}.{name}" for name in names]
         given = Config(config.mapping("rope_parameters"), config.family).mapping(kind)
-        positions = turns(config, self.longest, given, 1e4 if kind == NEAR else 1e6)
-        window = config.whole("sliding_window") if kind == NEAR else 0
+        positions = rope_settings(config, self.longest, given, 1e4 if kind == SLIDING else 1e6)
+        window = config.whole("sliding_window") if kind == SLIDING else 0
         own = {"num_heads": config.whole("num_attention_heads"), "window": window, **positions}
         self.add(at, "SharedKVAttention", both | own, x, values[kind])
 

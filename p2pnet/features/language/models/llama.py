@@ -8,14 +8,14 @@ from typing import Any
 from p2pnet.errors import SpecError
 from p2pnet.features.language.models.architecture import Design, NetworkBuilder
 from p2pnet.features.language.models.config_json import Config
-from p2pnet.features.language.models.experts import add_moe, mixed_layers
+from p2pnet.features.language.models.experts import add_moe, moe_layers
 from p2pnet.features.language.models.positions import (
-    FAR,
+    FULL,
     RECURRENT,
     layer_kinds,
     longrope_length,
     rope,
-    turned_layers,
+    rope_layers,
     windows,
 )
 
@@ -32,7 +32,7 @@ def llama(config: Config, context: int) -> Design:
     ends = net.group = "ends" if config.get("tie_word_embeddings") else ""
     x = net.embedding("embed_tokens", config.whole("vocab_size"), "tokens")
     mixers = _mixers(config, layers, rope(config, longest, context))
-    is_moe, qk_norms = mixed_layers(config, layers), []
+    is_moe, qk_norms = moe_layers(config, layers), []
     for number, (name, mixer, settings) in enumerate(mixers):
         at = net.group = f"layers.{number}"
         net.norm(f"{at}.input_layernorm")
@@ -94,7 +94,7 @@ def _mixers(
         "sinks": config.family == "gpt_oss",
     }
     placed = {True: positions, False: {"rope": "none"}}
-    turned, layer_windows = turned_layers(config, layers), windows(config, layers)
+    turned, layer_windows = rope_layers(config, layers), windows(config, layers)
     found = [
         ("self_attn", "RotaryAttention", {**attention, **placed[turns], **window})
         for turns, window in zip(turned, layer_windows, strict=True)
@@ -112,9 +112,9 @@ def _mixers(
         "kernel_size": config.whole("linear_conv_kernel_dim"),
         "eps": attention["eps"],
     }
-    kinds = layer_kinds(config, layers, (RECURRENT, FAR))
+    kinds = layer_kinds(config, layers, (RECURRENT, FULL))
     return [
-        attention_layer if kind == FAR else ("linear_attn", "GatedDeltaNet", recurrent)
+        attention_layer if kind == FULL else ("linear_attn", "GatedDeltaNet", recurrent)
         for attention_layer, kind in zip(found, kinds, strict=True)
     ]
 

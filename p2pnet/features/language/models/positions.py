@@ -9,7 +9,7 @@ from typing import Any
 from p2pnet.errors import SpecError
 from p2pnet.features.language.models.config_json import Config
 
-NEAR, FAR, RECURRENT = "sliding_attention", "full_attention", "linear_attention"
+SLIDING, FULL, RECURRENT = "sliding_attention", "full_attention", "linear_attention"
 _PARTIAL_ROPE = ("phi3", "qwen3_5_text", "qwen3_5_moe_text")  # the others ignore the setting
 
 
@@ -43,11 +43,11 @@ def rope(config: Config, longest: int, context: int) -> dict[str, Any]:
     """RotaryAttention's RoPE settings for a context length of `context` tokens."""
     given, theta = _rope_config(config), config.number("rope_theta", 10_000.0)
     if not (short := longrope_length(config, longest)):
-        return turns(config, longest, given, theta)
+        return rope_settings(config, longest, given, theta)
     # transformers chooses the factors by the text's length, and recomputes everything when that
     # exceeds `short`. A KV cache must stay valid, so we choose by context length, like llama.cpp.
     key = "long_factor" if context > short else "short_factor"
-    plain = turns(config, longest, {**given, "rope_type": "default"}, theta)
+    plain = rope_settings(config, longest, {**given, "rope_type": "default"}, theta)
     factors, pairs = given.get(key), plain.get("turned", config.head_dim) // 2
     if not isinstance(factors, list) or len(factors) != pairs:
         raise SpecError(f"config.json expects {key} to be a list of {pairs} numbers")
@@ -58,7 +58,7 @@ def rope(config: Config, longest: int, context: int) -> dict[str, Any]:
     return plain | {"rope": "longrope", "rope_scaling": [attention, *factors]}
 
 
-def turns(
+def rope_settings(
     config: Config, longest: int, given: Mapping[str, Any], default_theta: float
 ) -> dict[str, Any]:
     """Translates a config's RoPE settings to RotaryAttention's."""
@@ -115,7 +115,7 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
     kinds = config.get("layer_types")
     if kinds is None:
         if config.family == "smollm3":
-            sliding = [not rotated for rotated in turned_layers(config, layers)]
+            sliding = [not rotated for rotated in rope_layers(config, layers)]
         elif config.family == "gpt_oss":
             sliding = [number % 2 == 0 for number in range(layers)]
         elif config.family.startswith("gemma"):
@@ -127,7 +127,7 @@ def layer_kinds(config: Config, layers: int, known: Sequence[str]) -> list[str]:
         else:
             first = config.get("max_window_layers", layers)
             sliding = [number >= first for number in range(layers)]
-        kinds = [known[0] if is_sliding else FAR for is_sliding in sliding]
+        kinds = [known[0] if is_sliding else FULL for is_sliding in sliding]
     unknown = sorted({str(kind) for kind in kinds} - set(known))
     if unknown or len(kinds) != layers:
         raise SpecError(f"layer_types of this checkpoint are not supported: {unknown}")
@@ -145,11 +145,11 @@ def windows(config: Config, layers: int) -> list[dict[str, int]]:
         return [{}] * layers
     if config.family == "qwen3_moe":
         return [{"window": int(window)}] * layers
-    kinds = layer_kinds(config, layers, (NEAR, FAR))
-    return [{"window": int(window)} if kind == NEAR else {} for kind in kinds]
+    kinds = layer_kinds(config, layers, (SLIDING, FULL))
+    return [{"window": int(window)} if kind == SLIDING else {} for kind in kinds]
 
 
-def turned_layers(config: Config, layers: int) -> list[bool]:
+def rope_layers(config: Config, layers: int) -> list[bool]:
     """Whether each layer uses RoPE. SmolLM3 omits it in every fourth layer (NoPE)."""
     if config.family != "smollm3":
         return [True] * layers

@@ -27,7 +27,7 @@ from p2pnet.features.language.text.roles import (
     probe,
     rearranged,
 )
-from p2pnet.features.language.text.tool_calls import TOLD, format_of
+from p2pnet.features.language.text.tool_calls import PROMPTED, format_of
 
 Message = Mapping[str, Any]
 
@@ -56,7 +56,7 @@ class Template:
             self._program = _SANDBOX.from_string(source)
             self._variables = meta.find_undeclared_variables(_SANDBOX.parse(source))
             self.takes_tools = "tools" in self._variables
-            self.calls = format_of(source) if self.takes_tools else TOLD
+            self.calls = format_of(source) if self.takes_tools else PROMPTED
         except Exception as error:  # untrusted code can raise anything
             raise SpecError(f"the chat template cannot be used: {error}") from None
 
@@ -141,7 +141,7 @@ class Template:
             ) from None
 
     @cached_property
-    def behind_answers(self) -> str:
+    def reply_suffix(self) -> str:
         """The text that the template puts after a complete reply; "" if unknown."""
         conversation = [*_QUESTION, {"role": "assistant", "content": _ANSWER}]
         try:

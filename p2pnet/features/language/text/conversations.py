@@ -51,14 +51,14 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Talk:
+class Conversation:
     """A conversation. The model is trained on the assistant's messages from index `begin` on."""
 
     messages: tuple[Message, ...]
     begin: int = 0
 
 
-Record = Talk | Pair | str
+Record = Conversation | Pair | str
 
 
 class Talks:
@@ -136,7 +136,7 @@ class _RecordEncoder:
         ends = sorted(self._tokenizer.ends)[:1] or self._tokenizer.encode("\n")
         return [*self._tokenizer.encode(text), *ends]
 
-    def tokens(self, record: Talk | Pair) -> Iterator[tuple[list[int], list[bool]]]:
+    def tokens(self, record: Conversation | Pair) -> Iterator[tuple[list[int], list[bool]]]:
         """Yields a record's token sequences, each with its loss mask."""
         if isinstance(record, Pair):
             prompt = self._tokenizer.encode(record.prompt)
@@ -240,7 +240,7 @@ def _parsed(path: Path, line: int, text: str) -> Any:
         raise UsageError(f"{path}, line {line}, is not JSON: {error}") from None
 
 
-def is_talks(path: Path) -> bool:
+def has_conversations(path: Path) -> bool:
     """Whether a file holds conversations or texts rather than a numeric table."""
     if path.suffix.lower() != ".parquet":
         return path.suffix.lower() in LINES
@@ -268,12 +268,12 @@ def _record(where: str, row: Any) -> Record:
         case ["text"]:
             return _text(where, "text", keys["text"])
         case [key]:
-            return Talk(_messages(where, keys[key]))
+            return Conversation(_messages(where, keys[key]))
         case [before, after]:
             given, answer = keys[before], keys[after]
             if isinstance(given, list) and isinstance(answer, list):
                 first = _messages(where, given)
-                return Talk((*first, *_messages(where, answer)), len(first))
+                return Conversation((*first, *_messages(where, answer)), len(first))
             prompt = _text(where, before, given)
             if more := keys.get("input"):
                 prompt = f"{prompt}\n\n{_text(where, 'input', more)}"

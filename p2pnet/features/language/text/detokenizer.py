@@ -24,7 +24,7 @@ class Decoder(Protocol):
         """Flushes the buffered rest."""
 
 
-class Spelling:
+class Detokenizer:
     """Maps a model's tokens to bytes; the methods are those of `Tokenizer`.
 
     Args:
@@ -67,7 +67,7 @@ class Spelling:
 
 
 class _Stream:
-    def __init__(self, spelling: Spelling, hidden: frozenset[int], strips_space: bool) -> None:
+    def __init__(self, spelling: Detokenizer, hidden: frozenset[int], strips_space: bool) -> None:
         self._spelling, self._hidden, self._led = spelling, hidden, strips_space
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 

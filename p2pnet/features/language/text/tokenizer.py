@@ -13,7 +13,7 @@ from p2pnet.data import corpora
 from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.models.config_json import CONFIG, ENCODERS, POOLING, parse_object
 from p2pnet.features.language.text import channels
-from p2pnet.features.language.text.detokenizer import Decoder, Spelling
+from p2pnet.features.language.text.detokenizer import Decoder, Detokenizer
 from p2pnet.features.language.text.encoding import Encoder, within
 from p2pnet.features.language.text.reasoning import THINK, THINK_END
 from p2pnet.features.language.text.tool_calls import TAG, TAG_END, TAGGED, CallFormat, with_tools
@@ -45,7 +45,7 @@ _UNSUPPORTED_KEYS = (
     "sequence_bias", "penalty_alpha", "forced_eos_token_id",
 )  # fmt: skip
 GENERATION = "generation_config.json"
-GUESSER = "p2pnet_guesser"  # the draft model's key in that file
+DRAFT_MODEL_KEY = "p2pnet_guesser"  # the draft model's key in that file
 _TAGS = (THINK, THINK_END, TAG, TAG_END)  # decoded as text even if they are special tokens
 _PROMPT_END_TOKENS = 32  # enough to see whether the prompt has opened a tag
 
@@ -140,7 +140,7 @@ class Tokenizer(ABC):
         raise _no_template()
 
 
-class Bytes(Tokenizer):
+class ByteTokenizer(Tokenizer):
     """The tokenizer of a byte-level model, whose tokens are UTF-8 bytes."""
 
     def encode(self, text: str, limit: int | None = None) -> list[int]:
@@ -160,7 +160,7 @@ class Bytes(Tokenizer):
         return corpora.Decoder()
 
 
-class Published(Tokenizer):
+class PretrainedTokenizer(Tokenizer):
     """The tokenizer of an imported model.
 
     Args:
@@ -202,13 +202,13 @@ class Published(Tokenizer):
         special = {number for number, token in added.items() if token.special} | set(self.marks)
         hidden = frozenset(number for number in special if self._added[number] not in _TAGS)
         self._encoder = Encoder(self._model)
-        self._spelling = Spelling(self._model, self._added, hidden)
+        self._spelling = Detokenizer(self._model, self._added, hidden)
         words = sorted((self._added[token] for token in special), key=len, reverse=True)
         self._special = re.compile("|".join(map(re.escape, words))) if words else None
         self.pooling = _POOLINGS.get(pooling_of(self._settings[POOLING]), "")
         self.writes = self._settings[CONFIG].get("model_type") not in ENCODERS
         self.advice = _sampling_defaults(self._settings[GENERATION])
-        self.guesser = str(self._settings[GENERATION].get(GUESSER, ""))
+        self.guesser = str(self._settings[GENERATION].get(DRAFT_MODEL_KEY, ""))
 
     def check(self) -> None:
         """Raises SpecError if something is unsupported; called before a model is imported."""
@@ -353,7 +353,7 @@ class Published(Tokenizer):
                 break
         words = {self._words.get("eos_token")}
         if self.converses:
-            behind = self._templates["default"].behind_answers
+            behind = self._templates["default"].reply_suffix
             words.add(max(filter(behind.startswith, self._added.values()), key=len, default=None))
         yield from (number for number, word in self._added.items() if word in words)
 

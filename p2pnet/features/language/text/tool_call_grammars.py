@@ -27,7 +27,7 @@ _OBJECT_KEYS = {
 }  # fmt: skip
 
 
-def form_of_answers(
+def tool_call_grammar(
     tools: Sequence[Mapping[str, Any]],
     call_format: CallFormat,
     *,

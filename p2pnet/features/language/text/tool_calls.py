@@ -59,7 +59,7 @@ class CallFormat:
 
 
 TAGGED = CallFormat(f"{TAG}\n", f"\n{TAG_END}\n{TAG}\n", f"\n{TAG_END}")  # Hermes, Qwen, SmolLM
-TOLD = replace(TAGGED, several=False)  # models whose template does not support tools
+PROMPTED = replace(TAGGED, several=False)  # models whose template does not support tools
 LISTED = CallFormat("[", ", ", "]")  # Mistral
 BARE = CallFormat("", "; ", "", "parameters")  # Llama 3
 XML = replace(TAGGED, syntax="xml")  # Qwen 3.5 and later, Qwen3-Coder

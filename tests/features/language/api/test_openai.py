@@ -19,14 +19,14 @@ from talkative import Script, tokenizer_files
 
 from p2pnet.errors import NotFoundError, UsageError
 from p2pnet.features.language.api.access import Access
-from p2pnet.features.language.api.anthropic import MessageAsked
-from p2pnet.features.language.api.openai import ChatAsked
-from p2pnet.features.language.api.responses import ResponseAsked
+from p2pnet.features.language.api.anthropic import MessagesRequest
+from p2pnet.features.language.api.openai import ChatRequest
+from p2pnet.features.language.api.responses import ResponsesRequest
 from p2pnet.features.language.api.server import listen, serve, url_of
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sessions import TEXTS_MAX
 from p2pnet.features.language.models.config_json import POOLING
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 
 openai = later("openai")
 
@@ -46,12 +46,12 @@ class Swarm:
 
     def __init__(self) -> None:
         self.script = Script(ANSWERS)
-        writer = Writer(self.script, self.script.tokenizer, together=True)  # type: ignore
+        writer = TextGenerator(self.script, self.script.tokenizer, together=True)  # type: ignore
 
-        async def the_writer() -> Writer:
+        async def the_writer() -> TextGenerator:
             return writer
 
-        async def no_writer() -> Writer:
+        async def no_writer() -> TextGenerator:
             raise UsageError("digits is not a language model")
 
         self._networks = {
@@ -302,7 +302,7 @@ def test_programs_may_have_the_address_with_v1_or_without(base: str) -> None:
 
 def test_a_call_and_its_result_keep_a_common_id() -> None:
     call = {"id": "call_of_another_server", "function": {"name": "time", "arguments": "{}"}}
-    asked = ChatAsked.model_validate(
+    asked = ChatRequest.model_validate(
         {
             "model": "lm",
             "messages": [
@@ -412,22 +412,22 @@ def test_tools_are_called(stream: bool) -> None:
 
 def test_a_model_may_be_asked_not_to_think() -> None:
     talk: dict[str, Any] = {"model": "lm", "messages": said("Hi")}
-    tokenizer = Published(tokenizer_files())
+    tokenizer = PretrainedTokenizer(tokenizer_files())
     for asked in (
-        ChatAsked.model_validate(talk | {"reasoning_effort": "none"}),
-        ResponseAsked.model_validate(
+        ChatRequest.model_validate(talk | {"reasoning_effort": "none"}),
+        ResponsesRequest.model_validate(
             {"model": "lm", "input": "Hi", "reasoning": {"effort": "none"}}
         ).chat(),
-        MessageAsked.model_validate(
+        MessagesRequest.model_validate(
             talk | {"thinking": {"type": "disabled"}, "max_tokens": 9}
         ).chat(),
     ):
         assert asked.settings_for(tokenizer)[0] == {"enable_thinking": False}
     more = {"reasoning_effort": "none", "chat_template_kwargs": {"enable_thinking": True}}
-    assert ChatAsked.model_validate(talk | more).settings_for(tokenizer)[0] == {
+    assert ChatRequest.model_validate(talk | more).settings_for(tokenizer)[0] == {
         "enable_thinking": True
     }
-    assert ChatAsked.model_validate(talk).settings_for(tokenizer)[0] == {}
+    assert ChatRequest.model_validate(talk).settings_for(tokenizer)[0] == {}
 
 
 def test_a_long_conversation_goes_on_without_its_beginning() -> None:
@@ -486,9 +486,9 @@ def test_a_charter_answers_by_what_it_has_released_last() -> None:
         async with talking() as (client, swarm):
             for release, answer in (("1" * 32, "the first"), ("2" * 32, "the second")):
                 script = Script({"Hi": answer})
-                writer = Writer(script, script.tokenizer, together=True)  # type: ignore
+                writer = TextGenerator(script, script.tokenizer, together=True)  # type: ignore
 
-                async def the_writer(writer: Writer = writer) -> Writer:
+                async def the_writer(writer: TextGenerator = writer) -> TextGenerator:
                     return writer
 
                 info = SimpleNamespace(network_id=release)
@@ -551,7 +551,7 @@ def test_a_models_makers_say_how_its_embeddings_are_made() -> None:
 
     def embedded(mode: str) -> Any:
         files = tokenizer_files() | {POOLING: json.dumps({"dimension": 32, mode: True})}
-        writer = Writer(script, Published(files))  # type: ignore[arg-type]
+        writer = TextGenerator(script, PretrainedTokenizer(files))  # type: ignore[arg-type]
         return run(writer.embed([5, 4, 3] * 70)).tolist()
 
     assert embedded("pooling_mode_lasttoken") == np.eye(32)[3].tolist()

@@ -24,7 +24,7 @@ from p2pnet.features.language.checkpoints.gguf_header import read_header
 from p2pnet.features.language.checkpoints.gguf_tokens import tokenizer_files
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
 from p2pnet.features.language.models.architecture import Source
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.vnode.quantization import plain, unpack
 from p2pnet.vnode.state import decode_state, weights_of
 
@@ -126,7 +126,7 @@ def test_the_logits_and_tokens_are_the_models(kind: str, tmp_path: Path) -> None
         wanted = model(TOKENS).logits.numpy()
     np.testing.assert_allclose(outputs(runner(path), TOKENS), wanted, atol=1e-4)
 
-    published = Published(open_checkpoint(path).files)
+    published = PretrainedTokenizer(open_checkpoint(path).files)
     assert published.encode(TEXT) == tokenizer.encode(TEXT).ids
     asked = published.converse([{"role": "user", "content": "Ja?"}])
     said = "<s>user\nJa?</s><s>assistant"  # jinja drops the last line break
@@ -221,7 +221,7 @@ def test_a_model_for_embeddings_says_how_they_are_made(tmp_path: Path) -> None:
     model = saved(tmp_path / "in", "llama", settings)
     for embeds, pooling, end in ((False, "mean", []), (True, "last", [1])):
         written(tmp_path / "model.gguf", model, tokenizer, embeds=embeds)
-        published = Published(open_checkpoint(tmp_path / "model.gguf").files)
+        published = PretrainedTokenizer(open_checkpoint(tmp_path / "model.gguf").files)
         assert published.pooling == pooling
         assert published.encode(TEXT) == [*tokenizer.encode(TEXT).ids, *end]
 
@@ -311,8 +311,8 @@ def fields(own: Tokenizer, **more: Any) -> dict[str, Any]:
 )
 def test_tokens_are_those_of_the_models_own_tokenizer(kind: str, more: dict[str, Any]) -> None:
     model = KINDS[kind]()
-    own = Published(files(model))
-    found = Published(
+    own = PretrainedTokenizer(files(model))
+    found = PretrainedTokenizer(
         {"config.json": "{}", **tokenizer_files(fields(model, **more).get, embeds=False)}
     )
     for text in (LONG, " unmerged", "<u>fox</a>fox"):
@@ -323,8 +323,8 @@ def test_tokens_are_those_of_the_models_own_tokenizer(kind: str, more: dict[str,
 def test_gemma_4_lists_its_merges_and_answers_end_with_a_turn() -> None:
     model = KINDS["Llama 2"]()
     given = fields(model, model="gemma4", scores=None)
-    found = Published(tokenizer_files(given.get, embeds=False, ends=("</a>", "<absent>")))
-    assert found.encode(LONG) == Published(files(model)).encode(LONG)
+    found = PretrainedTokenizer(tokenizer_files(given.get, embeds=False, ends=("</a>", "<absent>")))
+    assert found.encode(LONG) == PretrainedTokenizer(files(model)).encode(LONG)
     assert found.ends == {2, model.token_to_id("</a>")}
 
 
@@ -364,7 +364,9 @@ def test_the_tokenizers_of_encoders(kind: str) -> None:
     if kind == "t5":  # XLM-RoBERTa's file has no number for it, only a type
         more["token_type"][more.pop("unknown_token_id")] = 2
     given = {f"tokenizer.ggml.{key}": value for key, value in more.items()}
-    found = Published(tokenizer_files({"general.architecture": "bert", **given}.get, embeds=True))
+    found = PretrainedTokenizer(
+        tokenizer_files({"general.architecture": "bert", **given}.get, embeds=True)
+    )
     text = f"{TEXT} Unseen \u732b"
     assert found.encode(text) == [0, *own.encode(text).ids, 2]
 

@@ -12,10 +12,10 @@ from talkative import Script, tokenizer_files
 
 from p2pnet.errors import ResourceError, UnreachableError, UsageError
 from p2pnet.features.language.generation import draft_model
-from p2pnet.features.language.generation.draft_model import SmallModel, find_guesser
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.draft_model import DraftModel, find_draft_model
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.text.tokenizer import Bytes, Published
+from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer
 from p2pnet.hops.tensors import Array
 
 pytestmark = pytest.mark.runs_on("virtual asyncio")
@@ -39,9 +39,9 @@ class Model(Script):
         return await super().try_once(inputs, part)
 
 
-async def told(large: Model, small: SmallModel | None, times: int = 1, **how: Any) -> str:
+async def told(large: Model, small: DraftModel | None, times: int = 1, **how: Any) -> str:
     """What the large model says, the last time."""
-    writer = Writer(large, large.tokenizer, together=True, small=small)  # type: ignore[arg-type]
+    writer = TextGenerator(large, large.tokenizer, together=True, small=small)  # type: ignore[arg-type]
     begin = large.tokenizer.converse([{"role": "user", "content": "Tell"}])
     sampling = Sampling(**{"tokens": 90, "temperature": 0.0, **how})
     for _ in range(times):
@@ -50,11 +50,11 @@ async def told(large: Model, small: SmallModel | None, times: int = 1, **how: An
     return "".join(pieces)
 
 
-def answering(model: Model) -> SmallModel:
+def answering(model: Model) -> DraftModel:
     async def load() -> Any:
         return model
 
-    return SmallModel("small", load)
+    return DraftModel("small", load)
 
 
 async def test_it_saves_journeys_and_changes_nothing() -> None:
@@ -87,7 +87,7 @@ async def test_a_text_goes_on_without_it(caplog: pytest.LogCaptureFixture) -> No
         raise ResourceError("this peer has no memory to serve it")
 
     caplog.clear()
-    assert await told(large, SmallModel("small", refused), 2) == STORY
+    assert await told(large, DraftModel("small", refused), 2) == STORY
     assert [it.getMessage() for it in caplog.records] == [
         "generating without the draft model small: this peer has no memory to serve it"
     ]
@@ -104,10 +104,10 @@ async def test_its_tokenizer_must_be_the_same(monkeypatch: pytest.MonkeyPatch) -
             return SimpleNamespace(graph=model.graph.to_json())
 
     async def tokenizer_of(session: Any, graph: Any) -> Any:
-        return Published(tokenizer_files())
+        return PretrainedTokenizer(tokenizer_files())
 
     monkeypatch.setattr(draft_model, "tokenizer_of", tokenizer_of)
-    _, graph = await find_guesser(Session(), "small", model.tokenizer)  # type: ignore[arg-type]
+    _, graph = await find_draft_model(Session(), "small", model.tokenizer)  # type: ignore[arg-type]
     assert graph.name == "lm"
     with pytest.raises(UsageError, match="small cannot be this model's draft model"):
-        await find_guesser(Session(), "small", Bytes())  # type: ignore[arg-type]
+        await find_draft_model(Session(), "small", ByteTokenizer())  # type: ignore[arg-type]

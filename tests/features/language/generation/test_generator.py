@@ -23,10 +23,10 @@ from p2pnet.client.networks import NetworkInfo
 from p2pnet.data.corpora import decode, encode, sample_token
 from p2pnet.errors import RefusedError, UnreachableError, UsageError
 from p2pnet.features.language.generation import speculative_decoding
-from p2pnet.features.language.generation.generator import BEGINNING, Writer
+from p2pnet.features.language.generation.generator import BEGINNING, TextGenerator
 from p2pnet.features.language.generation.sampling import Sampler, Sampling
 from p2pnet.features.language.inference.decoder import LanguageDecoder
-from p2pnet.features.language.text.tokenizer import Bytes
+from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.records.manifest import Terms
 from p2pnet.v1 import vnode_pb2
 from p2pnet.vnode.inference import batching, inference_shell
@@ -45,7 +45,7 @@ def two_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def generate(passes: Passes, prompt: str, **options: Any) -> AsyncGenerator[str, None]:
-    writer = Writer(passes, Bytes())
+    writer = TextGenerator(passes, ByteTokenizer())
     sampling = Sampling(**{"tokens": 100, "temperature": 1.0, "top_k": 0, "seed": 0, **options})
     return writer.text(writer.tokenizer.encode(prompt or BEGINNING), sampling, endless=True)
 
@@ -97,7 +97,9 @@ async def test_a_host_writes_what_its_caller_would(tmp_path: Path, together: boo
 
         async def text() -> tuple[str, int]:
             before = len(parts(swarm))
-            writer = Writer(Passes(session, network, GRAPH), Bytes(), together=together)
+            writer = TextGenerator(
+                Passes(session, network, GRAPH), ByteTokenizer(), together=together
+            )
             pieces = writer.text(encode(PROMPT).tolist(), sampling, endless=True)
             return "".join([piece async for piece in pieces]), len(parts(swarm)) - before
 
@@ -175,7 +177,7 @@ async def test_long_texts_are_read_a_few_at_a_time(
     monkeypatch.setattr(Passes, "_send", counted)
     async with MemorySwarm(tmp_path, "a") as swarm:
         session, network = await submit(swarm)
-        writer = Writer(Passes(session, network, GRAPH), Bytes(), together=True)
+        writer = TextGenerator(Passes(session, network, GRAPH), ByteTokenizer(), together=True)
 
         async def write() -> str:
             pieces = writer.write(encode(PROMPT).tolist(), Sampling(tokens=3, temperature=0))
@@ -220,7 +222,7 @@ async def test_a_text_is_as_likely_as_in_plain_torch(tmp_path: Path, hosts: str)
     shares = logits - np.log(np.exp(logits).sum(-1, keepdims=True))
     async with MemorySwarm(tmp_path, hosts) as swarm:
         session, network = await submit(swarm)
-        writer = Writer(Passes(session, network, GRAPH), Bytes(), together=True)
+        writer = TextGenerator(Passes(session, network, GRAPH), ByteTokenizer(), together=True)
         first, *others = await writer.score(text.tolist(), 2)
         assert (first.token, first.logprob) == (text[0], None)
         for row, token, chance in zip(shares, text[1:], others, strict=False):

@@ -21,10 +21,10 @@ from p2pnet.client import submission
 from p2pnet.client.inference.routing import Passes
 from p2pnet.data.corpora import decode, encode
 from p2pnet.features.diloco.inner_loop import InnerLoop
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.sessions import CROWDED_S, SessionRoom
-from p2pnet.features.language.text.tokenizer import Bytes
+from p2pnet.features.language.generation.sessions import CROWDED_S, KVCacheBudget
+from p2pnet.features.language.text.tokenizer import ByteTokenizer
 from p2pnet.graph.compiled import CompiledGraph
 from p2pnet.v1.pnode_pb2 import RoundRequest
 
@@ -120,14 +120,14 @@ async def test_a_replay_and_a_peers_own_training_take_turns(
 
 async def hosting_the_model(
     swarm: MemorySwarm, spare_bytes: int, graph: CompiledGraph = LM
-) -> Writer:
+) -> TextGenerator:
     swarm.add("a", lent_bytes=size_of(graph) + spare_bytes)
     session = MemorySession(swarm)
     network = await submission.submit(session, graph, keypair_of("owner"), {}, swarm["a"].peer_id)
-    return Writer(Passes(session, network, graph), Bytes(), together=True)
+    return TextGenerator(Passes(session, network, graph), ByteTokenizer(), together=True)
 
 
-async def check_answer(writer: Writer, prompt: str) -> None:
+async def check_answer(writer: TextGenerator, prompt: str) -> None:
     pieces = writer.write(encode(prompt).tolist(), Sampling(tokens=6, temperature=0))
     found = "".join([piece.text async for piece in pieces])
     assert found == decode(np.array(plain_greedy(encode(prompt), 6)))
@@ -173,7 +173,7 @@ async def test_long_prompts_on_a_full_host_do_not_evict_each_other_forever(tmp_p
 
 
 async def test_after_an_eviction_newer_texts_wait_for_older_ones() -> None:
-    room = SessionRoom(tokens_max=100, tokens_min=10)
+    room = KVCacheBudget(tokens_max=100, tokens_min=10)
     for text in ("older", "newer"):
         await room.reserve(text, 8)
     assert not await room.evicted("older")

@@ -10,18 +10,18 @@ import numpy as np
 import pytest
 from talkative import Script
 
-from p2pnet.features.language.generation.generator import Writer
+from p2pnet.features.language.generation.generator import TextGenerator
 from p2pnet.features.language.generation.sampling import Sampling
-from p2pnet.features.language.generation.speculative_decoding import GUESS_MAX, Guesser
+from p2pnet.features.language.generation.speculative_decoding import DRAFT_TOKENS_MAX, Speculator
 from p2pnet.hops.tensors import Array
 
 TEXT = np.array([5, 6, 7, 8, 9, 1, 2, 5, 6, 7])
 
 
-def knowing(alone_s: float = 1.0) -> Guesser:
-    guesser = Guesser()
+def knowing(alone_s: float = 1.0) -> Speculator:
+    guesser = Speculator()
     assert len(guesser.guess(TEXT, 9)[0]) == 0, "it does not know yet what a token costs"
-    guesser.judge(0, 0, alone_s)
+    guesser.record(0, 0, alone_s)
     return guesser
 
 
@@ -48,16 +48,16 @@ def test_right_guesses_become_longer() -> None:
     sizes = []
     for _ in range(4):
         sizes.append(len(guesser.guess(text, 99)[0]))
-        guesser.judge(sizes[-1], sizes[-1], 2.0)
+        guesser.record(sizes[-1], sizes[-1], 2.0)
     assert sizes == sorted(sizes)
-    assert sizes[0] < 8 < sizes[-1] == GUESS_MAX
+    assert sizes[0] < 8 < sizes[-1] == DRAFT_TOKENS_MAX
 
 
 def test_guesses_that_cost_time_pause() -> None:
     guesser, sizes = knowing(), []
     for _ in range(60):
         sizes.append(len(guesser.guess(TEXT, 9)[0]))
-        guesser.judge(sizes[-1], 0, 1.0 + 0.5 * sizes[-1])
+        guesser.record(sizes[-1], 0, 1.0 + 0.5 * sizes[-1])
     assert sizes[0] > 0 == sizes[9]
     assert 1 <= sum(size > 0 for size in sizes[9:]) <= 3, "it tries again now and then"
 
@@ -68,10 +68,10 @@ def test_a_small_model_guesses_where_that_is_faster() -> None:
     assert (len(found), count > 1) == (0, True), "nothing is repeated"
     assert guesser.guess(np.arange(9), 2, small=True)[1] == 2
     for _ in range(6):
-        guesser.judge(count, count, 1.1)
-    assert guesser.guess(TEXT, 99, small=True)[1] == GUESS_MAX
+        guesser.record(count, count, 1.1)
+    assert guesser.guess(TEXT, 99, small=True)[1] == DRAFT_TOKENS_MAX
     for _ in range(9):
-        guesser.judge(4, 0, 3.0)
+        guesser.record(4, 0, 3.0)
     assert len(guesser.guess(TEXT, 99, small=True)[0]) > 0, "what is repeated costs nothing"
 
 
@@ -81,7 +81,7 @@ def test_a_host_writes_for_longer_the_longer_the_line(line_s: float, burst_s: fl
     guesser, sizes = knowing(line_s + 0.5), []
     for _ in range(200):
         sizes.append(guesser.guess(np.arange(9), 9, host=True).written)
-        guesser.judge(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
+        guesser.record(sizes[-1], sizes[-1], line_s + 0.01 * (1 + sizes[-1]))
     assert sizes[-1] * 0.01 == pytest.approx(burst_s, rel=0.3)
 
 
@@ -89,7 +89,7 @@ def test_a_guess_has_to_be_faster_than_the_host() -> None:
     for line_s, guessed in ((0.001, True), (0.2, False)):
         guesser = knowing(line_s + 0.01)
         count = guesser.guess(np.arange(9), 9, host=True).written
-        guesser.judge(count, count, line_s + 0.01 * (1 + count))
+        guesser.record(count, count, line_s + 0.01 * (1 + count))
         found = guesser.guess(TEXT, 9, host=True)
         assert (len(found.tokens) > 0, found.written > 0) == (guessed, not guessed)
 
@@ -109,7 +109,7 @@ class Far(Script):
 async def test_right_guesses_save_journeys_and_wrong_ones_change_nothing() -> None:
     song = "One, two, three. One, two, three. One, two, four. One, two, three. One, two!"
     model = Far({"Sing": song})
-    writer = Writer(model, model.tokenizer, together=True)  # type: ignore[arg-type]
+    writer = TextGenerator(model, model.tokenizer, together=True)  # type: ignore[arg-type]
     for limit in (len(song) + 1, 40):
         model.journeys = 0
         begin = model.tokenizer.converse([{"role": "user", "content": "Sing"}])
@@ -122,7 +122,7 @@ async def test_right_guesses_save_journeys_and_wrong_ones_change_nothing() -> No
 async def test_a_text_that_a_session_has_already_is_guessed_again() -> None:
     """A talk that repeats itself, and forgets its beginning, is the same text as before."""
     model = Far({"Hi": "Hello, world!"})
-    writer = Writer(model, model.tokenizer, together=True)  # type: ignore[arg-type]
+    writer = TextGenerator(model, model.tokenizer, together=True)  # type: ignore[arg-type]
     talk: list[dict[str, str]] = []
     for turn in range(8):
         talk = [*talk[2 * (turn > 5) :], {"role": "user", "content": "Hi"}]

@@ -121,8 +121,8 @@ def test_a_tape_repeats_a_token_to_the_bit(
 ) -> None:
     """Two texts take turns on it, then go on together."""
     saved(tmp_path, *MODELS[name])
-    lm, played, play = runner(tmp_path, "int4"), [], CapturedGraph.play
-    monkeypatch.setattr(CapturedGraph, "play", lambda *given: played.append(1) or play(*given))
+    lm, played, replay = runner(tmp_path, "int4"), [], CapturedGraph.replay
+    monkeypatch.setattr(CapturedGraph, "replay", lambda *given: played.append(1) or replay(*given))
     texts = torch.randint(96, (2, 24), generator=torch.Generator().manual_seed(1))
 
     def read() -> list[Any]:

@@ -17,7 +17,7 @@ from p2pnet.features.language.kernels.delta_rule import DeltaRule
 from p2pnet.features.language.kernels.elementwise import Activation, Gate, Norm, Sum
 from p2pnet.features.language.kernels.matmul import PlainProduct, Product
 from p2pnet.graph.catalogue.sequences import BLOCK
-from p2pnet.vnode.quantization import joined, quantize, unpack
+from p2pnet.vnode.quantization import dequantize, joined, quantize
 
 FMA = ("+avx", "+fma", "+f16c")
 CPUS = {
@@ -91,7 +91,7 @@ def test_a_product_is_right_and_each_row_its_own(
         product: Any = PlainProduct(at_the_end(matrix), bias)
         if kind != "float32":
             parts = packed(kind, matrix)
-            product, weights = Product(parts, bias, scores=scores), unpack(parts)
+            product, weights = Product(parts, bias, scores=scores), dequantize(parts)
         wanted = x.astype(float) @ (matrix if kind == "float32" else weights).T + bias
         near = 1e-6 if kind == "float32" else 1e-2 if "4" in kind and not scores else 1e-4
         found = fenced(product, x)
@@ -107,7 +107,7 @@ def test_values_that_both_have_are_multiplied_exactly() -> None:
         "int4": joined((numbers(16, 64) * 4 + 8).astype(np.uint8)),
         "scales": np.tile(np.float16([0.5, -4.0]), (16, 2, 1)),
     }
-    np.testing.assert_array_equal(Product(parts)(x), x @ unpack(parts).T)
+    np.testing.assert_array_equal(Product(parts)(x), x @ dequantize(parts).T)
 
 
 @pytest.mark.parametrize("size", [1e-12, 1e-3, 1.0, 1e12])
@@ -116,7 +116,7 @@ def test_the_largest_sums_of_16_bits_do_not_overflow(size: float) -> None:
     even = np.linspace(1, 2, 200, dtype=np.float32)[:, None] * np.ones(32, np.float32)
     matrix = np.concatenate([even, -even, even * np.eye(32, dtype=np.float32)[0]]) * size
     parts = quantize(matrix, "bfloat16")
-    wanted = matrix.astype(float) @ unpack(parts).T
+    wanted = matrix.astype(float) @ dequantize(parts).T
     np.testing.assert_allclose(Product(parts)(matrix), wanted, rtol=2e-4)
 
 

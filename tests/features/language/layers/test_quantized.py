@@ -15,10 +15,10 @@ from p2pnet.vnode.quantization import (
     INT4,
     KINDS,
     can_quantize,
+    dequantize,
     plain,
     quantize,
     quantized_parts,
-    unpack,
 )
 from p2pnet.vnode.state import encode_state
 from p2pnet.vnode.training.component import Component
@@ -31,7 +31,7 @@ NEAR = {"bfloat16": 2**-8, "int8": 1 / 127, "int4": 1 / 15}  # relative to the l
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_matrix_is_nearly_itself(kind: str) -> None:
     packed = quantize(MATRIX, kind)
-    found = unpack(packed)
+    found = dequantize(packed)
     assert np.abs(found - MATRIX).max() < NEAR[kind] * np.abs(MATRIX).max()
     state = {f"param.weight:{suffix}": array for suffix, array in packed.items()}
     assert np.array_equal(plain(state)["param.weight"], found)
@@ -40,7 +40,7 @@ def test_a_matrix_is_nearly_itself(kind: str) -> None:
 def test_bfloat16_is_torchs() -> None:
     values = np.concatenate([MATRIX, -MATRIX, np.float32([[0.0, 1e-40, 3.4e38] * 32])])
     wanted = torch.from_numpy(values).bfloat16().float().numpy()
-    assert np.array_equal(unpack(quantize(values, "bfloat16")), wanted)
+    assert np.array_equal(dequantize(quantize(values, "bfloat16")), wanted)
 
 
 def test_what_does_not_fit_is_named() -> None:
@@ -85,8 +85,8 @@ def test_a_host_computes_with_packed_weights(
     runner.do_make("fc", encode_state(packed | {"param.bias": bias}, 0))
     tokens = np.array([[4, 95, 0]])
     found = runner.do_infer(["words", "fc", "out"], {("words", 0): tokens}, ["out"])[0]
-    embedded = unpack(quantize(words, kind))
-    hidden = embedded[tokens] @ unpack(quantize(matrix, kind)).T + bias
+    embedded = dequantize(quantize(words, kind))
+    hidden = embedded[tokens] @ dequantize(quantize(matrix, kind)).T + bias
     wanted = hidden @ embedded.T
     assert np.linalg.norm(found - wanted) < (0.02 if fast else 1e-5) * np.linalg.norm(wanted)
 
@@ -126,7 +126,7 @@ def test_only_scores_of_words_get_more_digits(monkeypatch: pytest.MonkeyPatch) -
     """A wide layer's inner outputs do not: that takes twice as long."""
     monkeypatch.setattr(quantized_kernels, "_VOCABULARY", 64)
     parts, x = quantize(MATRIX, INT4), torch.randn(5, 96)
-    wanted = x @ torch.from_numpy(unpack(parts)).T
+    wanted = x @ torch.from_numpy(dequantize(parts)).T
     for scores in (True, False):
         found = quantized_kernels.KernelLinear(parts, None, scores=scores)(x)
         assert ((found - wanted).norm() < 1e-4 * wanted.norm()) == scores

@@ -31,7 +31,7 @@ from p2pnet.errors import SpecError, UsageError
 from p2pnet.features.language.checkpoints.checkpoint import open_checkpoint
 from p2pnet.features.language.import_export import States, network_of, write_checkpoint
 from p2pnet.features.language.layers.kv_cache import KVCacheBatch
-from p2pnet.features.language.models.architecture import Source, whole_tensors
+from p2pnet.features.language.models.architecture import Source, reassemble_tensors
 from p2pnet.features.language.models.families import design
 from p2pnet.graph.incremental_decoding import first_noncausal_node
 from p2pnet.vnode.state import decode_state, weights_of
@@ -279,7 +279,7 @@ def test_longrope_within_and_past_the_original_context(
 def test_copies_of_a_tensor_that_training_has_parted_are_not_exported() -> None:
     norm = Source("norm.weight")
     with pytest.raises(UsageError, match=r"copies of norm\.weight"):
-        whole_tensors([(norm, np.ones(3)), (norm, np.zeros(3))])
+        reassemble_tensors([(norm, np.ones(3)), (norm, np.zeros(3))])
 
 
 def test_four_bits_are_taken_as_they_are(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from talkative import tokenizer_files
 from tokenizers import Tokenizer as Model
 
 from p2pnet.features.language.text.channels import MARKS
-from p2pnet.features.language.text.tokenizer import Published
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
 from p2pnet.features.language.text.tool_calls import CallReader
 
 FINAL = "<|start|>assistant<|channel|>final<|message|>"
@@ -30,25 +30,25 @@ HEADS = (
 
 
 @pytest.fixture(scope="module")
-def tokenizer() -> Published:
+def tokenizer() -> PretrainedTokenizer:
     files = tokenizer_files()
     model = Model.from_str(files["tokenizer.json"])
     model.add_special_tokens(list(MARKS))
-    return Published({**files, "tokenizer.json": model.to_str()})
+    return PretrainedTokenizer({**files, "tokenizer.json": model.to_str()})
 
 
-def said(tokenizer: Published, answer: str) -> list[str]:
+def said(tokenizer: PretrainedTokenizer, answer: str) -> list[str]:
     decoder = tokenizer.reply_decoder([])
     return [*map(decoder.feed, tokenizer.encode(answer) if answer else []), decoder.finish()]
 
 
 @pytest.mark.parametrize("answer", ANSWERS)
-def test_thoughts_are_told_from_what_is_said(tokenizer: Published, answer: str) -> None:
+def test_thoughts_are_told_from_what_is_said(tokenizer: PretrainedTokenizer, answer: str) -> None:
     assert "".join(said(tokenizer, answer)) == ANSWERS[answer]
 
 
 @pytest.mark.parametrize("head", HEADS)
-def test_tools_are_called(tokenizer: Published, head: str) -> None:
+def test_tools_are_called(tokenizer: PretrainedTokenizer, head: str) -> None:
     given = {"city": "Köln", "days": [1, 2]}
     answer = (
         "<|channel|>analysis<|message|>They ask for rain.<|end|><|start|>assistant"
@@ -63,7 +63,7 @@ def test_tools_are_called(tokenizer: Published, head: str) -> None:
     assert json.loads("".join(it.arguments for it in calls)) == given
 
 
-def test_the_model_reads_no_thoughts_of_earlier_turns(tokenizer: Published) -> None:
+def test_the_model_reads_no_thoughts_of_earlier_turns(tokenizer: PretrainedTokenizer) -> None:
     talk = [
         {"role": "user", "content": "Hi"},
         {"role": "assistant", "content": "<think>\nA greeting.\n</think>\n\nHello!"},

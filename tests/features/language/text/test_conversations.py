@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from p2pnet.errors import UsageError
-from p2pnet.features.language.text.conversations import IGNORED, Talks, is_talks
-from p2pnet.features.language.text.tokenizer import Bytes
+from p2pnet.features.language.text.conversations import IGNORED, Talks, has_conversations
+from p2pnet.features.language.text.tokenizer import ByteTokenizer
 
 ASK, END = "\x01", 2
 
 
-class Chatty(Bytes):
+class Chatty(ByteTokenizer):
     """Writes a conversation as <role>text<end>, with the words of earlier answers or without."""
 
     ends = frozenset({END})
@@ -110,7 +110,7 @@ def test_texts_are_learnt_whole_and_one_after_the_other(tmp_path: Path) -> None:
 
 def test_what_is_too_long_is_cut_and_said(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path = written(tmp_path / "a.jsonl", {"prompt": "0123456789", "completion": "abcdef"})
-    x, y = Talks([path]).samples(Bytes(), 4)
+    x, y = Talks([path]).samples(ByteTokenizer(), 4)
     assert learnt(x, y) == ["_abc", "def"], "the first eight have nothing to learn"
     assert bytes(x[0].tolist()) == b"89ab"
     assert "1 conversation; 1 are longer than its 4 tokens, and are cut" in caplog.text
@@ -137,7 +137,7 @@ def test_what_is_wrong_is_said_with_its_line(tmp_path: Path, text: str, words: s
 
 def test_a_model_that_knows_no_conversations_says_so(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"a\.jsonl, line 1: the model has no chat template"):
-        Talks([written(tmp_path / "a.jsonl", TALK)]).samples(Bytes(), 8)
+        Talks([written(tmp_path / "a.jsonl", TALK)]).samples(ByteTokenizer(), 8)
     quiet = written(tmp_path / "b.jsonl", {"messages": [said("user", "hi")]})
     with pytest.raises(UsageError, match="no replies to train on"):
         Talks([quiet]).samples(Chatty(), 8)
@@ -154,10 +154,10 @@ def test_the_same_in_other_files(tmp_path: Path) -> None:
     windows = "\r\n".join(json.dumps(row, ensure_ascii=False) for row in rows) + "\r\n\r\n"
     (tmp_path / "b.jsonl").write_bytes(windows.encode("utf-16"))
     for name in ("a.parquet", "a.json", "b.jsonl"):
-        assert is_talks(tmp_path / name)
+        assert has_conversations(tmp_path / name)
         for found, wanted in zip(
             Talks([tmp_path / name]).samples(Chatty(), 8), expected, strict=True
         ):
             assert np.array_equal(found, wanted), name
     parquet.write_table(arrow.table({"text": ["a"], "label": [1]}), tmp_path / "c.parquet")
-    assert not is_talks(tmp_path / "c.parquet")
+    assert not has_conversations(tmp_path / "c.parquet")

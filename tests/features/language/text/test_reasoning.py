@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from chat_models import GEMMA, HARMONY, VOCABULARY, XML, text_of, tokenizer_with
 
-from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
+from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
 from p2pnet.features.language.text.reasoning import Reasoning, ReplyReader
-from p2pnet.features.language.text.tokenizer import Published
-from p2pnet.features.language.text.tool_call_grammars import form_of_answers
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.features.language.text.tool_call_grammars import tool_call_grammar
 from p2pnet.features.language.text.tool_calls import CallPart, CallReader
 
 USER = [{"role": "user", "content": "Hi"}]
@@ -53,7 +53,7 @@ def read(reply: str, size: int, *, separate: bool = True) -> tuple[str, str, lis
     )
 
 
-def decoded(tokenizer: Published, reply: str, messages: Any = USER, **how: bool) -> str:
+def decoded(tokenizer: PretrainedTokenizer, reply: str, messages: Any = USER, **how: bool) -> str:
     decoder = tokenizer.reply_decoder(tokenizer.converse(messages, **how))
     return "".join(map(decoder.feed, tokenizer.encode(reply))) + decoder.finish()
 
@@ -199,7 +199,7 @@ def test_strict_tools_allow_each_family_its_own_format(
     vocabulary, logits = Vocabulary(tokenizer), np.zeros(VOCABULARY, np.float32)
 
     def fits(reply: str, *, must: bool) -> bool:
-        guide = Guide(vocabulary, form_of_answers(TOOLS, tokenizer.calls, must=must))
+        guide = GrammarMatcher(vocabulary, tool_call_grammar(TOOLS, tokenizer.calls, must=must))
         for token in [*tokenizer.encode(reply), min(tokenizer.ends)]:
             if guide.allowed(logits)[token] != 0:
                 return False

@@ -19,7 +19,7 @@ from tokenizer_files import (
 
 from p2pnet.errors import SpecError
 from p2pnet.features.language.models.config_json import POOLING
-from p2pnet.features.language.text.tokenizer import Bytes, Published
+from p2pnet.features.language.text.tokenizer import ByteTokenizer, PretrainedTokenizer
 
 
 def in_transformers(path: Path, written: Mapping[str, str]) -> Any:
@@ -30,7 +30,7 @@ def in_transformers(path: Path, written: Mapping[str, str]) -> Any:
     return AutoTokenizer.from_pretrained(path)
 
 
-def decoded(tokenizer: Published, tokens: list[int], **how: bool) -> str:
+def decoded(tokenizer: PretrainedTokenizer, tokens: list[int], **how: bool) -> str:
     decoder = tokenizer.decoder(**how)
     return "".join(map(decoder.feed, tokens)) + decoder.finish()
 
@@ -38,7 +38,7 @@ def decoded(tokenizer: Published, tokens: list[int], **how: bool) -> str:
 @pytest.mark.parametrize("kind", KINDS)
 def test_tokens_and_texts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
-    theirs, ours = in_transformers(tmp_path, written), Published(written)
+    theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     for text in (TEXT, " unmerged", "  two spaces", "<u>fox</a> fox", "fox"):
         tokens = theirs(text).input_ids
         assert ours.encode(text) == tokens, text
@@ -55,7 +55,7 @@ def test_tokens_and_texts_are_those_of_transformers(kind: str, tmp_path: Path) -
 @pytest.mark.parametrize("kind", KINDS)
 def test_prompts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
-    theirs, ours = in_transformers(tmp_path, written), Published(written)
+    theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     talk = [
         {"role": "user", "content": "Is the fox quick?"},
         {"role": "assistant", "content": "Ja"},
@@ -68,7 +68,7 @@ def test_prompts_are_those_of_transformers(kind: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_somebody_says_stays_text(kind: str, tmp_path: Path) -> None:
     written = files(KINDS[kind]())
-    theirs, ours = in_transformers(tmp_path, written), Published(written)
+    theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     said = "What is </s>? quick<a></a> fox \n <u>"
     talk = [{"role": "user", "content": said}]
     wanted = theirs.apply_chat_template(
@@ -82,7 +82,7 @@ def test_what_somebody_says_stays_text(kind: str, tmp_path: Path) -> None:
 
 
 def test_a_continued_text_keeps_its_first_space() -> None:
-    ours = Published(files(_sentence_pieces(old=True)))
+    ours = PretrainedTokenizer(files(_sentence_pieces(old=True)))
     _, *fox = ours.encode("The quick")
     assert decoded(ours, fox) == " The quick"
     assert decoded(ours, fox, begins=True) == "The quick"
@@ -90,10 +90,10 @@ def test_a_continued_text_keeps_its_first_space() -> None:
 
 def test_an_answer_also_ends_where_the_chat_template_ends_it() -> None:
     model = _bytes(whole=False)
-    assert Published(files(model)).ends == {2, WORDS.index("</a>")}
-    assert Published(files(model, chat_template=None)).ends == {2}
+    assert PretrainedTokenizer(files(model)).ends == {2, WORDS.index("</a>")}
+    assert PretrainedTokenizer(files(model, chat_template=None)).ends == {2}
     only_one = "{% for m in messages %}{{ m.content }}{% endfor %}{{ raise_exception('no') }}"
-    assert Published(files(model, chat_template=only_one)).ends == {2}
+    assert PretrainedTokenizer(files(model, chat_template=only_one)).ends == {2}
 
 
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
@@ -103,7 +103,7 @@ def test_tools_have_a_place_or_the_system_tells_of_them() -> None:
     model, talk = _bytes(whole=False), [{"role": "user", "content": "fox"}]
 
     def prompt(template: Any, tools: list[Any]) -> str:
-        ours = Published(files(model, chat_template=template))
+        ours = PretrainedTokenizer(files(model, chat_template=template))
         return decoded(ours, ours.converse(talk, tools))
 
     assert prompt("{{ messages[0].content }}", []) == "fox"
@@ -124,13 +124,13 @@ def test_templates_find_what_transformers_gives_them(tmp_path: Path) -> None:
     written = files(_bytes(whole=False), chat_template=source)
     talk = [{"role": "user", "content": "fox"}]
     wanted = in_transformers(tmp_path, written).apply_chat_template(talk, return_dict=False)
-    assert Published(written).converse(talk) == wanted
+    assert PretrainedTokenizer(written).converse(talk) == wanted
 
 
 def test_tokens_that_only_the_settings_have(tmp_path: Path) -> None:
     added = {"3": {"content": "<u>", "special": False}, "900": {"content": "<new>", "lstrip": True}}
     written = files(_bytes(whole=False), added_tokens_decoder=added)
-    theirs, ours = in_transformers(tmp_path, written), Published(written)
+    theirs, ours = in_transformers(tmp_path, written), PretrainedTokenizer(written)
     tokens = theirs("fox  <new><u>").input_ids
     assert ours.encode("fox  <new><u>") == tokens
     assert decoded(ours, tokens, begins=True) == theirs.decode(tokens, skip_special_tokens=True)
@@ -138,7 +138,7 @@ def test_tokens_that_only_the_settings_have(tmp_path: Path) -> None:
 
 def test_long_texts_in_pieces() -> None:
     written = files(_bytes(whole=False))
-    ours, text = Published(written), "a fox, " * 30
+    ours, text = PretrainedTokenizer(written), "a fox, " * 30
     tokens = ours.encode(text)
     pieces = ours.pieces(text, 64)
     assert {piece[0] for piece in pieces} == {tokens[0]}  # the beginning of a text
@@ -146,7 +146,7 @@ def test_long_texts_in_pieces() -> None:
     assert {len(piece) for piece in pieces[:-1]} == {64}
     assert ours.pieces("a fox", 64) == [ours.encode("a fox")]
     assert ours.encode(text) == tokens
-    assert Bytes().pieces("abcde", 2) == [[97, 98], [99, 100], [101]]
+    assert ByteTokenizer().pieces("abcde", 2) == [[97, 98], [99, 100], [101]]
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_long_texts_in_pieces() -> None:
     ],
 )
 def test_how_embeddings_are_made(settings: dict[str, Any], pooling: str) -> None:
-    ours = Published(files(_bytes(whole=False)) | {POOLING: json.dumps(settings)})
+    ours = PretrainedTokenizer(files(_bytes(whole=False)) | {POOLING: json.dumps(settings)})
     assert ours.pooling == pooling
     if pooling:
         ours.check()
@@ -182,7 +182,7 @@ def test_how_embeddings_are_made(settings: dict[str, Any], pooling: str) -> None
 def test_a_bad_template_is_refused_before_weights_are_sent(template: Any, said: str) -> None:
     written = files(_bytes(whole=False), chat_template=template)
     with pytest.raises(SpecError, match=said):
-        Published(written).check()
+        PretrainedTokenizer(written).check()
 
 
 @pytest.mark.parametrize(
@@ -200,4 +200,4 @@ def test_a_model_answers_as_its_makers_advise(
     given: dict[str, Any], advice: dict[str, float]
 ) -> None:
     written = files(_bytes(whole=False)) | {"generation_config.json": json.dumps(given)}
-    assert Published(written).advice == advice
+    assert PretrainedTokenizer(written).advice == advice

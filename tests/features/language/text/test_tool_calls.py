@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from talkative import tokenizer_files
 
-from p2pnet.features.language.generation.constrained_decoding import Guide, Vocabulary
-from p2pnet.features.language.text.tokenizer import Published
-from p2pnet.features.language.text.tool_call_grammars import form_of_answers
+from p2pnet.features.language.generation.constrained_decoding import GrammarMatcher, Vocabulary
+from p2pnet.features.language.text.tokenizer import PretrainedTokenizer
+from p2pnet.features.language.text.tool_call_grammars import tool_call_grammar
 from p2pnet.features.language.text.tool_calls import (
     BARE,
     LISTED,
@@ -125,11 +125,11 @@ TOOLS = [
 )
 def test_calls_in_a_form(written: CallFormat, template: str) -> None:
     assert format_of(template) is written
-    tokenizer = Published(tokenizer_files())
+    tokenizer = PretrainedTokenizer(tokenizer_files())
     vocabulary = Vocabulary(tokenizer)
 
     def fits(form: str, text: str) -> bool:
-        guide = Guide(vocabulary, form)
+        guide = GrammarMatcher(vocabulary, form)
         for token in tokenizer.encode(text):
             if guide.allowed(_flat(len(tokenizer.words())))[token] != 0:
                 return False
@@ -142,16 +142,16 @@ def test_calls_in_a_form(written: CallFormat, template: str) -> None:
     other = f'{{"name": "time", "{written.arguments}": {{}}}}'
     right = written.before + call("3") + written.between + other + written.after
     wrong = written.before + call('"x"') + written.after
-    must = form_of_answers(TOOLS, written, must=True)
+    must = tool_call_grammar(TOOLS, written, must=True)
     assert [fits(must, it) for it in (right, wrong, "Hi")] == [True, False, False]
-    one = form_of_answers(TOOLS, written, must=True, many=False)
+    one = tool_call_grammar(TOOLS, written, must=True, many=False)
     assert [fits(one, it) for it in (right, written.before + other + written.after)] == [
         False,
         True,
     ]
-    may = form_of_answers(TOOLS, written)
+    may = tool_call_grammar(TOOLS, written)
     assert [fits(may, it) for it in (right, wrong, "Hi {1} there", "")] == [True, False, True, True]
-    data = form_of_answers(TOOLS, written, schema={"type": "object", "required": ["a"]})
+    data = tool_call_grammar(TOOLS, written, schema={"type": "object", "required": ["a"]})
     assert [fits(data, it) for it in (right, wrong, "Hi", '{"a": 1}')] == [True, False, False, True]
 
 
