@@ -1,1 +1,0 @@
-"""The simulated environment: virtual time, machines, links and NAT."""

@@ -1,1 +1,0 @@
-"""Runs p2pnet's cores and shells on simulated machines."""
